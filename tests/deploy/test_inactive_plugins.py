@@ -68,7 +68,7 @@ def test_code_that_has_raised_becomes_active_only_after_a_restart():
     world.stop("s3")
     world.run(20)
     assert [(world.active(name), has_failed(world, name)) for name in world.up()] == [(old, True)] * 2
-    assert "an operator must act" in str(world.node("s1").deployments.refusal(world.node("s1").raft))
+    assert "an operator must act" in str(world.node("s1").rollout.refusal(world.node("s1").raft))
     for name in ("s1", "s2"):
         world.stop(name)
         world.start(name)

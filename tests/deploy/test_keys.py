@@ -335,7 +335,8 @@ def test_the_switch_does_not_wait_if_all_voters_are_there():
 def test_held_calls_do_not_delay_the_stop_of_the_server_that_the_switch_waits_for():
     world, last, _ = before_the_last_old_server_stops(plain, stop_timeout=5000)
     node, refusals = world.node(last), []
-    world.wait(lambda: node.deployments.hand_over() or node.deployments.is_busy)
+    node.leave()
+    world.wait(lambda: node.deployments.is_busy)
     node.propose(b"[99, 1]").addErrback(refusals.append)
     began = world.cluster.clock.seconds()
     world.stop(last)

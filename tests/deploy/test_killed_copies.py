@@ -47,7 +47,7 @@ def copy_until(world, step):
         return any(world.now >= job.began_at + seconds for job in world.jobs_of(kind, name, since=stop.began_at))
 
     is_reached = {
-        "chosen": lambda: last.deployments.shutdown.is_copying or not world.has_digests,
+        "chosen": lambda: last.deployments.hand_over.is_copying or not world.has_digests,
         "writing": lambda: has_run("snapshot", LAST, 0.5),
         "written": lambda: last.snapshots.newest_index >= last._state.changed_index,
         "sending": lambda: has_run("transfer", SUCCESSOR, 0.7),

@@ -87,7 +87,7 @@ def test_a_transfer_between_standbys_works_while_no_server_has_the_active_code()
 
 
 def refusal_of(node):
-    return problem_of(node.deployments.refusal(node.raft)).sentence
+    return problem_of(node.rollout.refusal(node.raft)).sentence
 
 
 def test_a_standby_sends_clients_only_to_a_leader_that_serves():

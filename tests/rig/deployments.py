@@ -226,12 +226,12 @@ class SlowTrial(Trial):
 
     def _outline_of(self, name):
         node = self.world.node(name)
-        shutdown = node.deployments.shutdown
+        hand_over = node.deployments.hand_over
         return [
             *super()._outline_of(name),
-            shutdown.is_leaving,
-            shutdown.is_handing_over,
-            shutdown.is_copying,
+            hand_over.is_leaving,
+            hand_over.is_handing_over,
+            hand_over.is_copying,
             node.replicas.own.digesting is not None,
             node.replicas.own.is_slow,
             node.snapshots.is_taking,

@@ -51,7 +51,7 @@ def test_a_slow_trial_passes_each_stage_of_a_copy(monkeypatch):
     for step in COPYING:
         trial.take(*step.split())
     world = trial.world
-    assert world.node("s3").deployments.shutdown.is_copying
+    assert world.node("s3").deployments.hand_over.is_copying
     for kind in ("snapshot", "transfer", "restore"):
         assert (world.jobs[-1].kind, world.jobs[-1].has_ended) == (kind, False)
         trial.take("pass")

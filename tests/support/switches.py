@@ -66,9 +66,9 @@ class Rollout:
 
     def signal(self):
         """Send SIGTERM to s3, and wait until it has chosen how to pass its state on."""
-        shutdown = self.node("s3").deployments.shutdown
+        hand_over = self.node("s3").deployments.hand_over
         self.last_stop = self.begin_stop("s3")
-        self.wait(lambda: shutdown.is_handing_over, 5)
+        self.wait(lambda: hand_over.is_handing_over, 5)
         return self
 
     def wait_for_exit(self):

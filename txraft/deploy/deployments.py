@@ -3,7 +3,9 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection
+from typing import Any
 
+from twisted.internet.defer import Deferred
 from twisted.logger import Logger
 
 from txraft.core.change import Change
@@ -12,6 +14,7 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
+from txraft.deploy.hand_over import HandOver
 from txraft.deploy.override import Override
 from txraft.deploy.probation import Probation
 from txraft.deploy.replays import Replays
@@ -22,17 +25,18 @@ from txraft.deploy.rules.facts import Facts, Unconfirmed, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.rules.snapshots import NEW_CODE
-from txraft.deploy.rules.switch import MAY, Leaving, Step
-from txraft.deploy.shutdown import Shutdown
+from txraft.deploy.rules.switch import MAY, Step
 from txraft.deploy.standby import SnapshotRequests, StandbyComparison
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
-from txraft.errors import ChangeRefused, Quarantined, Refusal
+from txraft.errors import ChangeRefused, Refusal
+from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
+from txraft.seams import ISnapshotStore
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import NoActiveCode, encode
 
@@ -56,8 +60,6 @@ class Deployments:
     :ivar has_minority_code: whether this server has activated its code without a majority, and still lacks one.
     :ivar is_busy: whether this server refuses or delays commands. Then call `evaluate` after each slice.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
-    :ivar on_evaluated: called at the end of `tick`, so that the progress can be logged.
-    :ivar explain_outage: returns the message for clients if the cluster is down until an operator acts; else "".
     :ivar removable_snapshot: see `LogStore.removable_snapshot`.
     """
 
@@ -65,14 +67,18 @@ class Deployments:
         self,
         server: LocalServer,
         state: TrackedState,
-        replicas: Replicas,
+        store: ISnapshotStore,
         snapshots: SnapshotKeeper,
         upgrades: Upgrades,
-        replays: Replays,
-        verifier: ReplayVerifier,
-        shutdown: Shutdown,
+        forker: IForker | None,
+        propose: Callable[..., Deferred[Any]],
         end_reads: Callable[[Refusal], None],
+        has_unappended: Callable[[], bool],
     ) -> None:
+        """`Protection` explains the callables."""
+        self.verifier = verifier = ReplayVerifier(server, state)
+        self.replicas = replicas = Replicas(server, state, store, snapshots, upgrades, forker, propose, verifier, self)
+        self.replays = Replays(server, state, store, snapshots, verifier, replicas.digester, self.warn)
         self.is_busy = False
         self.has_minority_code = False
         self._is_old_cluster = False
@@ -82,20 +88,17 @@ class Deployments:
         self._clock = server.clock
         self._state = state
         self._end_reads = end_reads
-        self._replicas = replicas
         self._snapshots = snapshots
         self._upgrades = upgrades
-        self._replays = replays
         self._table = state.sessions.comparisons
         self.statuses = PeerStatuses(server)
         self._override = Override(server, state)
         self.comparison = StandbyComparison(server, state, replicas, self._override)
         self.snapshot_requests = SnapshotRequests(state, snapshots)
-        self.shutdown = shutdown
+        self.hand_over = HandOver(server, state, snapshots, self, has_unappended)
         self._served_index = 0
         self._due_at = 0.0
         self._served_under: Activate | None = None
-        self.verifier = verifier
         self._table_check = TableCheck(state)
         self.probation = Probation(server, state, verifier, self.statuses)
         self._appended: tuple[Leader | None, int] = None, 0
@@ -104,8 +107,6 @@ class Deployments:
         self.changed_past = ""
         self._evaluated_trust: object = None
         """`TrackedState.trust` at the last evaluation."""
-        self.on_evaluated: Callable[[Raft, Facts], None] = lambda raft, facts: None
-        self.explain_outage: Callable[[], str] = lambda: ""
         self.removable_snapshot: Callable[[], str] = lambda: ""
 
     @property
@@ -135,7 +136,7 @@ class Deployments:
         Whether to stop applying entries during a shutdown: the state is still right, but this server's code differs
         from the cluster's and could spoil it.
         """
-        return self.shutdown.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
+        return self.hand_over.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
 
     @property
     def served_index(self) -> int:
@@ -160,7 +161,7 @@ class Deployments:
         self.comparison.start(raft.log.last_index)
         self._upgrades.start(raft)
         if self.is_enabled:
-            self._replicas.start(raft)
+            self.replicas.start(raft)
         self.verifier.start(raft)
         self.probation.start(raft)
         self.evaluate(raft)
@@ -196,25 +197,25 @@ class Deployments:
             has_failed=state.failure is not None,
             unconfirmed=state.unconfirmed,
             unconfirmed_index=state.unconfirmed_index,
-            verdict=self.verifier.verdict(raft, self._replays.is_random) if state.unconfirmed else Verdict.UNPROVEN,
+            verdict=self.verifier.verdict(raft, self.replays.is_random) if state.unconfirmed else Verdict.UNPROVEN,
             dispute=state.dispute,
             tentative_index=self.verifier.tentative_index,
             changed_index=state.changed_index,
             awaits_versions=state.awaits_versions,
             has_new_versions=state.has_new_versions,
             served_index=self.served_index,
-            replay=self._replays.progress,
+            replay=self.replays.progress,
             has_migrated=self._has_migrated,
             is_quarantined=server.is_quarantined,
             lacks_snapshot=self.snapshot_requests.lacks_snapshot,
             is_log_full=self._snapshots.limit.is_held,
-            is_paused=self._replicas.holds_state,
-            is_leaving=self.shutdown.is_leaving,
-            is_handing_over=self.shutdown.is_handing_over,
-            is_copying=self.shutdown.is_copying,
+            is_paused=self.replicas.holds_state,
+            is_leaving=self.hand_over.is_leaving,
+            is_handing_over=self.hand_over.is_handing_over,
+            is_copying=self.hand_over.is_copying,
             may_accept=self._override.may_accept,
             accepted_entry=self._override.accepted_entry,
-            has_waited=waited_s >= recovery.wait_s(self._replays.progress, state.unconfirmed, self._table.code),
+            has_waited=waited_s >= recovery.wait_s(self.replays.progress, state.unconfirmed, self._table.code),
             has_waited_briefly=waited_s >= recovery.RESULTS_WAIT_S,
             has_digests=self._has_digests,
             can_compare=self.comparison.can_compare,
@@ -240,6 +241,14 @@ class Deployments:
     def verified_replicas(self, raft: Raft) -> list[str]:
         """Return the running peers whose state is known to be what the active code computes."""
         return [server_id for server_id, each in self.statuses.others(raft).items() if each.is_confirmed]
+
+    def is_switch_near(self, raft: Raft) -> bool:
+        """Return whether clients wait, or are about to, because the last serving server is stopping."""
+        return switch.is_near(self.facts(raft))
+
+    def is_copying(self) -> bool:
+        """See `HandOver.is_copying`."""
+        return self.hand_over.is_copying
 
     def is_disputed(self, raft: Raft) -> bool:
         """
@@ -270,23 +279,23 @@ class Deployments:
 
     def status(self, raft: Raft, facts: Facts) -> DeploymentStatus:
         """Return the deployment status that this server sends to its peers."""
-        last = self._replicas.own.confirmation.result
+        last = self.replicas.own.confirmation.result
         active = facts.active
         needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self.comparison.takes_snapshot)
         # A new member with new code has applied the whole past with it, and has no archive to repair that.
-        needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self._replays.why_no_copy)
+        needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self.replays.why_no_copy)
         was_compared = self.comparison.was_compared
-        request = "" if self._replicas.rebuild_index else switch.request_of(facts, last, was_compared, needs_snapshot)
+        request = "" if self.replicas.rebuild_index else switch.request_of(facts, last, was_compared, needs_snapshot)
         is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
         serves = is_confirmed and not facts.has_inactive_code
-        has_copy = self._replays.why_no_copy == "" and not (active and self._replays.lacks_libraries_of(active))
+        has_copy = self.replays.why_no_copy == "" and not (active and self.replays.lacks_libraries_of(active))
         newest_index = self._snapshots.newest_index
         has_right_snapshot = self._state.is_confirmed_by(newest_index) and newest_index >= facts.changed_index
         return DeploymentStatus(
             code=facts.code,
             serves=serves,
             is_confirmed=is_confirmed,
-            is_leaving=self.shutdown.is_leaving,
+            is_leaving=self.hand_over.is_leaving,
             served_index=0 if serves else facts.served_index,
             wants=request,
             # A leader of release 0.4 sends no snapshot to a server that says `differs`.
@@ -302,8 +311,8 @@ class Deployments:
             dispute=facts.dispute if recovery.is_disputed(facts) else None,
             has_failed=facts.has_failed,
             is_on_probation=self.probation.is_on,
-            is_hashing=self._replicas.own.is_hashing,
-            is_restoring=has_right_snapshot and not self._replicas.quarantine.rebuilder.problem,
+            is_hashing=self.replicas.own.is_hashing,
+            is_restoring=has_right_snapshot and not self.replicas.quarantine.rebuilder.problem,
         )
 
     def ask_for_snapshot(self, index: int) -> None:
@@ -363,7 +372,7 @@ class Deployments:
         self._evaluated_trust = state.trust
         self._table_check.require_fit(raft, facts)
         if not state.unconfirmed:
-            self._replays.forget()
+            self.replays.forget()
         if state.is_trusted:
             if self._served_under is not None and self._served_under != facts.active:
                 # More files may be tracked than under txraft 0.6. A replay of older entries would lack their content.
@@ -380,14 +389,14 @@ class Deployments:
         was_on_standby = server.refuses_clients
         server.must_not_append = not (may.append and leader is not None and facts.is_current)
         server.hold_time(raft, self, server.must_not_append or not may.count_time)
-        server.refuses_commands = not (may.serve or server.must_not_append) and self.shutdown.answers_queries
+        server.refuses_commands = not (may.serve or server.must_not_append) and self.hand_over.answers_queries
         server.refuses_clients = not (may.serve or server.refuses_commands)
         server.must_not_lead = not may.lead
         self.is_busy = not may.serve or (server.must_not_append and leader is not None)
         # After a replay that differs only in results, take no snapshot: the old environment can bring them back.
         self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
         if server.refuses_clients and not was_on_standby:
-            self._end_reads(self.refusal(raft))
+            self._end_reads(server.extension.refusal(raft))
         if was_held and not server.must_not_append:
             server.arm_flush()
 
@@ -397,27 +406,6 @@ class Deployments:
         if raft.leader_id == raft.server_id:
             return self._server.must_not_append
         return raft.leader_id is None or (leader is not None and not leader.serves)
-
-    def refusal(self, raft: Raft) -> Quarantined:
-        """
-        Return the error for clients while a deployment keeps this server from answering. The error redirects them to
-        the leader, unless the leader can't answer either.
-        """
-        leader = self._server.not_leader(raft)
-        why = "this server is on standby during a deployment"
-        if self._state.unconfirmed and not self._state.has_inactive_code:
-            why = "this server's state isn't confirmed yet"
-        if leader.leader_id is None:
-            return Quarantined(
-                None, why=f"{why}, and no leader is known", advice="try again soon, or at another server"
-            )
-        status = self.statuses.others(raft).get(leader.leader_id)
-        if leader.leader_id != raft.server_id and (status is None or status.serves):
-            return Quarantined(leader.leader_id, leader.client_address, leader.admin_address, why)
-        if outage := self.explain_outage():
-            return Quarantined(None, why=outage, advice="an operator must act, and `raftctl health` says how")
-        why = "the cluster can't answer yet, since it is confirming its state or switching to changed code"
-        return Quarantined(None, why=why, advice="try again soon")
 
     # -- the leader
 
@@ -435,7 +423,7 @@ class Deployments:
             self.verifier.record_verified(leader.raft.applied_index)
         if step is Step.GO_ON:
             self.warn(texts.CAUSES.get(facts.unconfirmed, texts.OTHER_REPLAY))
-            self._replicas.keep_state(leader.raft)
+            self.replicas.keep_state(leader.raft)
             return
         if step is Step.ADD_VERSIONS:
             self._upgrades.append_versions(leader)
@@ -456,10 +444,10 @@ class Deployments:
         elif self._state.has_inactive_plugin:
             # A plugin's new `restore` or `digest` may differ from the old one, so its check must count as new code's.
             self._activate(leader, facts, next_index)
-            self._replicas.check_copied_state(leader)
+            self.replicas.check_copied_state(leader)
         else:
             # The last server with the old code may have been killed, or have lost the leadership, before this check.
-            self._replicas.check_copied_state(leader)
+            self.replicas.check_copied_state(leader)
             self._activate(leader, facts, leader.raft.log.last_index + 1)
         self._appended = leader, leader.raft.log.last_index
         self._server.arm_flush()
@@ -516,32 +504,6 @@ class Deployments:
         if serving := switch.last_with_active_code(self.facts(raft), {*change.removed, *change.learners}):
             raise ChangeRefused(texts.last_with_active_code(serving))
 
-    def hand_over(self) -> bool:
-        """
-        Prepare a shutdown, and return whether it may go on. Call this in each tick until it returns True.
-
-        The last server with the old code stops taking commands, and stays until another server has the same state.
-        """
-        raft = self._server.live
-        now = self._clock.seconds()
-        self.shutdown.begin(now + 2 * self._server.settings.heartbeat_rate / 1000)
-        if raft is None or self._table.code is None:
-            return True
-        facts = self.facts(raft)
-        self.statuses.tell(raft, self.status(raft, facts))
-        leaving = switch.leaving_of(facts)
-        expected = [*self.statuses.connected(), *self.shutdown.voters_with_snapshot(raft)]
-        is_peer_silent = any(each not in facts.others for each in expected)
-        if leaving is Leaving.NOW and facts.is_handing_over and facts.is_trusted and is_peer_silent:
-            # A restore can block the standbys until their links drop. And statuses expire while this server stalls.
-            return False
-        if leaving is not Leaving.HAND_OVER:
-            return self.shutdown.may_leave(leaving, now)
-        if not self.shutdown.is_handing_over:
-            self.shutdown.begin_hand_over(facts)
-            self.evaluate(raft)
-        return self.shutdown.advance_hand_over(raft, facts)
-
     # -- each tick
 
     @property
@@ -551,22 +513,26 @@ class Deployments:
         """
         return not self.is_enabled or self._clock.seconds() < self._due_at
 
-    def tick(self, raft: Raft) -> None:
-        """Take the deployment's next step, replay the log with the old code if needed, and report to the peers."""
-        if not self.is_enabled or self._clock.seconds() < self._due_at:
-            return
+    def tick(self, raft: Raft) -> Facts | None:
+        """
+        Take the deployment's next step, replay the log with the old code if needed, and report to the peers.
+
+        Return the facts on which the rules were evaluated, or None if no evaluation was due.
+        """
+        if self.is_idle:
+            return None
         if self._is_undecided and _is_old_cluster(raft):
             self._is_old_cluster = True
             self._stop_enforcing(raft)
             _log.warn(texts.NEEDS_OPT_IN)
-            return
+            return None
         state = self._state
         active = self._table.code
         self._table_check.tick(raft, self._server.settings.tick_s)
         self.comparison.update_was_compared()
-        self._replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
+        self.replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
         if state.is_confirmed_by(self._snapshots.newest_index):
-            self._replicas.quarantine.restore_confirmed(raft)
+            self.replicas.quarantine.restore_confirmed(raft)
         self._check_tentative(raft)
         facts = self.facts(raft)
         if recovery.settles_for_equal(facts) and state.settle_for_equal():
@@ -576,11 +542,11 @@ class Deployments:
         self.comparison.update_standby_time(facts)
         is_served = self._override.tick(facts)
         if is_served:
-            self._replays.forget_problem()
+            self.replays.forget_problem()
         if recovery.is_replay_due(facts):
-            self._replays.begin(raft)
+            self.replays.begin(raft)
         elif recovery.is_replay_needless(facts):
-            self._replays.forget()
+            self.replays.forget()
         self._exchange(raft, facts)
         self.has_minority_code = self.has_minority_code and peer_codes.is_in_minority(facts)
         if active is not None:
@@ -589,10 +555,10 @@ class Deployments:
             self._needs_snapshot = False
             if state.changed_index:
                 self._snapshots.begin(NEW_CODE)
-        self.on_evaluated(raft, facts)
         all_serve = facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values())
         if all_serve and (active or not facts.has_digests):
             self._due_at = self._clock.seconds() + IDLE_POLL_S
+        return facts
 
     def _settle_mismatch(self, facts: Facts) -> None:
         """
@@ -617,13 +583,13 @@ class Deployments:
         self.statuses.tell(raft, status)
         self.snapshot_requests.update(facts, status.wants)
         if any(each.is_hashing for each in facts.others.values()):
-            self._replicas.own.hashed_at = self._clock.seconds()
+            self.replicas.own.hashed_at = self._clock.seconds()
         given = switch.help_of(facts, self._state.changed_index, self._snapshots.newest_index)
-        self._replicas.share(given.snapshots)
+        self.replicas.share(given.snapshots)
         if given.checks:
-            self._replicas.hurry()
+            self.replicas.hurry()
         if given.rebuilds:
-            self._replicas.send_state(raft, given.rebuilds)
+            self.replicas.send_state(raft, given.rebuilds)
 
     def warn(self, cause: str) -> None:
         """Log that acknowledged results may have changed. Health shows this warning until the server is restarted."""

@@ -26,6 +26,7 @@ from twisted.logger import Logger
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
+from txraft.deploy.reporter import Reporter
 from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
 from txraft.deploy.rules.peer_codes import undecided_keys
 from txraft.deploy.tracked_state import TrackedState
@@ -109,6 +110,7 @@ class PluginRelay:
         server: LocalServer,
         state: TrackedState,
         deployments: Deployments,
+        reporter: Reporter,
         intake: Intake,
         proposals: Proposals,
         reads: Reads,
@@ -119,6 +121,7 @@ class PluginRelay:
         self._clock = server.clock
         self._state = state
         self._deployments = deployments
+        self._reporter = reporter
         self._intake = intake
         self._proposals = proposals
         self._reads = reads
@@ -215,7 +218,7 @@ class PluginRelay:
         return call
 
     def _refusal(self, raft: Raft) -> Refusal:
-        return self._deployments.refusal(raft) if self._server.refuses_clients else self._server.not_leader(raft)
+        return self._reporter.refusal(raft) if self._server.refuses_clients else self._server.not_leader(raft)
 
     def _fail(self, call: _Call, error: Exception) -> None:
         if call.is_read:
@@ -264,7 +267,7 @@ class PluginRelay:
             # A leader's own calls outlast its replay.
             return
         must_fail_now = server.phase is not Phase.RUNNING and self._tunnels.other_leader_id is None
-        if self._waiting and self._deployments.shutdown.is_leaving and undecided_keys(self._deployments.facts(raft)):
+        if self._waiting and self._deployments.hand_over.is_leaving and undecided_keys(self._deployments.facts(raft)):
             # The switch waits for this server to return, so these calls must not delay its stop.
             must_fail_now = True
         while self._waiting and (must_fail_now or self._waiting[0].deadline <= now):
@@ -313,7 +316,7 @@ class PluginRelay:
             self._declined.clear()
 
     def _send(self, raft: Raft) -> None:
-        leader_id = self._deployments.refusal(raft).leader_id if self._waiting else None
+        leader_id = self._reporter.refusal(raft).leader_id if self._waiting else None
         if leader_id is None or self._declined or self._server.transport.link_status(leader_id) != "connected":
             return
         # Commands from before the diversion come first.

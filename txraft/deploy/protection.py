@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
-from typing import Any
+from typing import TYPE_CHECKING, Any
 
 from twisted.internet.defer import Deferred
 
@@ -12,22 +12,18 @@ from txraft.core.change import Change
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy import texts
+from txraft.deploy import hand_over, texts
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.migrations import Migrations
-from txraft.deploy.replays import Replays
-from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.status import differences
 from txraft.deploy.replicas.timed_start import TimedStart
 from txraft.deploy.reporter import Reporter
-from txraft.deploy.rules import peer_codes, switch
+from txraft.deploy.rules import peer_codes
 from txraft.deploy.rules import snapshots as rows
 from txraft.deploy.rules.own_code import id_of
-from txraft.deploy.shutdown import Shutdown
 from txraft.deploy.stopping import Stopping
 from txraft.deploy.tracked_state import TrackedState
-from txraft.deploy.verifier import ReplayVerifier
 from txraft.deploy.vouching import Vouching
 from txraft.errors import Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
@@ -42,11 +38,20 @@ from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, Snapshot
 from txraft.sessions.active_code import Activate
 
+if TYPE_CHECKING:
+    from txraft.deploy.plugin_relay import PluginRelay
+
 _CHECK = EntryKind.CHECK
+_RUNNING = hand_over.State.RUNNING
 
 
 class Protection(Extension):
-    """The node's hooks that keep clients from seeing a wrong state, after a code change or when replicas diverge."""
+    """
+    The node's hooks that keep clients from seeing a wrong state, after a code change or when replicas diverge.
+
+    :ivar relay: forwards a plugin's calls during standby; None for other machines. `RaftNode` sets it, because the
+        relay needs the node's request path, which is built later.
+    """
 
     unsavable = rows.UNSAVABLE
     replay_time = rows.REPLAY_TIME
@@ -74,40 +79,21 @@ class Protection(Extension):
         self._server = server
         self._state = state
         self._proposals = proposals
-        self.replicas = replicas = Replicas(server, state, store.snapshots, snapshots, upgrades, forker, propose)
-        self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
-        self.verifier = verifier = ReplayVerifier(server, state)
-        self.replays = replays = Replays(server, state, store.snapshots, snapshots, verifier, replicas.digester)
-        shutdown = Shutdown(state, replicas, snapshots, has_unappended)
         self.deployments = deployments = Deployments(
-            server, state, replicas, snapshots, upgrades, replays, verifier, shutdown, end_reads
+            server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads, has_unappended
         )
+        self.replicas = replicas = deployments.replicas
+        self.verifier = deployments.verifier
+        self.replays = deployments.replays
+        self.relay: PluginRelay | None = None
+        self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
         self.vouching = Vouching(server, state, replicas, deployments)
-        self.reporter = Reporter(server, state, deployments, replicas, replays)
+        self.reporter = Reporter(server, state, deployments)
         self.migrations = Migrations(server, state, snapshots, forker)
         self.may_convert_state = self.migrations.switching is not None
-        self.stopping = Stopping(server, state, store, snapshots, replicas, deployments)
+        self.stopping = Stopping(server, state, store, snapshots, deployments)
         self.preferred_leaders = deployments.serving, deployments.confirmed, deployments.with_majority, replicas.sources
         self.checks = self.reporter.reasons, self.migrations.reasons
-        self._wire()
-
-    def _wire(self) -> None:
-        """Set all callbacks between the components here, since a constructor can't be given a later component."""
-        replicas = self.replicas
-        deployments = self.deployments
-        replicas.own.verified_replicas = deployments.verified_replicas
-        replicas.own.on_compared = deployments.evaluate
-        replicas.own.on_other_replay = self.verifier.record_own_mismatch
-        replicas.own.is_rolling = deployments.is_rolling
-        replicas.timed.has_standby = deployments.has_standby
-        replicas.own.is_switch_near = lambda raft: switch.is_near(deployments.facts(raft))
-        replicas.own.is_starting = lambda: self.verifier.is_starting
-        replicas.own.on_same_replay = self.verifier.record_verified
-        replicas.own.is_disputed = deployments.is_disputed
-        self.replays.on_tolerated = deployments.warn
-        self._state.on_failure = self.reporter.log_failure
-        deployments.on_evaluated = self.reporter.announce
-        deployments.explain_outage = self.reporter.explain_outage
 
     # -- events
 
@@ -117,8 +103,15 @@ class Protection(Extension):
             self.timed_start.warn_of_stub()
 
     def tick(self, raft: Raft) -> None:
+        if (own := self.replicas.own).confirming is not None:
+            own.drop_useless_digest(raft)
+            if own.confirm(raft):
+                self.deployments.evaluate(raft)
         self.replicas.tick(raft)
-        self.deployments.tick(raft)
+        if (facts := self.deployments.tick(raft)) is not None:
+            if self.relay is not None:
+                self.relay.reconsider(raft)
+            self.reporter.announce(raft, facts)
         if self.deployments.probation.is_on:
             self.deployments.probation.tick(raft, self.deployments.is_enabled)
         if (switching := self.migrations.switching) is not None:
@@ -167,14 +160,15 @@ class Protection(Extension):
         return self.deployments.is_idle and not (self.holds_state() or self.migrations.is_running)
 
     def holds_state(self) -> bool:
-        # Testing `is_leaving` first saves a call for each request.
-        return self.replicas.holds_state or (self.deployments.shutdown.is_leaving and self.deployments.holds_state)
+        # Testing the hand-over's state first saves calls for each request.
+        deployments = self.deployments
+        return self.replicas.holds_state or (deployments.hand_over.state is not _RUNNING and deployments.holds_state)
 
     def is_converting_state(self) -> bool:
         return self.migrations.is_running
 
     def refusal(self, raft: Raft) -> Refusal:
-        return self.deployments.refusal(raft)
+        return self.reporter.refusal(raft)
 
     def excluded_leaders(self) -> Collection[str]:
         return self.replicas.quarantined()
@@ -206,7 +200,7 @@ class Protection(Extension):
             rows.UNTRUSTED: lambda _: not state.is_trusted or server.is_quarantined,
             rows.INACTIVE_PLUGIN: lambda _: state.has_inactive_plugin,
             rows.QUARANTINED: lambda _: not server.may_share_state,
-            rows.STOPPING: lambda _: deployments.shutdown.is_leaving,
+            rows.STOPPING: lambda _: deployments.hand_over.is_leaving,
             rows.CANNOT_RESTORE: lambda _: self.timed_start.cannot_restore,
             rows.UNVERIFIED_REBUILD: lambda _: state.has_unverified_rebuild,
             rows.UNCOMPARED_REBUILD: lambda raft: state.has_unverified_rebuild and deployments.is_rolling(raft),
@@ -262,7 +256,7 @@ class Protection(Extension):
 
     def before_leaving(self) -> Deferred[None]:
         self.replicas.timed.stop()
-        return self.stopping.hand_over()
+        return Deferred.fromCoroutine(self.deployments.hand_over.run(self.stopping.take_final_snapshot))
 
     def end(self, stopped: Stopped) -> None:
         # The children must end even if an earlier step raises.

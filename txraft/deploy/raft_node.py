@@ -2,16 +2,13 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable
-from functools import partial
 from typing import TYPE_CHECKING, cast
 
 from twisted.internet.defer import Deferred
 
-from txraft.core.raft import Raft
 from txraft.deploy.protection import Protection
 from txraft.deploy.replay_job import ISourceArchive
-from txraft.deploy.rules.facts import Facts
+from txraft.deploy.reporter import log_failure
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal
 from txraft.machine_extras import MachineExtras
@@ -73,7 +70,7 @@ class RaftNode(Node):
     _relay: PluginRelay | None = None
 
     def _make_state(self) -> TrackedState:
-        return TrackedState(self.machine, self.sessions, code_of(type(self.machine)))
+        return TrackedState(self.machine, self.sessions, code_of(type(self.machine)), log_failure)
 
     def _make_extension(self, forker: IForker | None) -> Protection:
         self._protection = made = Protection(
@@ -100,16 +97,10 @@ class RaftNode(Node):
             # Imported only now, since txraft's own machines need none of its modules.
             from txraft.deploy.plugin_relay import PluginRelay
 
-            self._diversion = self._relay = PluginRelay(
-                self._server, state, self.deployments, self._intake, self._proposals, self._reads, self.watches,
-                self.query,
+            self._diversion = self._relay = self._protection.relay = PluginRelay(
+                self._server, state, self.deployments, self.rollout, self._intake, self._proposals, self._reads,
+                self.watches, self.query,
             )  # fmt: skip
-            self.deployments.on_evaluated = partial(self._on_evaluated, self._relay, self.deployments.on_evaluated)
-
-    @staticmethod
-    def _on_evaluated(relay: PluginRelay, announce: Callable[[Raft, Facts], None], raft: Raft, facts: Facts) -> None:
-        relay.reconsider(raft)
-        announce(raft, facts)
 
     def _stop_answering(self, refusal: Refusal) -> None:
         """

@@ -68,7 +68,6 @@ class Replays:
     :ivar fatal_index: the entry at which the last child crashed or hung, if the state before it is verified; else 0.
     :ivar is_random: whether this server's state differs from a trusted hash because commands are nondeterministic, as
         two replays with different outcomes have shown.
-    :ivar on_tolerated: called with a warning's text when a replay has succeeded only under relaxed rules (`Tolerance`).
     """
 
     def __init__(
@@ -79,13 +78,15 @@ class Replays:
         snapshots: SnapshotKeeper,
         verifier: ReplayVerifier,
         digester: Digester,
+        warn: Callable[[str], None],
     ) -> None:
+        """`warn` gets the cause for the operator if a replay has succeeded only under relaxed rules (`Tolerance`)."""
         self.archive: ISourceArchive | None = None
         self.problem = ""
         self.fatal_index = 0
         self.is_random = False
         self._is_tested = False
-        self.on_tolerated: Callable[[str], None] = lambda cause: None
+        self._warn = warn
         self._verifier = verifier
         self._digester = digester
         self._controlled: ControlResult | None = None
@@ -339,9 +340,9 @@ class Replays:
         if not isinstance(outcome, Failure):
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:
-                self.on_tolerated(tolerance.value)
+                self._warn(tolerance.value)
             elif _lacks_old_content(request.code):
-                self.on_tolerated(texts.OTHER_FILES)
+                self._warn(texts.OTHER_FILES)
         elif not outcome.check(CancelledError):
             why = outcome.getErrorMessage()
             raised = getattr(outcome.value, "raised", "")

@@ -13,13 +13,11 @@ from txraft import reason_codes
 from txraft.core.raft import Raft
 from txraft.deploy import texts
 from txraft.deploy.deployments import Deployments
-from txraft.deploy.replays import Replays
-from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Result
 from txraft.deploy.rules import peer_codes, peer_status, recording
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.tracked_state import TrackedState
-from txraft.errors import MachineError, WrongVersion
+from txraft.errors import MachineError, Quarantined, WrongVersion
 from txraft.node.diagnosis.machine_status import MemberCode
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.reason import USUAL_WAIT_S, Reason
@@ -34,16 +32,14 @@ _log = Logger("txraft.node.deployments.reporter.Reporter")
 class Reporter:
     """Tells operators how a code deployment goes on this server, in its status, health and log, without repeats."""
 
-    def __init__(
-        self, server: LocalServer, state: TrackedState, deployments: Deployments, replicas: Replicas, replays: Replays
-    ) -> None:
+    def __init__(self, server: LocalServer, state: TrackedState, deployments: Deployments) -> None:
         self._server = server
         self._clock = server.clock
         self._state = state
         self._table = state.sessions.comparisons
         self._deployments = deployments
-        self._replicas = replicas
-        self._replays = replays
+        self._replicas = deployments.replicas
+        self._replays = deployments.replays
         self._warned = set[str]()
         self._announced: Activate | None = None
         self._told: tuple[str, float, bool] = "", 0.0, False
@@ -53,9 +49,26 @@ class Reporter:
         self._minority_keys: list[str] | None = None
         """`peer_codes.keys_without_majority`, from a switch until a majority has the keys; else None."""
 
-    def explain_outage(self) -> str:
-        """Return the message for clients if a deployment keeps the cluster down until an operator acts; else ""."""
-        return texts.FOR_CLIENTS.get(self._told[0], "")
+    def refusal(self, raft: Raft) -> Quarantined:
+        """
+        Return the error for clients while a deployment keeps this server from answering. The error redirects them to
+        the leader, unless the leader can't answer either.
+        """
+        leader = self._server.not_leader(raft)
+        why = "this server is on standby during a deployment"
+        if self._state.unconfirmed and not self._state.has_inactive_code:
+            why = "this server's state isn't confirmed yet"
+        if leader.leader_id is None:
+            return Quarantined(
+                None, why=f"{why}, and no leader is known", advice="try again soon, or at another server"
+            )
+        status = self._deployments.statuses.others(raft).get(leader.leader_id)
+        if leader.leader_id != raft.server_id and (status is None or status.serves):
+            return Quarantined(leader.leader_id, leader.client_address, leader.admin_address, why)
+        if outage := texts.FOR_CLIENTS.get(self._told[0]):
+            return Quarantined(None, why=outage, advice="an operator must act, and `raftctl health` says how")
+        why = "the cluster can't answer yet, since it is confirming its state or switching to changed code"
+        return Quarantined(None, why=why, advice="try again soon")
 
     @property
     def is_proven(self) -> bool:
@@ -213,10 +226,6 @@ class Reporter:
             self._minority_keys = peer_codes.keys_without_majority(facts)
         self._last_active = facts.active
 
-    def log_failure(self, error: MachineError) -> None:
-        """Log the traceback of an exception that this server's code has raised while it wasn't the active code."""
-        _log.failure("this server's code isn't active, and {why}", Failure(error.__cause__ or error), why=str(error))
-
     def announce(self, raft: Raft, facts: Facts) -> None:
         """
         Log each change of the deployment's progress once.
@@ -253,3 +262,8 @@ class Reporter:
             self._told = reason.code, now, True
             say = _log.error if reason.is_out and reason.code != reason_codes.CONFIRMING else _log.info
             say("{sentence}", sentence=reason.sentence)
+
+
+def log_failure(error: MachineError) -> None:
+    """Log the traceback of an exception that this server's code has raised while it wasn't the active code."""
+    _log.failure("this server's code isn't active, and {why}", Failure(error.__cause__ or error), why=str(error))

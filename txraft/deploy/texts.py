@@ -36,6 +36,8 @@ STANDBY_AS_LEADER = (
 )
 
 HANDING_OVER = "This is the last server with the old code, and it stops. Commands wait until a standby has its state."
+LAST_OLD_SERVER = "this is the last server with the active code; it lets the others confirm their states"
+NO_SUCCESSOR = "stopping although no other server is ready to take over; `raftctl health` shows how they go on"
 LAST_CONFIRMED_STATE = (
     "the changed code of the other servers gives another state, so the cluster serves nothing until this server is "
     "back. Keep its data, and start it with the old code or the new one"
@@ -431,7 +433,7 @@ def libraries_never_alike(facts: Facts) -> str:
         return ""
     own = facts.code
     for name, each in facts.others.items():
-        if each.code.fingerprint == own.fingerprint and not each.is_of_0_4 and each.code.libraries != own.libraries:
+        if each.code.fingerprint == own.fingerprint and each.code.libraries not in (None, own.libraries):
             return (
                 f"{name} has other libraries than this server: "
                 f"{', '.join(_other_libraries(each.code.libraries or {}, own.libraries or {}))}. An update of a "

@@ -40,14 +40,21 @@ class TrackedState(State):
     :ivar has_unverified_rebuild: whether this state differed in timed checks, and none has agreed since its rebuild.
         The cause may be a `restore` that keeps old data, which the rebuild has called again. A restart repairs that, so
         the server avoids snapshots that would keep such data.
-    :ivar on_failure: called when a plugin with inactive code has raised. If it is set, the state goes on without the
-        machine, until this code is active and a snapshot has repaired the state.
     """
 
-    def __init__(self, machine: IStateMachine, sessions: SessionTable | None = None, code: Code | None = None) -> None:
+    def __init__(
+        self,
+        machine: IStateMachine,
+        sessions: SessionTable | None = None,
+        code: Code | None = None,
+        on_failure: Callable[[MachineError], None] | None = None,
+    ) -> None:
         """
         Wrap `machine`, whose source `code` identifies. If the machine has its own attribute `code`, that is used
         instead: machines of `txraft.typed` have it, since a migration changes their code at run time.
+
+        :param on_failure: called when a plugin with inactive code has raised. The state then continues without the
+            machine, until this code is active and a snapshot has repaired the state. None: the error propagates.
         """
         super().__init__(machine, sessions)
         self.code = self._code = code
@@ -59,7 +66,7 @@ class TrackedState(State):
         self.dispute: Mismatch | None = None
         self.has_unverified_rebuild = False
         self.ignored: Collection[Unconfirmed] = ()
-        self.on_failure: Callable[[MachineError], None] | None = None
+        self._on_failure = on_failure
         self._difference = Unconfirmed.NONE
         """How `code` differs from the active code."""
         self._compared: tuple[Code | None, Activate | None] = None, None
@@ -260,10 +267,10 @@ class TrackedState(State):
 
     def _skip(self, first_index: int, error: MachineError) -> None:
         if self.failure is None:
-            if self.on_failure is None or not self.has_inactive_plugin:
+            if self._on_failure is None or not self.has_inactive_plugin:
                 raise error
             self.failure = error
-            self.on_failure(error)
+            self._on_failure(error)
         self.mark_unconfirmed(first_index, Unconfirmed.SKIPPED)
 
     def _apply_check(self, at: Point, data: bytes) -> None:

@@ -25,6 +25,7 @@ from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S, OwnDigest
 from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
 from txraft.deploy.replicas.scans import SHARE, Scans, has_failed
 from txraft.deploy.replicas.timed_checks import TimedChecks
+from txraft.deploy.replicas.view import DeploymentView
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.upgrades import Upgrades
@@ -53,7 +54,6 @@ class Checks:
     all members hash their states, and this server's *report* of its hash.
 
     :ivar stale_since: since when a new check is needed, in seconds of the clock; None if none is.
-    :ivar are_suspended: whether no check becomes due, since this server is copying its state to the others.
     """
 
     def __init__(
@@ -66,11 +66,11 @@ class Checks:
         scans: Scans,
         own: OwnDigest,
         quarantine: Quarantine,
+        deployment: DeploymentView,
         propose: Callable[..., Deferred[Any]],
     ) -> None:
         """`propose` replicates a log entry about a comparison."""
         self.stale_since: float | None = None
-        self.are_suspended = False
         self._server = server
         self._clock = server.clock
         self._state = state
@@ -81,6 +81,7 @@ class Checks:
         self._scans = scans
         self._own = own
         self._quarantine = quarantine
+        self._deployment = deployment
         self._propose = propose
         self._is_proposing = False
         self._has_checked_at_once = False
@@ -146,7 +147,7 @@ class Checks:
 
     def append_if_due(self, raft: Raft, findings: Findings | None, now: float) -> None:
         """As the leader, start a comparison of the replicas if one is due, by state hashes or by timed snapshots."""
-        if self.are_suspended:
+        if self._deployment.is_copying():
             return
         leader = raft.role if isinstance(raft.role, Leader) else None
         scans = leader is not None and self._is_scan_due(raft, findings, now)
@@ -174,7 +175,7 @@ class Checks:
             retries = bool(findings and has_failed(findings.current)) and now >= self._own.checked_at + REPORT_TIMEOUT_S
             is_urgent, is_owed = False, self._scans.are_on and (retries or self._is_stale(now))
         is_regular = is_owed and now >= self._hurried_until and self._scans.is_affordable(raft, findings)
-        return (is_urgent or is_regular) and not self._own.is_switch_near(raft)
+        return (is_urgent or is_regular) and not self._deployment.is_switch_near(raft)
 
     def _may_check(self, leader: Leader, findings: Findings | None, now: float) -> bool:
         raft = leader.raft
@@ -209,8 +210,8 @@ class Checks:
         if not findings.suspicions or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return {}
         members = directories_of(raft)
-        confirmed = [raft.server_id, *self._own.verified_replicas(raft)]
-        outliers = findings.outliers(members) if self._timed.has_standby(raft) else ()
+        confirmed = [raft.server_id, *self._deployment.verified_replicas(raft)]
+        outliers = findings.outliers(members) if self._deployment.has_standby(raft) else ()
         return {server_id: members[server_id] for server_id in outliers if server_id in confirmed}
 
     def hurry(self) -> None:

@@ -24,7 +24,9 @@ from txraft.deploy.replicas.rebuilding import can_take
 from txraft.deploy.replicas.scans import Scans
 from txraft.deploy.replicas.status import alarm_of, describe_findings, with_outliers
 from txraft.deploy.replicas.timed_checks import TimedChecks
+from txraft.deploy.replicas.view import DeploymentView
 from txraft.deploy.tracked_state import TrackedState
+from txraft.deploy.verifier import ReplayVerifier
 from txraft.errors import CheckRefused, Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus
 from txraft.node.forking import IForker
@@ -55,18 +57,19 @@ class Replicas:
         upgrades: Upgrades,
         forker: IForker | None,
         propose: Callable[..., Deferred[Any]],
+        verifier: ReplayVerifier,
+        deployment: DeploymentView,
     ) -> None:
         """`propose` replicates a log entry about a comparison."""
-        self.digester = Digester(state, forker)
-        self.timed = TimedChecks(server, state, snapshots, self.digester, lambda raft: self.own.is_rolling(raft))
-        self.scans = Scans(server, state, snapshots)
-        self.quarantine = Quarantine(server, state, store, snapshots, forker)
-        self.own: OwnDigest = OwnDigest(
-            server, state, store, snapshots, self.digester, self.timed, self.scans, self.quarantine, self._poll_soon
+        self.digester = digester = Digester(state, forker)
+        self.timed = timed = TimedChecks(server, state, snapshots, digester, deployment)
+        self.scans = scans = Scans(server, state, snapshots)
+        self.quarantine = quarantine = Quarantine(server, state, store, snapshots, forker)
+        self.own = OwnDigest(
+            server, state, store, snapshots, digester, timed, scans, quarantine, verifier, deployment, self._poll_soon
         )
-        self.checks = Checks(
-            server, state, upgrades, self.digester, self.timed, self.scans, self.own, self.quarantine, propose
-        )
+        self.checks = Checks(server, state, upgrades, digester, timed, scans, self.own, quarantine, deployment, propose)
+        self._deployment = deployment
         self._server = server
         self._clock = server.clock
         self._state = state
@@ -150,9 +153,6 @@ class Replicas:
     def tick(self, raft: Raft) -> None:
         """Report this server's state hash and repair diverged replicas. As the leader, start a comparison if due."""
         now = self._clock.seconds()
-        if self.own.confirming is not None:
-            self.own.drop_useless_digest(raft)
-            self.own.confirm(raft)
         if now < self._due_at or not raft.is_restored:
             return
         self._due_at = now + POLL_S
@@ -330,7 +330,7 @@ class Replicas:
                 raise CheckRefused(
                     "without digests, you must choose the state to keep: `raftctl rebuild --keep SERVER`"
                 )
-            if self.own.is_rolling(raft):
+            if self._deployment.is_rolling(raft):
                 raise CheckRefused("a deployment or a rebuild is under way; finish that first")
             if not keep:
                 return Rebuild({server_id: members[server_id]})

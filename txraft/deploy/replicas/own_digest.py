@@ -11,7 +11,7 @@ When an operator checks a machine without digests, its snapshots are hashed, and
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable
 from functools import partial
 from typing import Any
 
@@ -38,9 +38,11 @@ from txraft.deploy.replicas.digests import Digest, Digester
 from txraft.deploy.replicas.quarantine import Quarantine
 from txraft.deploy.replicas.scans import Scans
 from txraft.deploy.replicas.timed_checks import TimedChecks
+from txraft.deploy.replicas.view import DeploymentView
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.rules.snapshots import CONFIRMATION
 from txraft.deploy.tracked_state import TrackedState
+from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore
@@ -68,14 +70,6 @@ class OwnDigest:
     :ivar quick_s: the same without the time for SQL tables that can have running sums.
     :ivar uses_sums: whether the last digest has trusted those sums.
     :ivar confirmation: the result of the last check at which this server's state was unconfirmed, as with new code.
-    :ivar verified_replicas: returns the running peers whose state is known to be right.
-    :ivar is_rolling: returns whether a rollout is under way. Checks then also hash details such as the order of dicts.
-    :ivar is_switch_near: returns whether clients wait, or are about to, since the last serving server is stopping.
-    :ivar is_disputed: returns whether the peers' states may be as wrong as this server's. See `recovery.is_disputed`.
-    :ivar is_starting: returns `ReplayVerifier.is_starting`.
-    :ivar on_same_replay: called with the index of a digest from before the restart that the replay has reached.
-    :ivar on_other_replay: called when replaying the log has given a different state than before the restart.
-    :ivar on_compared: called when a check has confirmed this server's state, or has found it different.
     """
 
     def __init__(
@@ -88,6 +82,8 @@ class OwnDigest:
         timed: TimedChecks,
         scans: Scans,
         quarantine: Quarantine,
+        verifier: ReplayVerifier,
+        deployment: DeploymentView,
         on_done: Callable[[], None],
     ) -> None:
         """`on_done` is called when a hash is computed, or has failed."""
@@ -100,14 +96,8 @@ class OwnDigest:
         self.quick_s = 0.0
         self.uses_sums = False
         self.confirmation = Confirmation()
-        self.verified_replicas: Callable[[Raft], Collection[str]] = lambda raft: ()
-        self.is_rolling: Callable[[Raft], bool] = lambda raft: False
-        self.is_switch_near: Callable[[Raft], bool] = lambda raft: False
-        self.is_disputed: Callable[[Raft], bool] = lambda raft: False
-        self.is_starting: Callable[[], bool] = lambda: False
-        self.on_same_replay: Callable[[int], None] = lambda index: None
-        self.on_other_replay: Callable[[Mismatch], None] = lambda found: None
-        self.on_compared: Callable[[Raft], None] = lambda raft: None
+        self._deployment = deployment
+        self._verifier = verifier
         self._server = server
         self._clock = server.clock
         self._state = state
@@ -175,7 +165,7 @@ class OwnDigest:
             return round_.is_scan
         is_first = self._state.has_inactive_code and not self._has_scanned
         is_live = self.confirming.is_live and round_.at.index != self._state.unchecked_index
-        return (is_first or (round_.is_scan and is_live)) and not self.is_switch_near(raft)
+        return (is_first or (round_.is_scan and is_live)) and not self._deployment.is_switch_near(raft)
 
     def _has_missed(self, raft: Raft, findings: Findings) -> bool:
         """
@@ -183,7 +173,8 @@ class OwnDigest:
         crash. It has computed that state only after its restart, so it has no earlier hash of its own.
         """
         state = self._state
-        if not (self.is_starting() and state.changed_index) or self._digester.machine is None or state.unchecked_index:
+        has_replayed = self._verifier.is_starting and state.changed_index
+        if not has_replayed or self._digester.machine is None or state.unchecked_index:
             return False
         return state.unconfirmed <= Unconfirmed.DIGEST and not state.dispute and is_worth_a_digest(raft, findings)
 
@@ -210,7 +201,8 @@ class OwnDigest:
             report = self.new_report(index, problem=NO_DIGEST)
         else:
             report = self.new_report(index, method=self._digester.method)
-        self.digesting = self._digester.digest(new_bytes, machine is None or self.is_rolling(raft), scans)
+        # During a rollout, the exact digest also covers details such as the order of dicts.
+        self.digesting = self._digester.digest(new_bytes, machine is None or self._deployment.is_rolling(raft), scans)
         self.digesting.addBoth(self._digested, report, round_)
 
     def _digested(self, outcome: Digest | Failure, report: Report, round_: Round) -> None:
@@ -290,47 +282,54 @@ class OwnDigest:
         At a switch, compare a database's running sums instead of finishing its scan.
         """
         findings = self._table.last
+        is_scanning = self._scans.are_on and not self.uses_sums
         if self.is_hashing and findings is not None and (self.awaits_restore or is_abandoned(raft, findings)):
             self.forget()
             self._server.arm_flush()
-        elif findings and self.digesting and self._scans.are_on and not self.uses_sums and self.is_switch_near(raft):
+        elif findings and self.digesting and is_scanning and self._deployment.is_switch_near(raft):
             self.digesting.cancel()
             self.checked_at = self._clock.seconds()
             self._digest(raft, findings.current, scans=False)
 
-    def confirm(self, raft: Raft) -> None:
-        """Once the log has trusted peers' hashes, decide whether this state is right, and resume applying entries."""
+    def confirm(self, raft: Raft) -> bool:
+        """
+        Once the log has trusted peers' hashes, decide whether this state is right, and resume applying entries.
+
+        Return True if the state has been confirmed or found to differ. The caller must then evaluate the deployment.
+        """
         findings = self._table.last
         own = self.report
         begun = self.confirming
         if begun is None or own is None or findings is None or self.digesting:
-            return
+            return False
         # A leader doesn't wait. It holds commands back while it is unconfirmed, and so also the reports that it would
         # wait for.
         is_waiting = self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
         state = self._state
-        found = confirm(raft, findings, own, self.verified_replicas(raft), is_waiting and bool(state.unconfirmed))
+        verified = self._deployment.verified_replicas(raft)
+        found = confirm(raft, findings, own, verified, is_waiting and bool(state.unconfirmed))
         if found is None:
-            return
-        if found.result is Result.DIFFERS and self.uses_sums and not (self._has_scanned or self.is_switch_near(raft)):
+            return False
+        may_be_wrong_sum = found.result is Result.DIFFERS and self.uses_sums and not self._has_scanned
+        if may_be_wrong_sum and not self._deployment.is_switch_near(raft):
             # The snapshot may have had a wrong sum, so let the rows decide.
             self._digest(raft, findings.current, scans=True)
-            return
+            return False
         self.confirming = None
         self._server.arm_flush()
-        if own.index > state.unchecked_index and self.is_disputed(raft):
+        if own.index > state.unchecked_index and self._deployment.is_disputed(raft):
             found = Confirmation(own.index)
         self._record_differences(own, found)
         if own.index >= state.unchecked_index:
             state.unchecked_index = 0
-        if found.result is Result.DIFFERS:
+        differs = found.result is Result.DIFFERS
+        if differs:
             if not state.unconfirmed:
                 # Ask for a new check before a snapshot. It shows whether the others have the same wrong state.
                 found = attrs.evolve(found, result=Result.NO_REFERENCE)
             state.mark_unconfirmed(own.index, Unconfirmed.DIGEST)
-            self.on_compared(raft)
         if not state.unconfirmed:
-            return
+            return False
         # A replay compares at the newest check, unless a switch follows. If that was slow, it isn't worth repeating.
         is_recent = self.is_slow and not any(isinstance(entry, Activate) for _, entry in unapplied(raft))
         self.confirmation = attrs.evolve(found, is_live=begun.is_live or is_recent)
@@ -338,7 +337,6 @@ class OwnDigest:
             state.mark_equal(raft.applied_index)
         if found.result is Result.EQUAL:
             state.confirm(raft.applied_index)
-            self.on_compared(raft)
             if self._snapshots.is_due:
                 self._snapshots.begin(CONFIRMATION)
         elif found.is_equal:
@@ -347,6 +345,7 @@ class OwnDigest:
         else:
             parts = found.parts or msgspec.UNSET
             self.report = self.new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
+        return differs or found.result is Result.EQUAL
 
     def _record_differences(self, own: Report, found: Confirmation) -> None:
         """
@@ -356,11 +355,11 @@ class OwnDigest:
         state = self._state
         is_replay = own.index == state.unchecked_index and state.unconfirmed <= Unconfirmed.DIGEST and not own.problem
         if is_replay and found.is_equal:
-            self.on_same_replay(own.index)
+            self._verifier.record_verified(own.index)
         earlier = [each for each in self._earlier if each.index == own.index]
         mismatch = Mismatch(False, state.origin + 1, own.index, found.parts or differing_parts(own, earlier))
         if is_replay and (differing_parts(own, earlier) if earlier else found.parts):
-            self.on_other_replay(mismatch)
+            self._verifier.record_own_mismatch(mismatch)
         # Without a call since the snapshot, nothing was replayed. The machine hashes in another way.
         if found.result is Result.DIFFERS and state.changed_index and state.other_state is None:
             state.other_state = mismatch

@@ -33,6 +33,7 @@ from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.snapshot_hash import SnapshotHash, SnapshotHasher
+from txraft.deploy.replicas.view import DeploymentView
 from txraft.deploy.rules.snapshots import REPORTED_AS, STOPPING, TIMED_CHECK
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
@@ -75,7 +76,6 @@ class TimedChecks:
     check*, an entry at which each server takes a snapshot and hashes it.
 
     :ivar sleep: the function with which a child process delays its snapshot; `time.sleep` by default.
-    :ivar has_standby: returns whether a peer lacks the active code, or needs a snapshot after running other code.
     :ivar is_found: whether the newest snapshot was a timed one at the start.
     """
 
@@ -85,17 +85,16 @@ class TimedChecks:
         state: TrackedState,
         snapshots: SnapshotKeeper,
         digester: Digester,
-        is_rolling: Callable[[Raft], bool],
+        deployment: DeploymentView,
     ) -> None:
         self.sleep: Callable[[float], None] = time.sleep
-        self.has_standby: Callable[[Raft], bool] = lambda raft: False
         self.is_found = False
         self._server = server
         self._clock = server.clock
         self._state = state
         self._snapshots = snapshots
         self._digester = digester
-        self._is_rolling = is_rolling
+        self._deployment = deployment
         self._replayed = 0, 0
         """The term and the index of the last entry that the log had at the start."""
         self._checked_index = 0
@@ -174,7 +173,7 @@ class TimedChecks:
             return 0
         is_due = now >= max(self._due_at, self._checked_at + pause_s)
         repetition = findings.next_attempt if findings else 0
-        attempt = repetition if repetition and not self._is_rolling(raft) else int(is_due)
+        attempt = repetition if repetition and not self._deployment.is_rolling(raft) else int(is_due)
         may_check = self._state.is_trusted and not self._is_stopping
         return attempt if attempt and may_check and not self.awaits_peer(raft) else 0
 
@@ -184,11 +183,11 @@ class TimedChecks:
         if own is None or own.problem not in (BESIDE_STANDBY, CHECKS_PAUSED):
             return False
         # Later commands have their own timer, which gives replayed ones more time.
-        return self._state.changed_index <= self._snapshots.newest_index and not self._is_rolling(raft)
+        return self._state.changed_index <= self._snapshots.newest_index and not self._deployment.is_rolling(raft)
 
     def awaits_peer(self, raft: Raft) -> bool:
         """Return whether timed checks must wait for a peer that has the active code, but can't answer clients."""
-        return self._is_rolling(raft) and not self.has_standby(raft)
+        return self._deployment.is_rolling(raft) and not self._deployment.has_standby(raft)
 
     # -- at a check
 
@@ -209,7 +208,7 @@ class TimedChecks:
             return succeed({"problem": obstacle})
         done: Deferred[Fields | None] = Deferred()
         taking = self._take(raft, _delay_s(round_.check, raft.server_id))
-        if self._is_rolling(raft):
+        if self._deployment.is_rolling(raft):
             taking.addCallback(_without_hashes)
         taking.addCallback(done.callback)
         return done

@@ -43,6 +43,8 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar is_on_probation: see `txraft.deploy.probation`. None: the sender runs a release before 0.10.
     :ivar is_hashing: the sender is computing a slow digest, so its peers keep waiting for its report.
     :ivar is_restoring: the sender has stored a snapshot with the last command, and is confirmed once it has read it.
+    :ivar needs_rebuild_entry: the sender lets a snapshot repair its state only after a `Rebuild` entry. It isn't sent:
+        `decode_status` sets it for txraft 0.4.
     """
 
     code: CodeId
@@ -65,11 +67,7 @@ class DeploymentStatus(Struct, frozen=True):
     is_on_probation: bool | None = None
     is_hashing: bool = False
     is_restoring: bool = False
-
-    @property
-    def is_of_0_4(self) -> bool:
-        """Whether the sender runs txraft 0.4, which lets a snapshot repair its state only after a `Rebuild` entry."""
-        return self.code.libraries is None
+    needs_rebuild_entry: bool = False
 
 
 class _Sent(Struct, omit_defaults=True):
@@ -109,6 +107,7 @@ def encode_status(status: DeploymentStatus) -> bytes:
     """Encode a deployment status for peers. In a report, these bytes follow the prefix of `ReportKind.DEPLOYMENT`."""
     fields = asdict(status)
     code = asdict(fields.pop("code"))
+    del fields["needs_rebuild_entry"]
     return msgpack.encode(_Sent(**fields, **code))
 
 
@@ -116,7 +115,7 @@ def decode_status(data: bytes) -> DeploymentStatus:
     """Return the status that a server of any release has sent. :raises msgspec.DecodeError: it is damaged."""
     fields = asdict(_decoder.decode(data))
     code = CodeId(*map(fields.pop, CodeId.__struct_fields__))
-    return DeploymentStatus(code, **fields)
+    return DeploymentStatus(code, **fields, needs_rebuild_entry=code.libraries is None)
 
 
 def serving(statuses: Iterable[tuple[str, DeploymentStatus]]) -> list[str]:

@@ -13,7 +13,6 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import NamedTuple
 
-from txraft.core.quorum import is_quorum
 from txraft.deploy.replicas.confirmation import Result
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
 from txraft.deploy.rules.peer_codes import has_majority, is_active, is_alike, is_served, majority
@@ -47,7 +46,7 @@ class May(NamedTuple):
     """
     What a server is allowed to do in one stage of a deployment.
 
-    :ivar serve: give results to its clients. For queries during a hand-over, see `Shutdown.answers_queries`.
+    :ivar serve: give results to its clients. For queries during a hand-over, see `HandOver.answers_queries`.
     :ivar append: as the leader, append commands, and entries that compare the replicas.
     :ivar count_time: as the leader, advance the replicated clock, so that the state machine's timers fire.
     :ivar lead: receive a leadership transfer, and stay the leader.
@@ -156,7 +155,7 @@ class Help(NamedTuple):
 
     :ivar snapshots: the followers to send a snapshot to, each with the log index that the snapshot must include.
     :ivar checks: whether to compare the replicas' states soon.
-    :ivar rebuilds: the followers on txraft 0.4, which accept such a snapshot only after a `Rebuild` entry orders it.
+    :ivar rebuilds: the followers that accept such a snapshot only after a `Rebuild` entry orders it.
     """
 
     snapshots: dict[str, int]
@@ -183,7 +182,7 @@ def help_of(facts: Facts, changed_index: int, snapshot_index: int = 0) -> Help:
     return Help(
         {name: max(each.wanted_index, least_index) for name, each in needy.items() if each.wanted_index},
         is_serving and not facts.is_copying and any(each.wants == CHECK for each in others.values()),
-        [name for name, each in needy.items() if is_serving and each.is_of_0_4 and each.wants == SNAPSHOT],
+        [name for name, each in needy.items() if is_serving and each.needs_rebuild_entry and each.wants == SNAPSHOT],
     )
 
 
@@ -231,68 +230,7 @@ def takes_snapshot(facts: Facts, request: str) -> bool:
     return request == SNAPSHOT or (bool(facts.unconfirmed) and is_stuck and not is_disputed(facts))
 
 
-# -- a server that stops or is removed
-
-HAND_OVER_S = 15.0
-"""How long the last server with the active code waits for a comparison, or for a transfer that doesn't advance."""
-
-
-class Leaving(Enum):
-    """When a server that is asked to stop may give up the leadership."""
-
-    NOW = auto()
-    SOON = auto()
-    """After a moment. Another server with the active code may stop, too, and the last must pass its state on."""
-    NOT_YET = auto()
-    """The server must pass its state on, but has lost the leadership. The others will let it lead again."""
-    HAND_OVER = auto()
-    """When another voter has a confirmed state, since this is the last one with the active code."""
-
-
-def leaving_of(facts: Facts) -> Leaving:
-    """Return when this stopping server may exit. The last server with the old code must first pass its state on."""
-    if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
-        return Leaving.NOW
-    if facts.leader_id == facts.server_id:
-        return Leaving.SOON if is_served(facts) else Leaving.HAND_OVER
-    can_lead = facts.membership.is_voter(facts.server_id) and is_quorum(
-        facts.membership, [facts.server_id, *facts.staying]
-    )
-    return Leaving.NOT_YET if can_lead and not facts.has_verified_replica else Leaving.SOON
-
-
-def prefers_copy(facts: Facts, check_s: float, differing: Collection[str], is_mostly_attributes: bool) -> bool:
-    """
-    Return whether the last server with the old code sends its snapshot at once, instead of beginning a slow check.
-
-    :param check_s: how long that check would take.
-    :param differing: the servers whose last report has said that their code computes another state.
-    :param is_mostly_attributes: whether a typed class's attributes are most of the state. A rollout's check hashes them
-        twice, which costs about as much as a copy, and may be in vain. But a supervisor may cut a copy short, so a
-        standby must be able to replay instead.
-    """
-    all_differ = all(each.differs or name in differing for name, each in facts.staying.items())
-    can_replay = any(each.has_copy for each in facts.staying.values())
-    return all_differ or check_s > HAND_OVER_S or (is_mostly_attributes and can_replay)
-
-
-def has_successor(facts: Facts, caught_up: Collection[str], snapshot_index: int = 0) -> bool:
-    """
-    Return whether the last server with the old code may stop: a voter in `caught_up` has the same state by now.
-
-    :param snapshot_index: an entry that this voter's snapshot must include, so that a stale status doesn't count.
-    """
-    confirmed = [each for name, each in facts.staying.items() if each.is_confirmed and name in caught_up]
-    return any(each.served_index >= snapshot_index for each in confirmed)
-
-
-def is_hand_over_impossible(facts: Facts) -> bool:
-    """
-    Return whether the stopping leader can't pass its state on to any voter, so that waiting is useless.
-
-    That happens if all remaining voters have diverged and run txraft 0.4, which accepts no snapshot in that case.
-    """
-    return all(each.differs and each.is_of_0_4 for each in facts.staying.values())
+# -- a server that is removed
 
 
 def last_with_active_code(facts: Facts, ending: Collection[str]) -> list[str]:

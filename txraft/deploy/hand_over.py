@@ -1,0 +1,411 @@
+"""
+The hand-over: how the last server with the old code passes its state on before it stops.
+
+During a rollout, the servers with new code are on standby, and their states are unconfirmed. If the last server with
+the old code simply exited, they would have to replay the log with the source archive while clients wait. So at SIGTERM,
+that server holds commands back and keeps leading until it has a *successor*: a voter whose state is confirmed to be
+the same as its own. It either compares the states by a check, or copies its own by a final snapshot. It starts with the
+method that `prefers_copy` chooses, and tries the other one if that fails.
+
+| state                 | commands | queries | ends when                              | next state                     |
+|-----------------------|----------|---------|----------------------------------------|--------------------------------|
+| RUNNING               | served   | served  | SIGTERM arrives                        | WAITING_FOR_PEERS              |
+| WAITING_FOR_PEERS     | served   | served  | it leads, as the last with this code   | COMPARING or PREPARING_COPY    |
+|                       |          |         | it isn't needed, or after 15 s         | ORDINARY_STOP                  |
+| COMPARING             | held     | served  | 15 s have passed since SIGTERM         | APPLYING, or *copy failed*     |
+| PREPARING_COPY        | held     | served  | immediately                            | APPLYING, or *copy failed*     |
+| APPLYING              | held     | served  | all accepted entries are applied       | SAVING                         |
+|                       |          |         | after 15 s                             | *copy failed*                  |
+| SAVING                | held     | served  | the final snapshot is written          | SENDING                        |
+|                       |          |         | it couldn't be written                 | *copy failed*                  |
+| SENDING               | held     | served  | no transfer has started after 1 s      | *copy failed*                  |
+|                       |          |         | no voter has the snapshot after 5 s    | SENDING_AND_COMPARING          |
+|                       |          |         | no transfer has advanced for 15 s      | LEAVING                        |
+| SENDING_AND_COMPARING | held     | served  | nothing has advanced for 15 s          | LEAVING                        |
+| COMPARING_INSTEAD     | held     | served  | after 15 s                             | LEAVING                        |
+| LEAVING               | refused  | refused | (final)                                |                                |
+| ORDINARY_STOP         | served   | served  | (final)                                |                                |
+
+*Copy failed* leads to COMPARING_INSTEAD, or to LEAVING if the server has already compared. In addition, every state
+that holds commands ends in LEAVING as soon as there is a successor, or when 75 s have passed since SIGTERM. Only a
+typed class has its queries served while commands are held, because a plugin's queries share a queue with its commands.
+
+In a final state, the stop continues as on any server. `RaftNode.leave` transfers leadership, and the new leader
+activates its code. A plugin's held calls are forwarded to that leader (`plugin_relay`), while other clients retry
+there. Then the ports close, the node drains, `stopping` saves the state, and the process exits. Without a successor,
+the standbys recover as they do after a crash (`rules.recovery`).
+
+To add a state or a timeout, change `next_state`, which decides all transitions and has no side effects. Its inputs are
+collected in `HandOver._observe`, and whatever must happen once per state belongs in `HandOver._enter`.
+"""
+
+from __future__ import annotations
+
+import math
+from collections.abc import Callable, Collection, Coroutine, Mapping
+from enum import Enum, auto
+from typing import TYPE_CHECKING, Any, NamedTuple
+
+from twisted.internet.defer import Deferred
+from twisted.internet.task import deferLater
+from twisted.logger import Logger
+
+from txraft.core.leader import Leader
+from txraft.core.quorum import is_quorum
+from txraft.core.raft import Raft
+from txraft.deploy import texts
+from txraft.deploy.replicas.confirmation import SLOW_CHECK_S
+from txraft.deploy.rules.facts import Facts
+from txraft.deploy.rules.own_code import lacks_evidence
+from txraft.deploy.rules.peer_codes import is_alike, is_served
+from txraft.deploy.rules.snapshots import CLEAN_STOP
+from txraft.deploy.tracked_state import TrackedState
+from txraft.node.local_server import LocalServer
+from txraft.node.snapshots.keeper import SnapshotKeeper
+
+if TYPE_CHECKING:
+    from txraft.deploy.deployments import Deployments
+
+_log = Logger("txraft.node.deployments.stopping")
+_deployment_log = Logger("txraft.node.deployments.deployments.Deployments")
+
+
+class State(Enum):
+    """How far a server's clean stop has come. See the table above. No state of a hand-over is entered twice."""
+
+    RUNNING = auto()
+    WAITING_FOR_PEERS = auto()
+    """The server finds out whether it must hand over, which depends on which of its peers are stopping, too."""
+    COMPARING = auto()
+    """All servers hash their states at a check. A standby with an equal digest is confirmed."""
+    PREPARING_COPY = auto()
+    """A copy is preferred, unless a standby is already confirmed or something prevents the final snapshot."""
+    APPLYING = auto()
+    """The server applies its remaining entries. From now on, it also refuses the commands that peers forward."""
+    SAVING = auto()
+    SENDING = auto()
+    """The final snapshot is offered to the standbys (`switch.help_of`). A standby is confirmed once it restores it."""
+    SENDING_AND_COMPARING = auto()
+    COMPARING_INSTEAD = auto()
+    LEAVING = auto()
+    ORDINARY_STOP = auto()
+    """There is nothing to hand over. The server keeps serving until it drains."""
+
+
+# -- the transitions
+
+HAND_OVER_S = 15.0
+"""The timeout for a comparison, for applying the remaining entries, and for a transfer that doesn't advance."""
+
+OFFER_S = 1.0
+"""How long the transfer of the final snapshot may take to start."""
+
+SLOW_LINK_S = 5.0
+"""If no voter has that snapshot after this time, a comparison may be quicker after all."""
+
+LONGEST_WAIT_S = 75.0
+"""A server waits for no peer beyond this time after SIGTERM. The shipped manifests allow 90 s for the whole stop."""
+
+
+class Observed(NamedTuple):
+    """
+    What a stopping server observes in one tick.
+
+    :ivar may_leave: there is a successor, or none is needed.
+    :ivar must_hand_over: this server leads, and no other voter with the active code stays.
+    :ivar prefers_copy: see the function of that name.
+    :ivar may_snapshot: no obstacle prevents the final snapshot.
+    :ivar is_idle: all entries that this server has accepted are applied.
+    :ivar is_saved: whether the final snapshot was written successfully; None until that is known.
+    :ivar progress_at: when a voter last came closer to having this server's state; minus infinity if none has.
+    :ivar may_outrun_copy: no voter has the final snapshot yet, and a check would fit into `HAND_OVER_S`.
+    """
+
+    may_leave: bool = False
+    must_hand_over: bool = False
+    prefers_copy: bool = False
+    may_snapshot: bool = True
+    is_idle: bool = False
+    is_saved: bool | None = None
+    progress_at: float = -math.inf
+    may_outrun_copy: bool = False
+
+
+def next_state(state: State, entered_at: Mapping[State, float], seen: Observed, now: float) -> State:
+    """Return the state that follows `state`, or `state` itself. `entered_at` has the start of each state so far."""
+    signalled_at = entered_at[State.WAITING_FOR_PEERS]
+    has_compared = State.COMPARING in entered_at
+    copy_failed = State.LEAVING if has_compared else State.COMPARING_INSTEAD
+    start_copy = State.APPLYING if seen.may_snapshot else copy_failed
+
+    def has_expired(since: float, timeout_s: float = HAND_OVER_S) -> bool:
+        return now >= min(since + timeout_s, signalled_at + LONGEST_WAIT_S)
+
+    match state:
+        case State.WAITING_FOR_PEERS if seen.must_hand_over:
+            return State.PREPARING_COPY if seen.prefers_copy else State.COMPARING
+        case State.WAITING_FOR_PEERS:
+            return State.ORDINARY_STOP if seen.may_leave or has_expired(signalled_at) else state
+        case _ if seen.may_leave:
+            return State.LEAVING
+        case State.COMPARING if has_expired(signalled_at):
+            return start_copy
+        case State.PREPARING_COPY:
+            return start_copy
+        case State.APPLYING if seen.is_idle:
+            return State.SAVING
+        case State.APPLYING if has_expired(entered_at[state]):
+            return copy_failed
+        case State.SAVING if seen.is_saved:
+            return State.SENDING
+        case State.SAVING if seen.is_saved is False or has_expired(math.inf):
+            return copy_failed
+        case State.SENDING if has_expired(entered_at[state], OFFER_S) and has_expired(seen.progress_at):
+            return State.LEAVING if seen.progress_at >= signalled_at else copy_failed
+        case State.SENDING if seen.may_outrun_copy and not has_compared and has_expired(entered_at[state], SLOW_LINK_S):
+            return State.SENDING_AND_COMPARING
+        case State.SENDING_AND_COMPARING if has_expired(max(entered_at[state], seen.progress_at)):
+            return State.LEAVING if seen.progress_at >= signalled_at else copy_failed
+        case State.COMPARING_INSTEAD if has_expired(entered_at[state]):
+            return State.LEAVING
+    return state
+
+
+class Duty(Enum):
+    """What a stopping server owes to its cluster before it may give up leadership."""
+
+    NONE = auto()
+    WAIT_BRIEFLY = auto()
+    """Wait two heartbeats. The other servers with the active code may be stopping too, and one must hand over."""
+    REGAIN_LEADERSHIP = auto()
+    """It must hand over, but doesn't lead. The standbys will transfer leadership back to it."""
+    HAND_OVER = auto()
+
+
+def duty_of(facts: Facts) -> Duty:
+    """Return whether this stopping server must pass its state on, as the last voter with the active code."""
+    if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
+        return Duty.NONE
+    if facts.leader_id == facts.server_id:
+        return Duty.WAIT_BRIEFLY if is_served(facts) else Duty.HAND_OVER
+    can_lead = facts.membership.is_voter(facts.server_id) and is_quorum(
+        facts.membership, [facts.server_id, *facts.staying]
+    )
+    return Duty.REGAIN_LEADERSHIP if can_lead and not facts.has_verified_replica else Duty.WAIT_BRIEFLY
+
+
+def prefers_copy(facts: Facts, check_s: float, differing: Collection[str], is_mostly_attributes: bool) -> bool:
+    """
+    Return whether to send a snapshot immediately, instead of starting a slow check.
+
+    :param check_s: how long that check would take.
+    :param differing: the servers whose last report said that their code computes a different state.
+    :param is_mostly_attributes: whether a typed class's attributes are most of the state. A rollout's check hashes them
+        twice, which costs about as much as a copy, and may confirm nothing. But a supervisor may cut a copy short, so a
+        standby must be able to replay instead.
+    """
+    all_differ = all(each.differs or name in differing for name, each in facts.staying.items())
+    can_replay = any(each.has_copy for each in facts.staying.values())
+    return all_differ or check_s > HAND_OVER_S or (is_mostly_attributes and can_replay)
+
+
+def has_successor(facts: Facts, caught_up: Collection[str], snapshot_index: int = 0) -> bool:
+    """
+    Return whether a voter in `caught_up` is confirmed to have this server's state.
+
+    :param snapshot_index: an entry that this voter's snapshot must include, so that a stale status doesn't count.
+    """
+    confirmed = [each for name, each in facts.staying.items() if each.is_confirmed and name in caught_up]
+    return any(each.served_index >= snapshot_index for each in confirmed)
+
+
+# -- running the state machine
+
+TakeSnapshot = Callable[[Raft], Coroutine[Any, Any, bool]]
+
+
+class HandOver:
+    """
+    Takes a stopping server through the states. Other components read the properties, and store no copy of them.
+
+    :ivar state: the current state, which is the last key of `_entered_at` from the signal on.
+    """
+
+    def __init__(
+        self,
+        server: LocalServer,
+        tracked: TrackedState,
+        snapshots: SnapshotKeeper,
+        deployments: Deployments,
+        has_unappended: Callable[[], bool],
+    ) -> None:
+        self.state = State.RUNNING
+        self._server = server
+        self._tracked = tracked
+        self._snapshots = snapshots
+        self._deployments = deployments
+        self._replicas = deployments.replicas
+        self._has_unappended = has_unappended
+        self._entered_at: dict[State, float] = {}
+        self._readable_index = math.inf
+        """Queries may see entries up to this one, which the stop has recorded as the last served entry."""
+        self._is_saved: bool | None = None
+        self._restoring_at = -math.inf
+
+    @property
+    def is_leaving(self) -> bool:
+        """Whether this server's stop has started."""
+        return self.state is not State.RUNNING
+
+    @property
+    def is_handing_over(self) -> bool:
+        """Whether this server has stopped taking commands, so that a successor can reach the same state."""
+        return self.state not in (State.RUNNING, State.WAITING_FOR_PEERS, State.ORDINARY_STOP)
+
+    @property
+    def is_copying(self) -> bool:
+        """Whether the last chosen method is a copy. No periodic check starts then, since it would compete for CPU."""
+        entered = self._entered_at
+        return (State.PREPARING_COPY in entered or State.APPLYING in entered) and State.COMPARING_INSTEAD not in entered
+
+    @property
+    def answers_queries(self) -> bool:
+        """Whether queries are served although commands are held."""
+        tracked = self._tracked
+        is_readable = max(tracked.origin, tracked.changed_index) <= self._readable_index
+        return tracked.extras.running_class is not None and is_readable and self.state is not State.LEAVING
+
+    async def run(self, take_final_snapshot: TakeSnapshot) -> None:
+        """Start the stop, and return in a final state. This never fails."""
+        if self.state in (State.RUNNING, State.ORDINARY_STOP):
+            self.state = State.WAITING_FOR_PEERS
+            self._entered_at = {self.state: self._server.clock.seconds()}
+        while (raft := self._server.live) is not None and self.state not in (State.LEAVING, State.ORDINARY_STOP):
+            seen = self._observe(raft)
+            state = next_state(self.state, self._entered_at, seen, self._server.clock.seconds())
+            if state is self.state:
+                await deferLater(self._server.clock, self._server.settings.tick_s)
+            else:
+                self._enter(state, raft, seen, take_final_snapshot)
+
+    def skip(self) -> None:
+        """Record that the node is stopping without a hand-over, since `RaftNode.leave` wasn't called."""
+        if self.state is State.RUNNING:
+            self.state = State.ORDINARY_STOP
+
+    def _enter(self, state: State, raft: Raft, seen: Observed, take_final_snapshot: TakeSnapshot) -> None:
+        """Change to `state`, and perform its entry action."""
+        self.state = state
+        self._entered_at[state] = self._server.clock.seconds()
+        match state:
+            case State.COMPARING | State.PREPARING_COPY:
+                _deployment_log.info(texts.LAST_OLD_SERVER)
+                self._deployments.evaluate(raft)
+            case State.APPLYING:
+                _log.info("this server sends its snapshot to the standbys; commands wait until one has restored it")
+                self._server.has_final_state = True
+            case State.SAVING:
+                self._replicas.own.end_digest()
+                self._readable_index = raft.applied_index
+                Deferred.fromCoroutine(take_final_snapshot(raft)).addBoth(self._on_saved)
+            case State.SENDING_AND_COMPARING:
+                _log.info("the snapshot travels slowly, so this server also compares the states")
+                self._replicas.append_check(raft).addErrback(lambda _: None)
+            case State.COMPARING_INSTEAD:
+                _log.warn("no standby has got a snapshot, so this server compares the states instead")
+            case State.LEAVING:
+                if not seen.may_leave:
+                    _log.warn(texts.NO_SUCCESSOR)
+                elif self._server.refuses_commands and isinstance(raft.role, Leader) and raft.role.may_append:
+                    # A successor on txraft 0.10 wouldn't append this check. That of a plugin must follow the switch.
+                    self._replicas.check_copied_state(raft.role)
+                self._deployments.evaluate(raft)
+
+    def _on_saved(self, outcome: object) -> None:
+        self._is_saved = outcome is True
+
+    # -- observing
+
+    def _observe(self, raft: Raft) -> Observed:
+        """Tell the peers that this server is stopping, and collect the inputs of `next_state`."""
+        if self._tracked.sessions.comparisons.code is None:
+            return Observed(may_leave=True)
+        deployments = self._deployments
+        facts = deployments.facts(raft)
+        deployments.statuses.tell(raft, deployments.status(raft, facts))
+        duty = duty_of(facts)
+        return Observed(
+            may_leave=self._may_leave(raft, facts, duty),
+            must_hand_over=duty is Duty.HAND_OVER,
+            prefers_copy=self._prefers_copy(facts),
+            may_snapshot=not self._snapshots.first_of(CLEAN_STOP.obstacles_to_begin, raft),
+            is_idle=self._is_idle(raft),
+            is_saved=self._is_saved,
+            progress_at=self._progress_at(facts) if State.SENDING in self._entered_at else -math.inf,
+            may_outrun_copy=self._replicas.check_s <= HAND_OVER_S and not self._voters_with_snapshot(raft),
+        )
+
+    def _may_leave(self, raft: Raft, facts: Facts, duty: Duty) -> bool:
+        if duty is Duty.NONE:
+            return not (self.is_handing_over and facts.is_trusted and self._has_silent_peer(raft, facts))
+        if duty is Duty.WAIT_BRIEFLY:
+            waits_until = self._entered_at[State.WAITING_FOR_PEERS] + 2 * self._server.settings.heartbeat_rate / 1000
+            return self._server.clock.seconds() >= waits_until
+        return duty is Duty.HAND_OVER and self.is_handing_over and self._seek_successor(raft, facts)
+
+    def _has_silent_peer(self, raft: Raft, facts: Facts) -> bool:
+        """
+        Return whether a peer is probably up although its status has expired.
+
+        A restore can block a standby until its link drops, and all statuses expire while this server stalls.
+        """
+        expected = [*self._deployments.statuses.connected(), *self._voters_with_snapshot(raft)]
+        return any(each not in facts.others for each in expected)
+
+    def _seek_successor(self, raft: Raft, facts: Facts) -> bool:
+        """Return whether there is a successor, or can never be one. While comparing, this also proposes the check."""
+        compares = not (self.is_copying or lacks_evidence(facts.active))
+        ready = raft.leader().successors()
+        if self._is_idle(raft) and (not compares or self._avoids_check(facts)):
+            changed_index = self._tracked.changed_index
+            compared = {each.server_id for each in self._replicas.digests_after(changed_index)}
+            if has_successor(facts, ready, changed_index) or has_successor(facts, compared & {*ready}):
+                return True
+        if not (compares and self._replicas.check_at_once(raft)):
+            return False
+        if all(each.differs and each.needs_rebuild_entry for each in facts.staying.values()):
+            # Such a server accepts no snapshot once its state has differed, so waiting is useless.
+            _deployment_log.warn(texts.LAST_CONFIRMED_STATE)
+            return True
+        return has_successor(facts, ready)
+
+    def _prefers_copy(self, facts: Facts) -> bool:
+        findings = self._tracked.sessions.comparisons.last
+        if findings is None or not self._avoids_check(facts):
+            return False
+        extras = self._tracked.extras
+        database_bytes = extras.txraft_files.used_bytes if extras.txraft_files else 0
+        is_attributes = extras.running_class is not None and 2 * database_bytes <= self._snapshots.newest_size
+        return prefers_copy(facts, self._replicas.check_s, findings.changed, is_attributes)
+
+    def _avoids_check(self, facts: Facts) -> bool:
+        """Return whether a check is slow, and isn't needed to decide which of several differing states is right."""
+        findings = self._tracked.sessions.comparisons.last
+        has_alarm = findings is not None and findings.has_difference
+        return self._replicas.check_s > SLOW_CHECK_S and not (has_alarm or lacks_evidence(facts.active))
+
+    def _is_idle(self, raft: Raft) -> bool:
+        return raft.applied_index == raft.log.last_index and not self._has_unappended()
+
+    def _voters_with_snapshot(self, raft: Raft) -> list[str]:
+        """During a copy, return the voters that have stored all of the final snapshot."""
+        reached = self._replicas.quarantine.sender.reached if self.is_copying else {}
+        voters = filter(raft.membership.is_voter, reached)
+        return [name for name in voters if reached[name].includes(self._tracked.changed_index)]
+
+    def _progress_at(self, facts: Facts) -> float:
+        if self.answers_queries and any(each.is_restoring for each in facts.staying.values()):
+            # A restore counts as progress, because only this server can answer queries until it has ended.
+            self._restoring_at = self._server.clock.seconds()
+        reached = self._replicas.quarantine.sender.reached.items()
+        return max([self._restoring_at, *(each.at for name, each in reached if facts.membership.is_voter(name))])
