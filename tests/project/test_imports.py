@@ -34,7 +34,8 @@ RULES = {
     "formats": "_proto core.log core.machine_id core.messages core.snapshot errors seams",
     "formats.framing": "",
     "sessions": "compat.moved core.levels core.quorum errors",
-    "storage": "core.cluster_id core.log core.machine_id core.messages core.snapshot errors formats seams util",
+    "storage": "core.cluster_id core.levels core.log core.machine_id core.messages core.snapshot errors formats seams "
+    "util",
     "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
     "net.lookups": "util.green",

@@ -10,7 +10,7 @@ from twisted.logger import Logger
 
 from txraft.core.change import Change
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
+from txraft.core.levels import Feature, Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
@@ -43,7 +43,7 @@ from txraft.sessions.comparisons import NoActiveCode, encode
 IDLE_POLL_S = 0.1
 """While all servers serve, a server evaluates the rules at this interval, and whenever a status arrives."""
 
-_LEVELS = [each for each in reversed(Level) if Level.V0_4 <= each <= Level.V0_8]
+_LEVELS = [each for each in reversed(Level) if Feature.ACTIVE_CODE <= each <= Feature.TIMED_CHECKS]
 """The feature levels that matter to deployments. Recording a later one would keep earlier releases out for nothing."""
 
 _log = Logger("txraft.node.deployments.deployments.Deployments")
@@ -340,7 +340,7 @@ class Deployments:
         Call this when the Raft role changes. `Protection.on_applied` decides when applied entries need it.
         """
         if self._table.no_code is not None:
-            self._upgrades.found(Level.V0_7)
+            self._upgrades.found(Feature.PROTECTED_PLUGINS)
         if self.is_enabled:
             self._due_at = 0.0
             self._check_tentative(raft)
@@ -463,7 +463,7 @@ class Deployments:
             facts.code.fingerprint,
             state.code.as_named(facts.code.fingerprint).modules if state.code else {},
             first_index,
-            dict(state.extras.class_versions) if facts.level >= Level.V0_5 else None,
+            dict(state.extras.class_versions) if facts.all_know(Feature.VERSIONS_WITH_CODE) else None,
             facts.code.libraries if recording.records_libraries(facts) else None,
             *recording.hashes_to_record(facts),
             keeps_writes=recovery.keeps_writes(facts),

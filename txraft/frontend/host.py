@@ -12,7 +12,7 @@ from twisted.internet.threads import deferToThreadPool
 
 import txraft.node
 from txraft import reason_codes
-from txraft.core.levels import CURRENT, Level
+from txraft.core.levels import CURRENT, Feature
 from txraft.errors import FatalError, NotLeader, Refusal
 from txraft.frontend.connection import Connection, ConnectionFactory, ConnectionLimits
 from txraft.frontend.logins import Logins
@@ -266,7 +266,7 @@ class Host(MultiService):
     def takes_packs(self) -> bool:
         """Whether the calls of a typed machine may travel in packs. All members have txraft 0.4 then, for good."""
         # Not `all_know`: the state already keeps release 0.3 out, so no leader has to check a forwarded pack.
-        return self._node.upgrades.active_level >= Level.V0_4
+        return self._node.upgrades.active_level >= Feature.CALL_PACKS
 
     def memory_bytes(self) -> tuple[int, int]:
         """Return how much memory this process uses now, and how much it has used at most."""

@@ -29,7 +29,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 import txraft.node
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.errors import UserRefused
 from txraft.sessions.passwords import MAX_PASSWORD_BYTES, PasswordHash
 from txraft.sessions.users import ChangeKind, User, UserChange
@@ -316,9 +316,9 @@ class Logins:
         if refusal:
             raise UserRefused(refusal)
         upgrades = self._node.upgrades
-        outdated = [] if self._users.is_used else upgrades.behind(Level.V0_2)
-        if change.may_run_scripts is not None and not upgrades.all_know(Level.V0_3):
-            outdated = upgrades.behind(Level.V0_3)
+        outdated = [] if self._users.is_used else upgrades.behind(Feature.USERS)
+        if change.may_run_scripts is not None and not upgrades.all_know(Feature.SCRIPT_PERMISSION):
+            outdated = upgrades.behind(Feature.SCRIPT_PERMISSION)
         if outdated:
             raise UserRefused(
                 f"{', '.join(outdated)} must first run this version of txraft; upgrade or start these servers, or "

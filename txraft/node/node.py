@@ -23,7 +23,7 @@ from txraft.compat.defaults import LogStoreDefaults, TransportDefaults, with_def
 from txraft.compat.moved import also_has_names_of
 from txraft.core.change import Change, newcomers
 from txraft.core.errors import TwoHistories
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
@@ -340,7 +340,7 @@ class Node(Service):
     def open_session(self, forward: bool = True) -> Deferred[Session]:
         """Open a session, in which a command can be repeated safely. Fails like `propose`."""
         settings = self.settings
-        is_checked = self.upgrades.all_know(Level.V0_3)
+        is_checked = self.upgrades.all_know(Feature.CHECKED_SESSIONS)
         opening = Opening(self._rng.getrandbits(32), settings.max_sessions, settings.max_session_answers, is_checked)
         opened = self.propose_session_entries([opening.encode()], 0, forward)
         return opened.addCallback(lambda ids: Session(self.propose_in_session, ids[0]))

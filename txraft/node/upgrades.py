@@ -12,7 +12,7 @@ from __future__ import annotations
 from typing import Any
 
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
+from txraft.core.levels import Feature, Level
 from txraft.core.log import EntryKind
 from txraft.core.machine_id import machine_name, machine_version
 from txraft.core.raft import Raft
@@ -38,7 +38,7 @@ class Upgrades:
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
         # The machine names the newest level that matters to it. Otherwise, a typed machine would append an upgrade for
         # each new level.
-        self._machine_levels = Level(self._extras.newest_level), Level.V0_3
+        self._machine_levels = Level(self._extras.newest_level), Feature.EXACT_TYPED_STATE
         self.switching = self._extras.switching
         self._transport = server.transport
         self._token_floor = TokenFloor(server, self._extras)
@@ -56,7 +56,7 @@ class Upgrades:
         if self._server.is_recovering:
             # A server of release 0.3 would stop at the entry of `TokenFloor`, so keep it out. This server is the only
             # voter, so no member is affected.
-            self.found(Level.V0_4)
+            self.found(Feature.TOKEN_FLOOR)
 
     @property
     def active_level(self) -> Level:
@@ -64,8 +64,8 @@ class Upgrades:
         raft = self._server.raft
         if raft is None:
             return Level.V0_1
-        of_log = Level.V0_3 if raft.log.chain.last else Level.V0_2 if raft.elapsed_ms else Level.V0_1
-        return max(self._server.found_level, of_log)
+        of_time = Feature.ELAPSED_TIME if raft.elapsed_ms else Level.V0_1
+        return max(self._server.found_level, Feature.LOG_CHECKSUMS if raft.log.chain.last else of_time)
 
     def found(self, level: Level) -> None:
         """Record that the cluster already uses the features of release `level`, as its state shows."""
@@ -96,12 +96,12 @@ class Upgrades:
         """Activate the features that all members support by now."""
         # Release 0.1 drops the elapsed time of entries, and refuses snapshots that have it. A member without a data
         # directory id has never been there, so it has no old release to upgrade from.
-        leader = raft.role if isinstance(raft.role, Leader) else None
-        if leader and not raft.elapsed_ms and not any(map(raft.membership.incarnation, self.behind(Level.V0_2))):
-            leader.begin_elapsed_time()
-        raft.allow_checksums(self.active_level >= Level.V0_3 or not self.behind(Level.V0_3))
+        lacks_time = isinstance(raft.role, Leader) and not raft.elapsed_ms
+        if lacks_time and not any(map(raft.membership.incarnation, self.behind(Feature.ELAPSED_TIME))):
+            raft.leader().begin_elapsed_time()
+        raft.allow_checksums(self.active_level >= Feature.LOG_CHECKSUMS or not self.behind(Feature.LOG_CHECKSUMS))
         # Release 0.2 may count elapsed time although a member runs 0.1. That member must keep its vote.
-        if (level := self.active_level) > max(self._required, Level.V0_2):
+        if (level := self.active_level) > max(self._required, Feature.ELAPSED_TIME):
             self._required = level
             self._transport.require_level(level)
 
@@ -109,7 +109,8 @@ class Upgrades:
         """If this server leads, append the upgrade that is due. Call this before commands of clients are appended."""
         if raft.memberships.has_had_lease or raft.settings.read_lease_ms:
             self._keep_read_lease(raft)
-        self.is_settled = self._required >= max(Level.V0_3, self._server.found_level) and bool(raft.log.chain.last)
+        needed = max(Feature.LOG_CHECKSUMS, self._server.found_level)
+        self.is_settled = self._required >= needed and bool(raft.log.chain.last)
         if not self.is_settled:
             self._raise_level(raft)
         leader = raft.role
@@ -137,10 +138,10 @@ class Upgrades:
         wanted_ms = raft.settings.read_lease_ms
         is_due = isinstance(leader, Leader) and wanted_ms != raft.membership.read_lease_ms
         # A leader that can't serve may soon give way, and may be the one with the outdated raft.conf.
-        if is_due and server.may_lead and server.may_append_own_entries and self.all_know(Level.V0_8):
+        if is_due and server.may_lead and server.may_append_own_entries and self.all_know(Feature.READ_LEASE):
             raft.leader().reconfiguration.set_read_lease(wanted_ms)
         if raft.memberships.has_had_lease:
-            self.found(Level.V0_8)
+            self.found(Feature.READ_LEASE)
 
     def _propose_upgrade(self, leader: Leader) -> None:
         upgrade = self._machine.upgrade

@@ -59,11 +59,12 @@ from typing import Any
 import attrs
 import google_crc32c
 
+from txraft.core.levels import Feature, Level
 from txraft.core.machine_id import label, split_label
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import DamagedSnapshot, StorageError
 from txraft.formats.framing import HEADER_BYTES, FramingError, Splitter, frame
-from txraft.seams import Level, Snapshot
+from txraft.seams import Snapshot
 from txraft.storage.files import IFileSystem, Syncs, other_format
 
 FORMAT_VERSION = 4
@@ -117,7 +118,8 @@ def _encode_meta(meta: SnapshotMeta) -> bytes:
     cluster_id, membership = meta.cluster_id.encode(), label(meta.membership, meta.machine)
     numbers = (meta.last_index, meta.last_term, meta.time_ms, meta.membership_index)
     # The lowest version that has room for it all, since members with an earlier release may need the file.
-    version = FORMAT_VERSION if meta.level >= Level.V0_4 else 3 if meta.chain else 2 if meta.elapsed_ms else 1
+    old_version = 3 if meta.chain else 2 if meta.elapsed_ms else 1
+    version = FORMAT_VERSION if meta.level >= Feature.SNAPSHOT_FORMAT_4 else old_version
     added = (_ELAPSED.pack(meta.elapsed_ms), _LENGTH.pack(len(meta.chain)) + meta.chain)[: version - 1]
     return b"".join([_HEADER.pack(_MAGIC, version, *numbers, len(cluster_id)), *added, cluster_id, membership])
 
@@ -145,7 +147,7 @@ def _decode_meta(payload: bytes) -> SnapshotMeta:
     if length > len(rest):
         raise BadSnapshot(f"the cluster id should have {length} bytes, but only {len(rest)} follow")
     membership, machine = split_label(rest[length:])
-    level = Level.V0_4 if version > 3 else Level.V0_1
+    level = Feature.SNAPSHOT_FORMAT_4 if version > 3 else Level.V0_1
     return SnapshotMeta(
         cluster_id, last_index, last_term, time_ms, membership, membership_index, machine, elapsed_ms, chain, level
     )
@@ -155,7 +157,7 @@ class _Tally:
     """Counts frames and bytes, and computes the digest for a file of this `SnapshotMeta.level`."""
 
     def __init__(self, level: Level) -> None:
-        self._hashes_payloads = level < Level.V0_4
+        self._hashes_payloads = level < Feature.SNAPSHOT_FORMAT_4
         self._frames = 0
         self.size = 0
         self._hash = hashlib.blake2b(digest_size=DIGEST_BYTES)

@@ -13,7 +13,7 @@ from twisted.logger import Logger
 from zope.interface import implementer
 
 from txraft.compat.moved import also_has_names_of
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.errors import DatabaseError, DatabaseFailed, InvalidStatement, Stopped, WrongVersion
 from txraft.interfaces import (
     IComparedMachine,
@@ -134,7 +134,7 @@ class TypedStateMachine(MachineExtras):
         classes = [machine, *(each.old for each in self._lineage.migrations)]
         methods = (it for kind in classes for part in layout_of(kind).parts.values() for it in part.methods.values())
         if any(about.unfit and about.is_command for about in map(signature_of, methods)):
-            self.newest_level = Level.V0_6
+            self.newest_level = Feature.UNFIT_DEFAULTS
         stored = [*filter(has_store, classes)]
         self.txraft_files = Files(new_store(stored[0])) if stored else None
         self.switching = Switching(self, self._lineage, incomplete_calls)
@@ -518,7 +518,7 @@ class TypedStateMachine(MachineExtras):
 
     @property
     def txraft_level(self) -> int:
-        return self.active.level if self.active and self.active.level >= Level.V0_6 else 0
+        return self.active.level if self.active and self.active.level >= Feature.UNFIT_DEFAULTS else 0
 
     @property
     def parts_in_force(self) -> dict[str, int]:
@@ -566,7 +566,7 @@ class TypedStateMachine(MachineExtras):
         return self._version.upgrade_to(level, is_due)
 
     def versions_entry(self, level: int) -> bytes:
-        return self._version.make_upgrade(Level.V0_3, True, revision_at(level))
+        return self._version.make_upgrade(Feature.EXACT_TYPED_STATE, True, revision_at(level))
 
     def _start(self, kind: type[Machine], machine: Machine) -> RunningClass:
         """Prepare `machine` to apply the entries. `kind` is its class: the newest, or one from before a migration."""

@@ -18,7 +18,7 @@ from txraft.admin.cli.mistakes import WrongUsage, checking_usage, writing_files
 from txraft.admin.cli.screen import ProgressBar
 from txraft.admin.cli.sql import without_a_server
 from txraft.config.plugins import find_state_machine, id_of
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.core.machine_id import is_other_machine, machine_name
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
@@ -94,7 +94,8 @@ def _new(plugin: Any, scratch: str) -> tuple[Any, SnapshotMeta]:
     replica.txraft_files.keep_in(scratch)
     replica.apply(1, [replica.upgrade], time_ms)
     membership = Membership(_CLUSTER_ID, ("nobody:1",)).encode()
-    return replica, SnapshotMeta(_CLUSTER_ID, 1, 1, time_ms, membership, 1, id_of(plugin), level=Level.V0_4)
+    meta = SnapshotMeta(_CLUSTER_ID, 1, 1, time_ms, membership, 1, id_of(plugin), level=Feature.SNAPSHOT_FORMAT_4)
+    return replica, meta
 
 
 def _from_base(plugin: Any, base: str, scratch: str) -> tuple[Any, SnapshotMeta]:
@@ -118,7 +119,7 @@ def _from_base(plugin: Any, base: str, scratch: str) -> tuple[Any, SnapshotMeta]
     except Exception as error:
         # A migration may raise anything.
         raise TxraftError(f"the class can't take over {base}: {type(error).__name__}: {error}") from None
-    return replica, dataclasses.replace(meta, machine=id_of(plugin), level=Level.V0_4)
+    return replica, dataclasses.replace(meta, machine=id_of(plugin), level=Feature.SNAPSHOT_FORMAT_4)
 
 
 def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:

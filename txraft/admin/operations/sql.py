@@ -16,7 +16,7 @@ from twisted.internet.defer import Deferred
 
 from txraft.admin.answers import SkippedCascade, SqlRows, SqlTable, SqlTables, SqlWritten
 from txraft.admin.problems import WALL_PER_CPU, BadRequest, CallUnknown
-from txraft.core.levels import Level
+from txraft.core.levels import Feature, Level
 from txraft.errors import DatabaseError, OutcomeUnknown, Refusal
 from txraft.frontend import Host
 from txraft.interfaces import IMachineWithParts
@@ -113,7 +113,7 @@ class Sql:
         with _refusing():
             script = operators.script_of(machine, sql, rows, first_row)
             # After that read, this server knows the members as well as the leader does.
-            if behind := self._old_members(Level.V0_6):
+            if behind := self._old_members(Feature.SQL_SCRIPTS):
                 if script.before or script.statements[1:] or rows or dry_run or time_limit_ms != TIME_LIMIT_MS:
                     raise BadRequest(
                         f"scripts need txraft 0.6 on all members, and {', '.join(behind)} may have an earlier release. "
@@ -123,7 +123,7 @@ class Sql:
                 return SqlWritten(
                     changed=operators.repaired(outcome), index=None, changes_schema=False, removed=[], trial_ms=0
                 )
-            if script.sets_keys and (behind := self._old_members(Level.V0_7)):
+            if script.sets_keys and (behind := self._old_members(Feature.SQL_FOREIGN_KEY_PRAGMAS)):
                 raise BadRequest(
                     "defer_foreign_keys, and foreign_keys=ON in a script that changes the schema, need txraft 0.7 on "
                     f"all members, and {', '.join(behind)} may have an earlier release. Until the upgrade, change rows "

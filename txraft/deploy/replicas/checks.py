@@ -16,7 +16,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.core.messages import Readiness
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import is_up_to_date
@@ -253,8 +253,8 @@ class Checks:
         if len(raft.membership.members) < 2 and not (findings is not None and findings.alarms):
             return "the cluster has only one member"
         upgrades = self._upgrades
-        if not upgrades.all_know(Level.V0_3) and (behind := upgrades.behind(Level.V0_3)):
-            return f"{', '.join(behind)} must run txraft {Level.V0_3.release} or later first"
+        if not upgrades.all_know(Feature.REPLICA_CHECKS) and (behind := upgrades.behind(Feature.REPLICA_CHECKS)):
+            return f"{', '.join(behind)} must run txraft {Feature.REPLICA_CHECKS.release} or later first"
         return ""
 
     def entry(self, raft: Raft, scans: bool = False) -> Check:

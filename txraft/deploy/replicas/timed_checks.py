@@ -27,7 +27,7 @@ from twisted.python.failure import Failure
 from txraft import reason_codes
 from txraft.compat.sentences import BESIDE_STANDBY, CHECKS_PAUSED, NO_CHILD, NO_DIGEST, TIMED_SNAPSHOT_FAILED
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import unapplied
@@ -108,7 +108,7 @@ class TimedChecks:
     def is_on(self) -> bool:
         """Whether the cluster compares its replicas by periodic snapshots, provided that `check_percent` isn't 0."""
         code = self._state.sessions.comparisons.code
-        return code is not None and code.lacks_digests and code.level >= Level.V0_8
+        return code is not None and code.lacks_digests and code.level >= Feature.TIMED_CHECKS
 
     @property
     def disk_s(self) -> float:

@@ -7,6 +7,7 @@ from enum import Enum, IntEnum, auto
 
 from msgspec import Struct
 
+from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.deploy.checksums import Mismatch
 from txraft.deploy.rules.peer_status import DeploymentStatus
@@ -81,7 +82,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar changed_index: the last entry that may have changed the state.
     :ivar has_new_versions: this server's class declares another `version` than the cluster uses.
     :ivar awaits_versions: this server's code is active, but the entry that raises `version` has yet to come.
-    :ivar level: the txraft release that all members support, 4 to 8 for 0.4 to 0.8; else 0. Set only on a leader.
+    :ivar level: the feature level that all members support; 0 on a follower, or if they don't support active code.
     :ivar served_index: the last entry whose effect this server's clients may have seen, or that is in its snapshots.
     :ivar has_migrated: a migration has just replaced the class, as it does on all servers at the same entry.
     :ivar is_paused: no entries are applied, since the state is being compared or saved.
@@ -140,6 +141,10 @@ class Facts(Struct, frozen=True, kw_only=True):
     can_compare: bool = True
     opts_out: bool = False
     is_unmarked: bool = False
+
+    def all_know(self, feature: Level) -> bool:
+        """Return whether this server leads, and all members support a `txraft.core.levels.Feature`."""
+        return self.level >= feature
 
     @property
     def is_trusted(self) -> bool:

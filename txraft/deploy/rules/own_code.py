@@ -9,7 +9,7 @@ from __future__ import annotations
 from collections.abc import Collection
 from typing import NamedTuple
 
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.interfaces import IComparedMachine, IStateMachine, IVersionedMachine
 from txraft.sessions.active_code import Activate, CodeId
@@ -136,7 +136,7 @@ def collects_writes(active: Activate | None) -> bool:
 
     The writes are kept or dropped when the new code takes over. Buffering begins once all members run txraft 0.6.
     """
-    return active is not None and active.level >= Level.V0_6
+    return active is not None and active.level >= Feature.BUFFERED_WRITES
 
 
 def extra_records_under(active: Activate | None) -> ExtraRecords:
@@ -145,6 +145,6 @@ def extra_records_under(active: Activate | None) -> ExtraRecords:
     command's result, so all members must behave like the oldest txraft release among them, which `active` shows.
     """
     # Without active code, the log doesn't tell which release has applied an entry.
-    if active is None or active.level >= Level.V0_7:
+    if active is None or active.level >= Feature.GUARDED_LOG_RECORDS:
         return ExtraRecords.GUARDED
-    return ExtraRecords.OFF if active.level < Level.V0_6 else ExtraRecords.RAISING
+    return ExtraRecords.OFF if active.level < Feature.EXTRA_LOG_RECORDS else ExtraRecords.RAISING

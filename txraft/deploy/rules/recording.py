@@ -11,6 +11,7 @@ from __future__ import annotations
 
 from msgspec.structs import replace
 
+from txraft.core.levels import Feature
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.rules.peer_codes import has_majority, is_active, is_alike, is_served, majority
 from txraft.sessions.active_code import UNCOUNTED, CodeId, Hashes, differing_names, uncounted
@@ -23,14 +24,14 @@ def may_protect(facts: Facts) -> bool:
     It records them if the log has none yet, and again after a change of the libraries, the files, the configuration
     keys, or the txraft release that all members support.
     """
-    if facts.active is None and not facts.has_digests and not (facts.level >= 7 and facts.knows_members):
-        # A member sends its status only if its plugin wants the protection.
-        return False
     if facts.active is None:
+        # A member sends its status only if its plugin wants the protection.
+        is_wanted = facts.has_digests or (facts.all_know(Feature.PROTECTED_PLUGINS) and facts.knows_members)
         # Wait until all servers have the same code. If each had its own, only one of them could ever serve.
-        return facts.level >= 4 and not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
+        are_alike = not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
+        return facts.all_know(Feature.ACTIVE_CODE) and is_wanted and are_alike
     if facts.active.versions is None:
-        return facts.level >= 5 and has_majority(facts)
+        return facts.all_know(Feature.VERSIONS_WITH_CODE) and has_majority(facts)
     if not facts.active.counts_libraries and records_libraries(facts):
         return True
     if facts.active.stated_level != level_to_record(facts):
@@ -47,10 +48,10 @@ def level_to_record(facts: Facts) -> int | None:
     """
     if facts.active is not None and facts.active.stated_level is not None:
         return max(facts.active.stated_level, int(facts.level))
-    return int(facts.level) if _may_leave_0_6(facts) and hashes_to_record(facts)[0] is not None else None
+    return int(facts.level) if _may_salt_files(facts) and hashes_to_record(facts)[0] is not None else None
 
 
-def _may_leave_0_6(facts: Facts) -> bool:
+def _may_salt_files(facts: Facts) -> bool:
     """
     Return whether the cluster may switch from txraft 0.6's hashes of dependencies to the newer `next_dependencies`.
 
@@ -59,7 +60,7 @@ def _may_leave_0_6(facts: Facts) -> bool:
     others = facts.others.values()
     is_same = facts.code.next_dependencies is None and all(each.code.next_dependencies is None for each in others)
     is_settled = facts.is_trusted and facts.knows_members and all(is_active(facts.active, each) for each in others)
-    return facts.level >= 7 and (is_same or is_settled)
+    return facts.all_know(Feature.SALTED_FILES) and (is_same or is_settled)
 
 
 def records_libraries(facts: Facts) -> bool:
@@ -72,7 +73,8 @@ def records_libraries(facts: Facts) -> bool:
         return True
     others = [facts.others.get(each) for each in facts.membership.members if each != facts.server_id]
     own = facts.code.fingerprint, facts.code.libraries
-    return facts.level >= 5 and all(each and (each.code.fingerprint, each.code.libraries) == own for each in others)
+    are_alike = all(each and (each.code.fingerprint, each.code.libraries) == own for each in others)
+    return facts.all_know(Feature.RECORDED_LIBRARIES) and are_alike
 
 
 def hashes_to_record(facts: Facts) -> tuple[Hashes | None, Hashes | None]:
@@ -86,9 +88,10 @@ def hashes_to_record(facts: Facts) -> tuple[Hashes | None, Hashes | None]:
     dependencies, builds = (facts.active.dependencies, facts.active.builds) if facts.active else (None, None)
     codes = _codes_to_serve(facts)
     are_all = len(codes) == _peer_count(facts)
-    if dependencies is None and not (are_all and facts.level >= 6 and all(each.builds for each in codes)):
+    may_begin = are_all and facts.all_know(Feature.RECORDED_FILES) and all(each.builds for each in codes)
+    if dependencies is None and not may_begin:
         return None, None
-    is_next = facts.active is not None and facts.active.is_of_0_6 and _may_leave_0_6(facts)
+    is_next = facts.active is not None and facts.active.is_of_0_6 and _may_salt_files(facts)
 
     def files_of(code: CodeId) -> Hashes:
         return code.next_dependencies if is_next and code.next_dependencies is not None else code.dependencies
@@ -113,7 +116,7 @@ def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
     before = active.keys if active else None
     others = [each.keys for each in codes if each.keys is not None]
     are_all = len(others) == _peer_count(facts)
-    if own is None or (before is None and not (are_all and (level_to_record(facts) or 0) >= 8)):
+    if own is None or (before is None and not (are_all and (level_to_record(facts) or 0) >= Feature.RECORDED_KEYS)):
         return None, False
     is_alone = not others and (are_all or (active is not None and active.has_keys_of_one_host))
     if facts.has_inactive_code and active and before is not None and not active.has_keys_of_one_host:

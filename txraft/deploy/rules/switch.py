@@ -13,6 +13,7 @@ from collections.abc import Collection
 from enum import Enum, auto
 from typing import NamedTuple
 
+from txraft.core.levels import Feature
 from txraft.deploy.replicas.confirmation import Result
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
 from txraft.deploy.rules.peer_codes import has_majority, is_active, is_alike, is_served, majority
@@ -146,7 +147,7 @@ def _step_while_serving(facts: Facts) -> Step:
         return Step.PROTECT
     else:
         is_due = facts.is_unmarked
-    return Step.RECORD_NO_CODE if is_due and facts.level >= 7 else Step.NOTHING
+    return Step.RECORD_NO_CODE if is_due and facts.all_know(Feature.PROTECTED_PLUGINS) else Step.NOTHING
 
 
 class Help(NamedTuple):

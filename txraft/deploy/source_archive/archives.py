@@ -20,7 +20,7 @@ from collections.abc import Collection, Iterable, Sequence
 import attrs
 import msgspec
 
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.errors import StorageError
 from txraft.sessions.active_code import Activate, CodeId
 from txraft.storage.files import Syncs, closing_handle, make_directory
@@ -127,7 +127,7 @@ class Archive:
             # txraft 0.7 has written this archive, so its configuration values are unknown.
             return False
         salted = self.sources.get(code.fingerprint + SALTED, old)
-        forms = [salted] if code.level >= Level.V0_7 else [old, salted]
+        forms = [salted] if code.level >= Feature.SALTED_FILES else [old, salted]
         return any(code.has_source(CodeId(code.fingerprint, dependencies=each, keys=keys)) for each in forms)
 
 

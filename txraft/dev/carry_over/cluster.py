@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 
 import msgspec
 
-from txraft.core.levels import CURRENT, Level
+from txraft.core.levels import CURRENT, Feature
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
@@ -127,7 +127,7 @@ class CarryOver:
         """Return the new state. If a migration is due, that is a state of its old class."""
         with open_backup(path) as reader:
             first = reader.next_chunk() or b""
-            if (active := heads.decode(first).in_force) is None or active.level < Level.V0_3:
+            if (active := heads.decode(first).in_force) is None or active.level < Feature.EXACT_TYPED_STATE:
                 raise TxraftError("it is of txraft 0.2; first run the old code once")
             machine = lineage_of(self._machine).class_for(active.schemas)
             chunks = itertools.chain([first], iter(reader.next_chunk, None))

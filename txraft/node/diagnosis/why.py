@@ -14,7 +14,7 @@ from txraft import reason_codes
 from txraft.core.candidate import Candidate, PreCandidate, pre_vote_receivers, reported_leaders
 from txraft.core.follower import Follower
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.core.membership import Membership
 from txraft.core.messages import Refusal, RefusalReason
 from txraft.core.progress import Progress, ReplicationState
@@ -97,7 +97,7 @@ def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[
     active_ms = raft.membership.read_lease_ms
     sentence = ""
     needed_ms = server.settings.heartbeat_rate + math.ceil(raft.liveness.to_quorum(raft.membership) / 1000)
-    if own_ms and upgrades.active_level < Level.V0_8 and (behind := upgrades.behind(Level.V0_8)):
+    if own_ms and upgrades.active_level < Feature.READ_LEASE and (behind := upgrades.behind(Feature.READ_LEASE)):
         sentence = f"read_lease stays off until all members are up and run txraft 0.8 or later: {', '.join(behind)}."
     elif own_ms != active_ms and _is_current_follower(raft):
         own, active = (f"{ms}ms" if ms else "off" for ms in (own_ms, active_ms))

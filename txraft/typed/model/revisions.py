@@ -21,7 +21,7 @@ from __future__ import annotations
 import inspect
 from collections.abc import Iterable
 
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 
 REVISION = "txraft-parts"
 """The key of the revision in `Schema.constants`, and among the parts in a machine's id. No part can have this name."""
@@ -38,7 +38,7 @@ too.
 
 def revision_at(level: int) -> int:
     """Return the highest revision that a new version may bring along while all members know this feature level."""
-    return 9 if level >= Level.V0_11 else 4 if level >= Level.V0_6 else OF_0_5
+    return 9 if level >= Feature.PARTS_REVISION_9 else 4 if level >= Feature.PARTS_REVISION_4 else OF_0_5
 
 
 def revision_of(own: int, classes: Iterable[type]) -> int:

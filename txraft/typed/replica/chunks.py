@@ -10,7 +10,7 @@ import msgspec
 from msgspec.structs import astuple
 from zope.interface import implementer
 
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.interfaces import (
     IRestoring,
 )
@@ -158,7 +158,7 @@ class Restoring:
         lineage, active = self._lineage, head.in_force
         if active is not None:
             self._kind = lineage.running(active.schemas, self._with_tables)
-            if active.level >= Level.V0_3:
+            if active.level >= Feature.EXACT_TYPED_STATE:
                 own = lineage.schemas(self._kind)
                 is_upgrade = any(own[path].has_newer_version(each) for path, each in active.schemas.items())
                 self._reader = Reader(image_of(self._kind), is_upgrade)

@@ -13,7 +13,7 @@ from typing import Any, Union, cast
 
 import msgspec
 
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import (
     STOPPING,
@@ -111,7 +111,7 @@ class RunningVersion:
         self.schemas = active.schemas if active else {}
         self.numbers = {path: schema.version for path, schema in self.schemas.items()}
         now = active or follow(None, own[""], parts={path: each for path, each in own.items() if path})
-        self.is_current = now.level >= Level.V0_3 or (active is None and running.layout.is_new)
+        self.is_current = now.level >= Feature.EXACT_TYPED_STATE or (active is None and running.layout.is_new)
         self.parts = {path: running.objects[path] for path in now.schemas}
         for path, schema in now.schemas.items():
             self.parts[path].version = schema.version
@@ -124,7 +124,8 @@ class RunningVersion:
         self._upgrades: dict[tuple[int, bool], bytes] = {}
         self.is_version_pending = self.numbers != running.versions
         is_revision_pending = any(own[path].has_newer_revision(schema) for path, schema in self.schemas.items())
-        self.upgrade = self.make_upgrade(Level.V0_3, True) if self.is_version_pending or is_revision_pending else None
+        is_pending = self.is_version_pending or is_revision_pending
+        self.upgrade = self.make_upgrade(Feature.EXACT_TYPED_STATE, True) if is_pending else None
 
     def part_versions(self) -> dict[str, int]:
         """Return each part's active version by path, and txraft's revision. See `IMachineWithParts.parts_in_force`."""
@@ -144,7 +145,7 @@ class RunningVersion:
             method = self.running.layout.parts[path].methods[name]
             about = signature_of(method)
             # Release 0.5 refuses an unfit default, and all servers must do the same with a command.
-            if about.unfit and (now.level >= Level.V0_6 or not about.is_command):
+            if about.unfit and (now.level >= Feature.UNFIT_DEFAULTS or not about.is_command):
                 self._lenient[tag] = functools.partial(decode_call, about, kind)
             count = Count(full_name(path, name.removeprefix(LEADER)), "command" if about.is_command else "query")
             if count.name in earlier and earlier[count.name].kind == count.kind:
@@ -273,14 +274,14 @@ class RunningVersion:
         schemas = self.running.schemas if with_version or self.active is None else self.schemas
         if self.running.layout.is_new and schemas is self.running.schemas:
             # No release before 0.3 can serve this class. So the entry needn't wait for the members' level.
-            level = max(level, Level.V0_3)
+            level = max(level, Feature.EXACT_TYPED_STATE)
         if revision is not None:
             schemas = without_new_revision(schemas, self.schemas, revision)
         new, before, entries = parts_in(make(self.running.kind)), self.numbers, {}
         for path, schema in schemas.items():
             added = _added(schema, self.schemas.get(path))
             codec = _attributes_codec(self.running.kind, path, *added)
-            encode = codec.encode_exactly if level >= Level.V0_3 else codec.encode
+            encode = codec.encode_exactly if level >= Feature.EXACT_TYPED_STATE else codec.encode
             entries[path] = Upgrade(
                 before.get(path, 0), schema, encode({name: getattr(new[path], name) for name in added})
             )

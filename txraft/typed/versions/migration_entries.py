@@ -21,7 +21,7 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from twisted.logger import Logger
 
-from txraft.core.levels import Level
+from txraft.core.levels import Feature
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
@@ -170,7 +170,7 @@ class Switching:
     @property
     def may_begin(self) -> bool:
         active = self._replica.active
-        return active is not None and active.level >= Level.V0_3
+        return active is not None and active.level >= Feature.EXACT_TYPED_STATE
 
     @property
     def pending_index(self) -> int:
@@ -257,7 +257,7 @@ class Switching:
         replica = self._replica
         while True:
             self.void()
-            if (upgrade := replica.next_upgrade(Level.V0_3, True)) is not None:
+            if (upgrade := replica.next_upgrade(Feature.EXACT_TYPED_STATE, True)) is not None:
                 replica.apply(replica.position[0], [upgrade], replica.position[1])
             elif (due := self._due) is not None:
                 attempt = Attempt(replica, due, Pending(replica.position, self._begin(due)))
