@@ -32,8 +32,9 @@ typed class has its queries served while commands are held, because a plugin's q
 
 In a final state, the stop continues as on any server. `RaftNode.leave` transfers leadership, and the new leader
 activates its code. A plugin's held calls are forwarded to that leader (`plugin_relay`), while other clients retry
-there. Then the ports close, the node drains, `stopping` saves the state, and the process exits. Without a successor,
-the standbys recover as they do after a crash (`rules.recovery`).
+there. If no code has a majority, the held calls are refused instead (`HandOver.must_return`). Then the ports close, the
+node drains, `stopping` saves the state, and the process exits. Without a successor, the standbys recover as they do
+after a crash (`rules.recovery`).
 
 To add a state or a timeout, change `next_state`, which decides all transitions and has no side effects. Its inputs are
 collected in `HandOver._observe`, and whatever must happen once per state belongs in `HandOver._enter`.
@@ -57,7 +58,7 @@ from txraft.deploy import texts
 from txraft.deploy.replicas.confirmation import SLOW_CHECK_S
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.rules.own_code import lacks_evidence
-from txraft.deploy.rules.peer_codes import is_alike, is_served
+from txraft.deploy.rules.peer_codes import is_alike, is_served, lacks_majority
 from txraft.deploy.rules.snapshots import CLEAN_STOP
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
@@ -91,6 +92,8 @@ class State(Enum):
     ORDINARY_STOP = auto()
     """There is nothing to hand over. The server keeps serving until it drains."""
 
+
+FINAL = State.LEAVING, State.ORDINARY_STOP
 
 # -- the transitions
 
@@ -275,12 +278,19 @@ class HandOver:
         is_readable = max(tracked.origin, tracked.changed_index) <= self._readable_index
         return tracked.extras.running_class is not None and is_readable and self.state is not State.LEAVING
 
+    def must_return(self, raft: Raft) -> bool:
+        """Return whether this server is about to exit, and no code can be served until it or another voter starts."""
+        if self.state not in FINAL:
+            return False
+        facts = self._deployments.facts(raft)
+        return lacks_majority(facts) and not self._has_silent_peer(raft, facts)
+
     async def run(self, take_final_snapshot: TakeSnapshot) -> None:
         """Start the stop, and return in a final state. This never fails."""
         if self.state in (State.RUNNING, State.ORDINARY_STOP):
             self.state = State.WAITING_FOR_PEERS
             self._entered_at = {self.state: self._server.clock.seconds()}
-        while (raft := self._server.live) is not None and self.state not in (State.LEAVING, State.ORDINARY_STOP):
+        while (raft := self._server.live) is not None and self.state not in FINAL:
             seen = self._observe(raft)
             state = next_state(self.state, self._entered_at, seen, self._server.clock.seconds())
             if state is self.state:

@@ -28,7 +28,6 @@ from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.reporter import Reporter
 from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
-from txraft.deploy.rules.peer_codes import undecided_keys
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer, Phase
@@ -267,7 +266,7 @@ class PluginRelay:
             # A leader's own calls outlast its replay.
             return
         must_fail_now = server.phase is not Phase.RUNNING and self._tunnels.other_leader_id is None
-        if self._waiting and self._deployments.hand_over.is_leaving and undecided_keys(self._deployments.facts(raft)):
+        if self._waiting and self._deployments.hand_over.must_return(raft):
             # The switch waits for this server to return, so these calls must not delay its stop.
             must_fail_now = True
         while self._waiting and (must_fail_now or self._waiting[0].deadline <= now):

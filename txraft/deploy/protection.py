@@ -174,9 +174,9 @@ class Protection(Extension):
         return self.replicas.quarantined()
 
     def why_not_preferred(self, raft: Raft, server_id: str) -> str:
-        has_active_code = {name: each.has_active_code for name, each in self.codes(raft).items()}
-        is_served = any(has_active_code.get(each) for each in raft.membership.voters)
-        return texts.STANDBY_AS_LEADER if is_served and has_active_code.get(server_id) is False else ""
+        code = self.codes(raft).get(server_id)
+        is_served = peer_codes.keeps_active_code(self.deployments.facts(raft))
+        return texts.STANDBY_AS_LEADER if is_served and code and code.has_active_code is False else ""
 
     def check_change(self, raft: Raft, change: Change) -> None:
         self.deployments.require_successor(raft, change)

@@ -1,4 +1,9 @@
-"""Which servers run which code: the active code, this server's, or that of a majority."""
+"""
+Which servers run which code: the active code, this server's, or that of a majority.
+
+Two questions have their only definitions here. Is any server serving? See `is_served`. Can any code get a majority? See
+`lacks_majority`. The leader's steps, the plugin relay and the messages for operators all rely on these.
+"""
 
 from __future__ import annotations
 
@@ -71,9 +76,7 @@ def majority(facts: Facts) -> list[str]:
     codes = {name: _counted(facts.active, code) for name, code in _candidates(facts).items()}
     if found := _quorum_among(facts.membership, codes):
         return found
-    if not facts.has_inactive_code or any(is_active(facts.active, each) for each in facts.staying.values()):
-        return []
-    if undecided_keys(facts):
+    if keeps_active_code(facts) or undecided_keys(facts):
         return []
     # No voter has the active code, and no majority has the same. The files that differ may belong to the hosts.
     found = _quorum_among(facts.membership, _without_files(codes))
@@ -82,6 +85,20 @@ def majority(facts: Facts) -> list[str]:
     # An unattended update may have given each host other libraries.
     found = _quorum_among(facts.membership, {name: code.fingerprint for name, code in codes.items()})
     return found if found or not lacks_evidence(facts.active) else _quorum_among(facts.membership, dict.fromkeys(codes))
+
+
+def keeps_active_code(facts: Facts) -> bool:
+    """Return whether this server or another voter runs the active code, and isn't stopping."""
+    has_own = not (facts.has_inactive_code or facts.is_leaving)
+    return has_own or any(is_active(facts.active, each) for each in facts.staying.values())
+
+
+def lacks_majority(facts: Facts) -> bool:
+    """
+    Return whether no code can be served once the stopping servers are gone: no remaining voter has the active code, and
+    no other code has a majority. A server that stops and one that stays get the same answer from the same statuses.
+    """
+    return facts.active is not None and not keeps_active_code(facts) and not majority(facts)
 
 
 def undecided_keys(facts: Facts) -> list[str]:
