@@ -52,7 +52,6 @@ from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
 from txraft.core.leader import Leader
-from txraft.core.quorum import is_quorum
 from txraft.core.raft import Raft
 from txraft.deploy import texts
 from txraft.deploy.replicas.confirmation import SLOW_CHECK_S
@@ -191,9 +190,7 @@ def duty_of(facts: Facts) -> Duty:
         return Duty.NONE
     if facts.leader_id == facts.server_id:
         return Duty.WAIT_BRIEFLY if is_served(facts) else Duty.HAND_OVER
-    can_lead = facts.membership.is_voter(facts.server_id) and is_quorum(
-        facts.membership, [facts.server_id, *facts.staying]
-    )
+    can_lead = facts.membership.is_voter(facts.server_id) and facts.has_staying_quorum
     return Duty.REGAIN_LEADERSHIP if can_lead and not facts.has_verified_replica else Duty.WAIT_BRIEFLY
 
 

@@ -74,7 +74,7 @@ class Reporter:
     def is_proven(self) -> bool:
         """
         Whether the operator may deploy to the next server. That is safe once this server runs the new code and could
-        take over, while a peer still answers clients.
+        take over, while a peer still answers clients or hands them over.
         """
         raft = self._server.raft
         if raft is None or not self._state.has_inactive_code or self._state.failure is not None:
@@ -84,7 +84,7 @@ class Reporter:
         # instead.
         comparison = self._deployments.comparison
         can_take_over = self._replays.why_no_copy == "" if comparison.differs else comparison.was_compared
-        return can_take_over and any(each.serves for each in self._deployments.statuses.others(raft).values())
+        return can_take_over and peer_codes.is_served(self._deployments.facts(raft), or_handed_over=True)
 
     def codes(self, raft: Raft) -> dict[str, MemberCode]:
         """Return which version of the user's code each running member has, including this one, by server id."""

@@ -105,8 +105,7 @@ def reason_of(facts: Facts, found: Found) -> Reason:
         return Reason(code, _standby(found, risk) + _way_out(facts), grace_s=USUAL_ROLLOUT_S, private=risk)
     if keys := peer_codes.undecided_keys(facts):
         return Reason(reason_codes.CONFIRMING, _undecided(facts, keys), is_out=True)
-    voters = facts.voters.values()
-    if facts.knows_voters and not facts.is_paused and not any(each.serves for each in voters):
+    if facts.knows_voters and not facts.is_paused and not peer_codes.is_served(facts, or_handed_over=True):
         if reason := _outage(facts, found):
             return reason
     elif found.differs and found.why_no_copy:
@@ -132,10 +131,7 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
     """Return why no server can answer clients until an operator acts; None if the cluster will soon recover alone."""
     if own_code.lacks_evidence(facts.active):
         return None
-    has_code = not facts.has_inactive_code or any(
-        peer_codes.is_active(facts.active, each) for each in facts.voters.values()
-    )
-    if not has_code and not peer_codes.majority(facts):
+    if peer_codes.lacks_majority(facts):
         return Reason(reason_codes.NO_COMMON_CODE, _no_majority(facts), is_out=True)
     if not facts.unconfirmed or any(each.is_confirmed for each in facts.voters.values()):
         return None

@@ -9,6 +9,7 @@ from msgspec import Struct
 
 from txraft.core.levels import Level
 from txraft.core.membership import Membership
+from txraft.core.quorum import is_quorum
 from txraft.deploy.checksums import Mismatch
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.sessions.active_code import Activate, CodeId
@@ -162,6 +163,11 @@ class Facts(Struct, frozen=True, kw_only=True):
     def staying(self) -> dict[str, DeploymentStatus]:
         """The deployment status of each other voter that is up and isn't shutting down."""
         return {name: each for name, each in self.voters.items() if not each.is_leaving}
+
+    @property
+    def has_staying_quorum(self) -> bool:
+        """Whether this server and the other voters that aren't shutting down form a quorum."""
+        return is_quorum(self.membership, [self.server_id, *self.staying])
 
     @property
     def knows_voters(self) -> bool:

@@ -32,11 +32,19 @@ def changed_keys(active: Activate | None, code: CodeId) -> list[str]:
     return active.differing_keys(code) if active is not None and active.names(replace(code, keys=None)) else []
 
 
-def is_served(facts: Facts) -> bool:
-    """Return whether another voter answers clients with the active code, and is neither stopping nor out of space."""
+def is_served(facts: Facts, or_handed_over: bool = False) -> bool:
+    """
+    Return whether another voter answers clients with the active code, and is neither stopping nor out of space.
+
+    :param or_handed_over: also count a stopping voter, whose clients only wait for the switch. It doesn't count if a
+        quorum of voters stays, but their codes differ. Without such a quorum, a blocked standby may be about to answer,
+        and the health already reports any voter that is down.
+    """
+    counts_stopping = or_handed_over and not (facts.has_staying_quorum and lacks_majority(facts))
+    voters = facts.voters if counts_stopping else facts.staying
     # Check the code, too. A server that has just started claims to serve, until its snapshot or its log tells it which
     # code is active.
-    able = (each for each in facts.staying.values() if each.serves and not each.lacks_room)
+    able = (each for each in voters.values() if each.serves and not each.lacks_room)
     return any(facts.active is None or is_active(facts.active, each) for each in able)
 
 
