@@ -5,6 +5,8 @@ from __future__ import annotations
 from collections.abc import Iterator, Mapping, Sequence
 from typing import NamedTuple
 
+from msgspec.structs import replace
+
 from txraft import reason_codes
 from txraft.deploy.checksums import Mismatch
 from txraft.deploy.rules import own_code, peer_codes, recovery
@@ -280,13 +282,11 @@ def _down(facts: Facts) -> list[str]:
 
 
 def _no_majority(facts: Facts) -> str:
-    codes = {name: each.code.fingerprint for name, each in facts.voters.items()}
-    codes[facts.server_id] = facts.code.fingerprint
-    down = ", ".join(filter(facts.membership.is_voter, _down(facts)))
-    if len({*codes.values()}) == 1:
+    down = ", ".join(facts.missing_voters)
+    if peer_codes.majority(replace(facts, has_waited=True)):
         wait = f"or {recovery.LIBRARY_WAIT_S / 60:g} minutes have passed"
         return f"The servers have different libraries, so nothing is served until {down} is back, {wait}. {_PAGE}"
-    listed = ", ".join(f"{name} has {code}" for name, code in sorted(codes.items()))
+    listed = ", ".join(f"{name} has {code.fingerprint}" for name, code in sorted(peer_codes.candidates(facts).items()))
     advice = f"Start {down}, or deploy" if down else "Deploy"
     return (
         f"No running voter has the active code, and no majority has the same code ({listed}), so nothing is served. "

@@ -62,7 +62,7 @@ def _without_files(codes: Mapping[str, CodeId]) -> dict[str, CodeId]:
     return {name: CodeId(code.fingerprint, code.libraries) for name, code in codes.items()}
 
 
-def _candidates(facts: Facts) -> dict[str, CodeId]:
+def candidates(facts: Facts) -> dict[str, CodeId]:
     """
     Return the code that the cluster could adopt, by server id: that of this server and of each running voter.
 
@@ -81,7 +81,7 @@ def majority(facts: Facts) -> list[str]:
     If a plugin without digests has no such quorum, voters with different code count as a last resort, and the leader's
     code becomes active. A server whose code has failed never counts: once active, that code would stop all servers.
     """
-    codes = {name: _counted(facts.active, code) for name, code in _candidates(facts).items()}
+    codes = {name: _counted(facts.active, code) for name, code in candidates(facts).items()}
     if found := _quorum_among(facts.membership, codes):
         return found
     if keeps_active_code(facts) or undecided_keys(facts):
@@ -120,7 +120,7 @@ def undecided_keys(facts: Facts) -> list[str]:
     active = facts.active
     if active is None or not active.keys or facts.has_waited_briefly or not facts.missing_voters:
         return []
-    codes = {name: code for name, code in _candidates(facts).items() if facts.membership.is_voter(name)}
+    codes = {name: code for name, code in candidates(facts).items() if facts.membership.is_voter(name)}
     if any(map(active.names, codes.values())):
         return []
     if _quorum_among(facts.membership, {name: active.counted(code) for name, code in codes.items()}):
