@@ -205,6 +205,20 @@ def test_a_rolling_upgrade_under_load_serves_all_the_time(code, amounts):
     assert snapshots_received(world) == 0
 
 
+def test_a_leader_stays_after_a_migration_although_its_followers_report_the_old_code_a_little_longer():
+    world = with_a_past()
+    for name in ("s1", "s2"):
+        world.deploy(name, renamed)
+    world.stop("s3")
+    faults = world.cluster.network.faults
+    faults.min_delay_s = faults.max_delay_s = 0.15
+    raft = world.cluster.elect().raft
+    term = raft.term
+    world.start("s3", renamed)
+    world.check(renamed)
+    assert (raft.term, raft.leader_id) == (term, raft.server_id)
+
+
 def test_a_rollout_waits_for_a_check_after_the_start():
     world = with_a_past(check_percent=0)
     world.stop("s1")

@@ -497,7 +497,10 @@ class Deployments:
         to that code. None: no preference.
         """
         raft = self._server.raft
-        return None if raft is None or not self._state.has_inactive_code else peer_codes.majority(self.facts(raft))
+        # After a migration, the followers' statuses name the old code only until they have applied the same entry.
+        if raft is None or not self._state.has_inactive_code or self._has_migrated:
+            return None
+        return peer_codes.majority(self.facts(raft))
 
     def require_successor(self, raft: Raft, change: Change) -> None:
         """Raise `ChangeRefused` if a membership change during a rollout would leave no voter with the old code."""
