@@ -218,11 +218,21 @@ def test_the_server_leaves_15_seconds_after_a_transfer_has_stalled():
     assert 25 < world.wait_for_exit() < 29
 
 
-def test_the_server_waits_for_no_transfer_beyond_75_seconds():
-    world = TypedRollout().before_switch(amount=LARGE_SALE, transfer_s=200).signal()
-    assert 75 < world.wait_for_exit() < 79
+@pytest.mark.parametrize(("transfer_s", "is_abandoned"), [(68, False), (80, True)])
+def test_a_transfer_that_would_outlast_75_seconds_is_abandoned_early(transfer_s, is_abandoned):
+    world = TypedRollout().before_switch(amount=LARGE_SALE, transfer_s=transfer_s).signal()
+    seconds = world.wait_for_exit()
+    assert 15 < seconds < 24 if is_abandoned else transfer_s < seconds < 75
     world.set_times(digest_s=0, transfer_s=0)
     world.check(capped)
+    assert any(kept.replays for kept in world.kept.values()) == is_abandoned
+
+
+def test_the_server_waits_for_no_restore_beyond_75_seconds():
+    world = TypedRollout().before_switch(amount=LARGE_SALE, restore_s=100).signal()
+    assert 75 < world.wait_for_exit() < 79
+    world.wait(lambda: world.serves("s1"), 30)
+    world.finish_switch()
 
 
 def test_a_typed_class_answers_queries_throughout_a_long_restore():

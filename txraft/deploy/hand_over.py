@@ -27,8 +27,9 @@ method that `prefers_copy` chooses, and tries the other one if that fails.
 | ORDINARY_STOP         | served   | served  | (final)                                |                                |
 
 *Copy failed* leads to COMPARING_INSTEAD, or to LEAVING if the server has already compared. In addition, every state
-that holds commands ends in LEAVING as soon as there is a successor, or when 75 s have passed since SIGTERM. Only a
-typed class has its queries served while commands are held, because a plugin's queries share a queue with its commands.
+that holds commands ends in LEAVING as soon as there is a successor, or when 75 s have passed since SIGTERM. A transfer
+counts as advancing only if its rate would complete it by then. Only a typed class has its queries served while commands
+are held, because a plugin's queries share a queue with its commands.
 
 In a final state, the stop continues as on any server. `RaftNode.leave` transfers leadership, and the new leader
 activates its code. A plugin's held calls are forwarded to that leader (`plugin_relay`), while other clients retry
@@ -119,7 +120,8 @@ class Observed(NamedTuple):
     :ivar may_snapshot: no obstacle prevents the final snapshot.
     :ivar is_idle: all entries that this server has accepted are applied.
     :ivar is_saved: whether the final snapshot was written successfully; None until that is known.
-    :ivar progress_at: when a voter last came closer to having this server's state; minus infinity if none has.
+    :ivar progress_at: when a voter last came closer to having this server's state; minus infinity if none has. A
+        transfer that is too slow to end within `LONGEST_WAIT_S` counts as stalled since its start.
     :ivar may_outrun_copy: no voter has the final snapshot yet, and a check would fit into `HAND_OVER_S`.
     """
 
@@ -414,5 +416,7 @@ class HandOver:
         if self.answers_queries and any(each.is_restoring for each in facts.staying.values()):
             # A restore counts as progress, because only this server can answer queries until it has ended.
             self._restoring_at = self._server.clock.seconds()
-        reached = self._replicas.quarantine.sender.reached.items()
-        return max([self._restoring_at, *(each.at for name, each in reached if facts.membership.is_voter(name))])
+        deadline = self._entered_at[State.WAITING_FOR_PEERS] + LONGEST_WAIT_S
+        reached = self._replicas.quarantine.sender.reached
+        transfers = [each for name, each in reached.items() if facts.membership.is_voter(name)]
+        return max([self._restoring_at, *(each.at if each.ends_by(deadline) else each.began_at for each in transfers)])

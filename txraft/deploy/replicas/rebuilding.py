@@ -189,11 +189,21 @@ class _Sending:
 
 
 class Reached(NamedTuple):
-    """The highest offset that a follower has stored of the newest snapshot sent to it, and when it got there."""
+    """
+    The highest offset that a follower has stored of the newest snapshot sent to it.
+
+    :ivar at: when it reached that offset.
+    :ivar began_at: when the first attempt to send this snapshot started.
+    """
 
     snapshot: Snapshot
     offset: int
     at: float
+    began_at: float
+
+    def ends_by(self, deadline: float) -> bool:
+        """Return whether the transfer will be complete by the time `deadline`, at its average rate so far."""
+        return (self.at - self.began_at) * self.snapshot.size <= (deadline - self.began_at) * self.offset
 
     def includes(self, index: int) -> bool:
         """Return whether the follower has all of a snapshot with the entry at `index`."""
@@ -240,8 +250,11 @@ class RebuildSender:
         server_id = sending.server_id
         offset = sending.transfer.offset if sending.transfer else 0
         before = self.reached.get(server_id)
-        if before is None or before.snapshot != sending.snapshot or offset > before.offset:
-            self.reached[server_id] = Reached(sending.snapshot, offset, self._clock.seconds())
+        now = self._clock.seconds()
+        if before is None or before.snapshot != sending.snapshot:
+            self.reached[server_id] = Reached(sending.snapshot, offset, now, now)
+        elif offset > before.offset:
+            self.reached[server_id] = before._replace(offset=offset, at=now)
         if has_failed and not self.reached[server_id].offset:
             del self.reached[server_id]
 
