@@ -5,6 +5,7 @@ from unittest import mock
 
 import pytest
 
+from tests.support.nodes import Outcome
 from tests.support.switches import LARGE_SALE, STANDBYS, PluginRollout, TypedRollout, visible_code  # noqa: F401
 from tests.support.tills import capped, first, tabled
 from txraft.errors import Quarantined
@@ -42,6 +43,17 @@ def test_attributes_are_copied_if_a_check_takes_over_2_seconds(digest_s, step):
     world = TypedRollout().before_switch(digest_s)
     assert first_step(world) == step
     assert len(world.jobs_of("transfer")) == (2 if step == COPIES else 0)
+
+
+@pytest.mark.parametrize(("snapshot_s", "step"), [(2, COPIES), (6, COMPARES)], ids=["records", "files"])
+def test_attributes_are_compared_if_they_are_as_slow_to_write_as_to_hash(snapshot_s, step):
+    world = TypedRollout()
+    world.set_times("s3", snapshot_s=snapshot_s)
+    taken = Outcome(world.node("s3").take_snapshot())
+    world.wait(lambda: taken.fired)
+    world.before_switch(digest_s=6, transfer_s=25 if step == COMPARES else 0)
+    assert first_step(world) == step
+    assert world.last_stop.seconds < 8 + snapshot_s
 
 
 @pytest.mark.parametrize(("amount", "step"), [(1, COMPARES), (LARGE_SALE, COPIES)], ids=["equal", "different"])

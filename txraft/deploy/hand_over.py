@@ -196,19 +196,18 @@ def duty_of(facts: Facts) -> Duty:
     return Duty.REGAIN_LEADERSHIP if can_lead and not facts.has_verified_replica else Duty.WAIT_BRIEFLY
 
 
-def prefers_copy(facts: Facts, check_s: float, differing: Collection[str], is_mostly_attributes: bool) -> bool:
+def prefers_copy(facts: Facts, check_s: float, differing: Collection[str], is_cheap_to_copy: bool) -> bool:
     """
     Return whether to send a snapshot immediately, instead of starting a slow check.
 
     :param check_s: how long that check would take.
     :param differing: the servers whose last report said that their code computes a different state.
-    :param is_mostly_attributes: whether a typed class's attributes are most of the state. A rollout's check hashes them
-        twice, which costs about as much as a copy, and may confirm nothing. But a supervisor may cut a copy short, so a
-        standby must be able to replay instead.
+    :param is_cheap_to_copy: whether a copy would probably be quicker than that check, which may also confirm nothing.
+        But a supervisor may cut a copy short, so a standby must be able to replay instead.
     """
     all_differ = all(each.differs or name in differing for name, each in facts.staying.items())
     can_replay = any(each.has_copy for each in facts.staying.values())
-    return all_differ or check_s > HAND_OVER_S or (is_mostly_attributes and can_replay)
+    return all_differ or check_s > HAND_OVER_S or (is_cheap_to_copy and can_replay)
 
 
 def has_successor(facts: Facts, caught_up: Collection[str], snapshot_index: int = 0) -> bool:
@@ -395,7 +394,10 @@ class HandOver:
         extras = self._tracked.extras
         database_bytes = extras.txraft_files.used_bytes if extras.txraft_files else 0
         is_attributes = extras.running_class is not None and 2 * database_bytes <= self._snapshots.newest_size
-        return prefers_copy(facts, self._replicas.check_s, findings.changed, is_attributes)
+        # A copy writes and restores the state. Records take much longer to hash than that, but stored files don't.
+        check_s = self._replicas.check_s
+        is_cheap_to_copy = is_attributes and 2 * self._snapshots.taker.cost_s < check_s
+        return prefers_copy(facts, check_s, findings.changed, is_cheap_to_copy)
 
     def _avoids_check(self, facts: Facts) -> bool:
         """Return whether a check is slow, and isn't needed to decide which of several differing states is right."""
