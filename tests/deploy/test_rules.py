@@ -3,11 +3,12 @@
 import itertools
 
 import pytest
+from msgspec.structs import replace
 
 from txraft.core.membership import Membership
 from txraft.deploy.rules import peer_codes, recovery, switch
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
-from txraft.deploy.rules.peer_status import DeploymentStatus
+from txraft.deploy.rules.peer_status import SNAPSHOT, DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.rules.switch import MAY, Stage, Step
 from txraft.sessions.active_code import Activate, CodeId
@@ -136,3 +137,10 @@ def test_the_failures_that_a_deployment_survives(codes, has_copy, survived):
 def test_a_peer_vouches_for_no_entry_that_it_has_replayed_without_evidence(index, is_verified):
     facts = leader("old", s2=peer("old", confirmed=True, unproven=(10, 15)))
     assert recovery.is_verified_by_peer(facts, index, 0) is is_verified
+
+
+@pytest.mark.parametrize(("snapshot_index", "sent"), [(19, {}), (20, {"s2": 20, "s3": 20})])
+def test_a_copying_leader_sends_nothing_before_its_final_snapshot(snapshot_index, sent):
+    asking = replace(peer(wanted_index=12), wants=SNAPSHOT)
+    facts = leader("old", s2=asking, s3=peer(wanted_index=15), is_leaving=True, is_handing_over=True, is_copying=True)
+    assert switch.help_of(facts, changed_index=20, snapshot_index=snapshot_index) == (sent, False, [])
