@@ -9,9 +9,11 @@ from tests.support.simulated_api import Ports
 from tests.support.simulated_deployments import SELL
 from tests.support.switches import LARGE_SALE, PluginRollout, TypedRollout, visible_code  # noqa: F401
 from tests.support.tills import capped, first, locked
+from txraft.api.connection import ANSWER_S
+from txraft.client.calls import Goodbye
 from txraft.client.driver import news_of
 from txraft.core.change import Change
-from txraft.errors import Quarantined, Unavailable
+from txraft.errors import OutcomeUnknown, Quarantined, Unavailable
 
 RECEIPTS = first.Till.all_receipts
 SOLD = {0: 1, 1: 2, 2: 3}
@@ -89,6 +91,31 @@ def test_an_http_command_that_outwaits_its_limit_is_not_done(name):
     assert response.problem == (503, "not_done")
     world.wait_for_exit()
     assert world.sell(1) == 4
+
+
+def test_an_http_commands_wait_counts_from_its_arrival_in_the_queue():
+    world = TypedRollout().before_switch(snapshot_s=ANSWER_S - 0.8)
+    ports = with_http(world)
+    world.signal()
+    early = ports.connect("s3").begin("POST", "/call/sell", {"number": 9, "amount": 100})
+    world.run(5)
+    late = ports.connect("s3").begin("POST", "/call/sell", {"number": 10, "amount": 1})
+    # Both leave the queue at the transfer, but only the late command has time left to wait for the successor.
+    assert early.wait(ANSWER_S - 5).problem == (503, "not_done")
+    assert late.wait(2).json == 4
+
+
+def test_a_goodbye_stays_queued_after_its_timeout():
+    world = copying()
+    client = with_session(world, "s3", "s1")
+    admission = world.signal().node("s3").admission
+    outcomes = []
+    client.call(SELL, (9, 100), {}, outcomes.append, timeout_s=Goodbye(1))
+    world.wait(lambda: outcomes, 1.1)
+    world.run(0.5)
+    assert isinstance(outcomes[0], OutcomeUnknown)
+    assert admission.waiting == 1
+    assert world.ask(client, RECEIPTS, within_s=0.05) == SOLD
 
 
 @pytest.mark.parametrize("has_session", [True, False])
