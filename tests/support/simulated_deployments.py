@@ -112,7 +112,8 @@ class KeptCode:
         machine.installed["dependencies"] = dict(key[1])
         child = Witness(attrs.evolve(server, machine=machine, apply_seconds=0), server.witness._record, WAY)
         try:
-            state = replay_job.replay(child, order, sessions, chunks, runs, lambda: None)
+            state = replay_job.first_state(child, order, sessions, chunks, lambda: None)
+            replay_job.replay(state, order, runs, lambda: None)
         except WrongVersion as error:
             raise ChildFailed(str(error), type(error).__name__) from None
         if (found := control_result(state, order, lambda: None)) is not None:

@@ -112,23 +112,14 @@ class ISourceArchive(Interface):
         """
 
 
-def replay(
-    machine: IStateMachine,
-    request: ReplayRequest,
-    sessions: Iterable[bytes],
-    chunks: Iterable[bytes],
-    runs: Iterable[EntryRun],
-    alive: Callable[[], None],
-) -> TrackedState:
+def replay(state: TrackedState, request: ReplayRequest, runs: Iterable[EntryRun], alive: Callable[[], None]) -> None:
     """
-    In a child process, restore a snapshot into `machine`, apply the entries in `runs`, and return the verified state.
+    In a child process, apply the entries in `runs` to a state from `first_state`, and verify the result.
 
-    :param sessions: the snapshot's client sessions, in pieces. They are read before `chunks`, the machine's data.
-    :param alive: called after each piece and each batch of entries, to show that the child doesn't hang.
+    :param alive: called after each batch of entries, to show that the child doesn't hang.
     :raises WrongVersion: the code, the libraries, the results or the state differ from the first execution.
     :raises FatalError: the machine has failed at an entry, or an entry can't be decoded.
     """
-    state = first_state(machine, request, sessions, chunks, alive)
     for run in _cut(runs, state.checksums):
         state.apply(run)
         alive()
@@ -140,7 +131,6 @@ def replay(
             _require_checksums(state, request)
     if state.unconfirmed_index:
         raise WrongVersion(f"it doesn't hold the code that was active at entry {state.unconfirmed_index}")
-    return state
 
 
 def first_state(
@@ -150,7 +140,12 @@ def first_state(
     chunks: Iterable[bytes],
     alive: Callable[[], None],
 ) -> TrackedState:
-    """Return the state at which a replay begins: a new machine, restored from the snapshot if there is one."""
+    """
+    Return the state at which a replay begins: a new machine, restored from the snapshot if there is one.
+
+    :param sessions: the snapshot's client sessions, in pieces. They are read before `chunks`, the machine's data.
+    :param alive: called after each piece, to show that the child doesn't hang.
+    """
     state = TrackedState(machine, code=code_of(type(machine)))
     # The server has chosen the archive by its dependencies.
     state.ignored = [Unconfirmed.FILES, *[Unconfirmed.LIBRARIES] * request.ignores_libraries]

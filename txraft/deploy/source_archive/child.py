@@ -174,10 +174,8 @@ class _Child:
     def _replay(self, machine: Any, request: ReplayRequest) -> None:
         if not request.is_control and (names := ", ".join(sorted({*self._lacked} - {*request.harmless}))):
             raise ChildFailed(f"the service or the program had set up {names}, but a child only calls `build`")
-        sessions = self._pieces()
-        chunks = self._pieces()
-        runs = self._runs(self._pieces())
-        state = replay(machine, request, sessions, chunks, runs, self._alive)
+        state = first_state(machine, request, self._pieces(), self._pieces(), self._alive)
+        replay(state, request, self._runs(self._pieces()), self._alive)
         if not request.is_control and (request.expected is None or request.expected.index < state.changed_index):
             self._require_old_modules()
         # The server's own replay has had the new service's setup. So the old service must have set up the same.
