@@ -22,7 +22,7 @@ from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import is_up_to_date
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S, OwnDigest
-from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
+from txraft.deploy.replicas.quarantine import directories_of, rebuilds_in
 from txraft.deploy.replicas.scans import SHARE, Scans, has_failed
 from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.replicas.view import DeploymentView
@@ -65,7 +65,6 @@ class Checks:
         timed: TimedChecks,
         scans: Scans,
         own: OwnDigest,
-        quarantine: Quarantine,
         deployment: DeploymentView,
         propose: Callable[..., Deferred[Any]],
     ) -> None:
@@ -80,7 +79,6 @@ class Checks:
         self._timed = timed
         self._scans = scans
         self._own = own
-        self._quarantine = quarantine
         self._deployment = deployment
         self._propose = propose
         self._is_proposing = False
@@ -101,10 +99,7 @@ class Checks:
     def report_if_due(self, raft: Raft, findings: Findings) -> None:
         """Propose an entry with this server's state hash for the last comparison, unless one was already applied."""
         current = findings.current
-        is_busy = (
-            self._own.digesting or self._own.confirming or self._own.awaits_restore or self._quarantine.rebuild_index
-        )
-        if is_busy or raft.server_id not in current.check.members:
+        if self._own.is_busy or raft.server_id not in current.check.members:
             return
         known = current.reports.get(raft.server_id)
         own = self._own.report

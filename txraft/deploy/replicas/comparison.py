@@ -20,7 +20,7 @@ from txraft.deploy.replicas.confirmation import SLOW_CHECK_S, is_up_to_date
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.replicas.own_digest import REPORT_TIMEOUT_S, OwnDigest
 from txraft.deploy.replicas.quarantine import Quarantine, directories_of, rebuilds_in
-from txraft.deploy.replicas.rebuilding import can_take
+from txraft.deploy.replicas.rebuilding import Rebuilder, RebuildSender, can_take
 from txraft.deploy.replicas.scans import Scans
 from txraft.deploy.replicas.status import alarm_of, describe_findings, with_outliers
 from txraft.deploy.replicas.timed_checks import TimedChecks
@@ -64,11 +64,12 @@ class Replicas:
         self.digester = digester = Digester(state, forker)
         self.timed = timed = TimedChecks(server, state, snapshots, digester, deployment)
         self.scans = scans = Scans(server, state, snapshots)
-        self.quarantine = quarantine = Quarantine(server, state, store, snapshots, forker)
+        rebuilder = Rebuilder(server, state, store, snapshots, forker)
+        self.quarantine = quarantine = Quarantine(server, state, rebuilder, RebuildSender(server, store, snapshots))
         self.own = OwnDigest(
-            server, state, store, snapshots, digester, timed, scans, quarantine, verifier, deployment, self._poll_soon
+            server, state, snapshots, digester, timed, scans, quarantine, verifier, deployment, self._poll_soon
         )
-        self.checks = Checks(server, state, upgrades, digester, timed, scans, self.own, quarantine, deployment, propose)
+        self.checks = Checks(server, state, upgrades, digester, timed, scans, self.own, deployment, propose)
         self._deployment = deployment
         self._server = server
         self._clock = server.clock

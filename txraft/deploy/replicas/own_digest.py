@@ -45,7 +45,6 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.seams import ISnapshotStore
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import Check, Findings, Report, Round, differing_parts
 
@@ -76,7 +75,6 @@ class OwnDigest:
         self,
         server: LocalServer,
         state: TrackedState,
-        store: ISnapshotStore,
         snapshots: SnapshotKeeper,
         digester: Digester,
         timed: TimedChecks,
@@ -102,7 +100,6 @@ class OwnDigest:
         self._clock = server.clock
         self._state = state
         self._table = state.sessions.comparisons
-        self._store = store
         self._snapshots = snapshots
         self._digester = digester
         self._timed = timed
@@ -128,6 +125,11 @@ class OwnDigest:
     def awaits_restore(self) -> bool:
         """Whether checks must wait, since this state is slow to hash, and a snapshot is about to replace it."""
         return (self.is_slow or self.is_hashing) and self._state.is_confirmed_by(self._snapshots.newest_index)
+
+    @property
+    def is_busy(self) -> bool:
+        """Whether it is too early for a report, because the state is being hashed, compared or replaced."""
+        return bool(self.digesting or self.confirming or self.awaits_restore or self._quarantine.rebuild_index)
 
     def at_check(self, raft: Raft, findings: Findings) -> None:
         """
@@ -194,7 +196,7 @@ class OwnDigest:
             return
         new_bytes = raft.log.bytes_between(max(self._digested_index, raft.log.base_index) + 1, index + 1)
         if self._digested_index <= raft.log.base_index:
-            new_bytes += sum(snapshot.size for snapshot in self._store.kept()[:1])
+            new_bytes += self._snapshots.newest_size
         self._digested_index = index
         if machine is None:
             # Equal states may have different snapshots. Setting `problem` keeps their hashes from raising an alarm.

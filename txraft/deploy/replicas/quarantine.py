@@ -18,11 +18,9 @@ from txraft.deploy.replicas.confirmation import is_up_to_date, unapplied
 from txraft.deploy.replicas.rebuilding import Rebuilder, RebuildSender
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Quarantined
-from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer, Restriction
 from txraft.node.reason import Reason
-from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.seams import ISnapshotStore, Snapshot
+from txraft.seams import Snapshot
 from txraft.sessions.comparisons import Alarm, Findings, Point, Rebuild
 
 _UNVERIFIED = (
@@ -40,22 +38,15 @@ class Quarantine:
     :ivar shared: the followers that need this leader's snapshot after a change of their code. See `Replicas.share`.
     """
 
-    def __init__(
-        self,
-        server: LocalServer,
-        state: TrackedState,
-        store: ISnapshotStore,
-        snapshots: SnapshotKeeper,
-        forker: IForker | None,
-    ) -> None:
+    def __init__(self, server: LocalServer, state: TrackedState, rebuilder: Rebuilder, sender: RebuildSender) -> None:
         self.shared: Mapping[str, int] = {}
         self._server = server
         self._state = state
         self._table = state.sessions.comparisons
         # No reason here, because each server reports all differences from the table of comparisons.
         self._restriction = Restriction(self.refusal, "the state of this server differs from the others'", reason=None)
-        self.rebuilder = Rebuilder(server, state, store, snapshots, forker)
-        self.sender = RebuildSender(server, store, snapshots)
+        self.rebuilder = rebuilder
+        self.sender = sender
         self._outlier_origin: int | None = None
         """`State.origin` when this server's snapshots were last known to differ. None: a check has agreed since."""
 
@@ -106,8 +97,7 @@ class Quarantine:
         """Return the error for clients of a diverged server. It names the leader, unless that has diverged, too."""
         findings = self._findings
         leader = self._server.not_leader(raft)
-        alarm = findings.alarms.get(leader.leader_id or "") if findings is not None else None
-        if alarm is not None and alarm.is_quarantined:
+        if findings is not None and findings.is_quarantined(leader.leader_id or ""):
             return Quarantined(None)
         return Quarantined(leader.leader_id, leader.client_address, leader.admin_address)
 

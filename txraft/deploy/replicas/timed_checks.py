@@ -157,7 +157,7 @@ class TimedChecks:
         now = self._clock.seconds()
         changed_index = self._state.changed_index
         if self._is_owed and not self._obstacle(raft):
-            self._take(raft, 0.0)
+            self._take(0.0)
         is_changed = changed_index > self._checked_index
         if is_changed or is_stale:
             # A deployment or a new snapshot may have repaired a server that differs.
@@ -207,7 +207,7 @@ class TimedChecks:
             self._is_owed = self._state.changed_index > self._snapshots.newest_index
             return succeed({"problem": obstacle})
         done: Deferred[Fields | None] = Deferred()
-        taking = self._take(raft, _delay_s(round_.check, raft.server_id))
+        taking = self._take(_delay_s(round_.check, raft.server_id))
         if self._deployment.is_rolling(raft):
             taking.addCallback(_without_hashes)
         taking.addCallback(done.callback)
@@ -218,7 +218,7 @@ class TimedChecks:
         obstacle = self._snapshots.first_of(TIMED_CHECK.obstacles_to_begin, raft)
         return REPORTED_AS.get(obstacle, obstacle.why) if obstacle else ""
 
-    def _take(self, raft: Raft, delay_s: float) -> Deferred[Fields]:
+    def _take(self, delay_s: float) -> Deferred[Fields]:
         self._is_owed = False
         cpu_s = self._digester.cpu_s
         began_s = cpu_s()
