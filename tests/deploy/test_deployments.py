@@ -224,10 +224,10 @@ def test_a_rollout_waits_for_a_check_after_the_start():
     world.stop("s1")
     world.sell(5000)
     replicas = world.cluster.elect().replicas
-    replicas.hurry = lambda: None
+    replicas.checks.hurry = lambda: None
     world.start("s1", capped)
     assert not world.cluster.run_until(lambda: world.is_ready("s1"), 3)
-    del replicas.hurry
+    del replicas.checks.hurry
     world.wait(lambda: "code_differs" in world.reasons("s1"), 1)
 
 
@@ -304,7 +304,7 @@ def test_standbys_whose_logs_fill_before_any_check_take_a_snapshot():
     world = World(snapshot_log_bytes=1000, snapshot_ratio=0, check_percent=0)
     for name in ("s1", "s2"):
         world.deploy(name, capped)
-    world.node("s3").replicas.hurry = lambda: None
+    world.node("s3").replicas.checks.hurry = lambda: None
     world.keep_selling([5000])
     world.wait(lambda: len(world.told) > 150, 10)
 

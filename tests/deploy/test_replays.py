@@ -119,7 +119,7 @@ def test_a_log_with_entries_of_two_codes_is_replayed_by_both():
     assert world.sell(5000) == 6020
     # Nothing confirms s3, which gets the entries of both codes.
     for name in ("s1", "s2"):
-        world.node(name).replicas.share = world.node(name).replicas.hurry = lambda *_: None
+        world.node(name).replicas.share = world.node(name).replicas.checks.hurry = lambda *_: None
     world.start("s3", capped)
     world.wait(lambda: world.cluster.servers["s3"].machine.machine.total == 2020)
     world.kill(*world.ids)

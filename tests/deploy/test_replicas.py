@@ -285,7 +285,7 @@ def test_a_rebuild_replaces_the_state_and_keeps_the_old_snapshots():
     old = outcome(cluster, node.take_snapshot())
     write(cluster)
     index = rebuild(cluster, odd)
-    assert cluster.run_until(lambda: node.replicas.rebuild_index == index)
+    assert cluster.run_until(lambda: node.replicas.quarantine.rebuild_index == index)
     assert isinstance(outcome(cluster, node.take_snapshot()), SnapshotRefused)
     for _ in range(20):
         write(cluster)

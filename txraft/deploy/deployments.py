@@ -285,7 +285,8 @@ class Deployments:
         # A new member with new code has applied the whole past with it, and has no archive to repair that.
         needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self.replays.why_no_copy)
         was_compared = self.comparison.was_compared
-        request = "" if self.replicas.rebuild_index else switch.request_of(facts, last, was_compared, needs_snapshot)
+        rebuild_index = self.replicas.quarantine.rebuild_index
+        request = "" if rebuild_index else switch.request_of(facts, last, was_compared, needs_snapshot)
         is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
         serves = is_confirmed and not facts.has_inactive_code
         has_copy = self.replays.why_no_copy == "" and not (active and self.replays.lacks_libraries_of(active))
@@ -590,7 +591,7 @@ class Deployments:
         given = switch.help_of(facts, self._state.changed_index, self._snapshots.newest_index)
         self.replicas.share(given.snapshots)
         if given.checks:
-            self.replicas.hurry()
+            self.replicas.checks.hurry()
         if given.rebuilds:
             self.replicas.send_state(raft, given.rebuilds)
 

@@ -189,7 +189,7 @@ class Protection(Extension):
         deployments = self.deployments
         timed = self.replicas.timed
         return {
-            rows.REBUILDING: lambda _: self.replicas.rebuild_index,
+            rows.REBUILDING: lambda _: self.replicas.quarantine.rebuild_index,
             rows.UNCONFIRMED: lambda _: state.unconfirmed_index,
             # A replay that is being verified is refused anyway, and needn't search the rest of its log each time.
             rows.AWAITS_OTHER_CODE: lambda raft: not self.verifier.is_verifying and awaits_other_code(raft, state),
@@ -237,7 +237,7 @@ class Protection(Extension):
         return self.replicas.quarantine.before_receiving(raft, offer)
 
     def on_restored(self, raft: Raft) -> None:
-        self.replicas.restored()
+        self.replicas.restored(raft)
         self.vouching.restored()
         self.deployments.evaluate(raft)
 

@@ -9,7 +9,6 @@ from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.rules import peer_codes
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
-from txraft.sessions.comparisons import Findings
 
 LEAD_SHARE = 0.1
 """A snapshot begins in this last share of the pause between two checks. An earlier one would only age as it waits."""
@@ -23,15 +22,10 @@ class Vouching:
 
     def __init__(self, server: LocalServer, state: TrackedState, replicas: Replicas, deployments: Deployments) -> None:
         self._server = server
-        self._state = state
         self._table = state.sessions.comparisons
         self._replicas = replicas
         self._deployments = deployments
         self._agreed_index = 0
-
-    @property
-    def _findings(self) -> Findings | None:
-        return self._table.of(self._server.identity.cluster_id)
 
     def restored(self) -> None:
         """Forget that comparisons have verified the state, since a snapshot has replaced it."""
@@ -39,7 +33,7 @@ class Vouching:
 
     def applied(self, raft: Raft) -> None:
         """Record whether the last comparison of replicas has verified this state. Call this after each CHECK entry."""
-        findings = self._findings
+        findings = self._replicas.findings
         own = self._replicas.own.report
         if findings is None or own is None or own.problem:
             return
@@ -59,7 +53,7 @@ class Vouching:
     def _has_checks(self, raft: Raft) -> bool:
         if self._replicas.digester.machine is None or not self._server.settings.check_percent:
             return False
-        return self._table.code is not None or not self._replicas.checks.why_not(raft, self._findings)
+        return self._table.code is not None or not self._replicas.checks.why_not(raft, self._replicas.findings)
 
     def request_verification(self, raft: Raft, index: int) -> bool:
         """
@@ -69,7 +63,7 @@ class Vouching:
         """
         if self._agreed_index > index or not self._has_checks(raft):
             return True
-        findings = self._findings
+        findings = self._replicas.findings
         if findings is not None and findings.current.at.index <= index:
             self._replicas.checks.ask_for_check(raft, findings)
         return False
@@ -79,7 +73,7 @@ class Vouching:
         Return whether the replicas can be compared again soon, so that a snapshot taken now wouldn't wait long to be
         verified. The cost of hashing sets the pause between two comparisons.
         """
-        findings = self._findings
+        findings = self._replicas.findings
         pause_s = self._replicas.checks.pause_s(findings) or 0.0
         if findings is not None and findings.previous is not None:
             # An operator, or a leader with another `check_percent`, may cause more frequent checks.

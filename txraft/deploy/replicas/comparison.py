@@ -92,13 +92,9 @@ class Replicas:
         return bool(self._state.unconfirmed)
 
     @property
-    def _findings(self) -> Findings | None:
+    def findings(self) -> Findings | None:
+        """What this cluster's comparisons have found; None before its first check."""
         return self._table.of(self._server.identity.cluster_id)
-
-    @property
-    def rebuild_index(self) -> int:
-        """The log index that a snapshot must reach to replace this server's diverged state; 0: no repair is due."""
-        return self.quarantine.rebuild_index
 
     @property
     def holds_state(self) -> bool:
@@ -127,7 +123,7 @@ class Replicas:
         """
         self.quarantine.update(raft)
         # After a recovery, the cluster has a new id. The digests from under the old id can still confirm a replay.
-        findings = self._table.last if self._state.unconfirmed or self._state.unchecked_index else self._findings
+        findings = self._table.last if self._state.unconfirmed or self._state.unchecked_index else self.findings
         if findings is not None:
             self.scans.applied(findings, is_check=findings.current.at.index >= run.first_index)
         if findings is not None and findings.current.at.index >= run.first_index:
@@ -137,11 +133,10 @@ class Replicas:
             self._state.unchecked_index = 0
         self._poll_soon()
 
-    def restored(self) -> None:
+    def restored(self, raft: Raft) -> None:
         """After a snapshot is restored, drop the running comparison, and update whether this server has diverged."""
         self.own.restored()
-        assert self._server.raft is not None
-        self.quarantine.update(self._server.raft)
+        self.quarantine.update(raft)
 
     def end(self, stopped: Stopped) -> None:
         """Shut down: cancel child processes and snapshot transfers, and fail waiting requests with `stopped`."""
@@ -157,7 +152,7 @@ class Replicas:
         if now < self._due_at or not raft.is_restored:
             return
         self._due_at = now + POLL_S
-        findings = self._findings
+        findings = self.findings
         leader = raft.role if isinstance(raft.role, Leader) else None
         if findings is None and self.digester.machine is None and self._table.code is None:
             return
@@ -180,7 +175,7 @@ class Replicas:
     def quarantined(self) -> list[str]:
         """Return the members that must not answer clients, because their state has diverged from the others'."""
         raft = self._server.raft
-        findings = self._findings
+        findings = self.findings
         if raft is None or findings is None or not findings.alarms:
             return []
         alarms = findings.alarms_of(directories_of(raft))
@@ -192,7 +187,7 @@ class Replicas:
         be right. None: no preference.
         """
         raft = self._server.raft
-        findings = self._findings
+        findings = self.findings
         if raft is None or findings is None or not isinstance(leader := raft.role, Leader):
             return None
         rebuilds = rebuilds_in(findings).items()
@@ -209,7 +204,7 @@ class Replicas:
         Accept this server's state although nothing has verified it, and have it compared with the other replicas again.
         """
         self._state.confirm(raft.applied_index)
-        self.restored()
+        self.restored(raft)
 
     def share(self, wanted: Mapping[str, int]) -> None:
         """
@@ -221,25 +216,21 @@ class Replicas:
             self._poll_soon()
         self.quarantine.shared = wanted
 
-    def hurry(self) -> None:
-        """As the leader, compare the replicas soon despite the CPU cost, since a follower needs its state verified."""
-        self.checks.hurry()
-
     def check_at_once(self, raft: Raft) -> bool:
         """As the leader, put a hash of the state into the log for peers to compare. Repeat until it returns True."""
         self._poll_soon()
-        return self.checks.at_once(raft, self._findings)
+        return self.checks.at_once(raft, self.findings)
 
     def digests_after(self, index: int) -> list[Report]:
         """Return the reports with a digest from the last two checks, as far as these came after entry `index`."""
-        rounds = (findings.current, findings.previous) if (findings := self._findings) is not None else ()
+        rounds = (findings.current, findings.previous) if (findings := self.findings) is not None else ()
         return [report for each in rounds if each and each.at.index > index for report in each.compared]
 
     @property
     def check_s(self) -> float:
         """How long the next check will take, judging by the last ones; 0 if that is unknown."""
         if self.scans.are_on:
-            return max(self.own.quick_s, self.checks.cost_s(self._findings)) + self.scans.learning_s(self._findings)
+            return max(self.own.quick_s, self.checks.cost_s(self.findings)) + self.scans.learning_s(self.findings)
         return max([self.own.digest_s, *(each.cost_ms / 1000 for each in self.digests_after(0))])
 
     def append_check(self, raft: Raft, scans: bool = False) -> Deferred[Any]:
@@ -262,14 +253,13 @@ class Replicas:
 
         Such a follower accepts the snapshot only after a `Rebuild` entry has ordered that, so this appends the entry.
         """
-        findings = self._findings
+        findings = self.findings
         if findings is None:
-            self.hurry()
+            self.checks.hurry()
         elif not self.is_quarantined and self.checks.may_propose(raft):
             to_rebuild = {*server_ids} - rebuilds_in(findings).keys()
-            if servers := {
-                server_id: each for server_id, each in directories_of(raft).items() if server_id in to_rebuild
-            }:
+            servers = {server_id: each for server_id, each in directories_of(raft).items() if server_id in to_rebuild}
+            if servers:
                 self.checks.propose_quietly(Rebuild(servers))
 
     # -- operators
@@ -284,11 +274,11 @@ class Replicas:
             raft = self._server.leadership().raft
         except Refusal as refusal:
             return fail(refusal)
-        if why := self.checks.why_not(raft, self._findings) or (
+        if why := self.checks.why_not(raft, self.findings) or (
             _UNCONFIRMED_LEADER if self._state.unconfirmed_index else ""
         ):
             return fail(CheckRefused(f"the replicas can't be compared: {why}"))
-        findings, active = self._findings, self._table.code
+        findings, active = self.findings, self._table.code
         is_of_switch = findings and active and findings.current.at.index <= active.first_index + 1
         if findings and is_of_switch and raft.server_id in self.checks.awaited(raft, findings):
             # A new check would end this one, and no digest would tell what the old code has left.
@@ -316,7 +306,7 @@ class Replicas:
 
     def _rebuild_entry(self, raft: Raft, server_id: str, keep: bool, force: bool) -> Rebuild:
         members = directories_of(raft)
-        findings = self._findings
+        findings = self.findings
         if server_id not in members:
             raise CheckRefused(f"{server_id} is not a member of this cluster; the members are {', '.join(members)}")
         if self._state.unconfirmed_index:
@@ -337,7 +327,7 @@ class Replicas:
                 return Rebuild({server_id: members[server_id]})
         elif findings is None or not alarms:
             raise CheckRefused("no state is known to differ, so nothing needs a rebuild. `raftctl check` compares now")
-        quarantined = [each for each, alarm in alarms.items() if alarm.is_quarantined]
+        quarantined = self.quarantined()
         if not keep:
             if server_id not in alarms:
                 raise CheckRefused(f"the state of {server_id} isn't known to differ; that of {', '.join(alarms)} is")
@@ -359,14 +349,14 @@ class Replicas:
     def status(self) -> ComparisonStatus:
         """Return whether the replicas' states were found equal, and which differ. Also works on a stopped server."""
         raft = self._server.raft
-        findings = self._findings
+        findings = self.findings
         status = self._last_result()
         return status if raft is None or findings is None else with_outliers(status, findings, directories_of(raft))
 
     def _last_result(self, is_fresh: bool = False) -> ComparisonStatus:
         """Describe the last comparison. `is_fresh`: it has just ended, so later commands don't make it outdated."""
         raft = self._server.raft
-        findings = self._findings
+        findings = self.findings
         if raft is None:
             return ComparisonStatus(why_unchecked="this server is not running")
         why = self.checks.why_not(raft, findings)
@@ -389,7 +379,7 @@ class Replicas:
     def reasons(self) -> Iterator[Reason]:
         """Yield a message for operators if a disk error delays a rebuild, or if snapshots can't be compared."""
         raft = self._server.raft
-        findings = self._findings
+        findings = self.findings
         if raft is not None and findings is not None and self.timed.is_on:
             yield from self.timed.reasons(findings, bool(self.checks.awaited(raft, findings)))
         if raft is not None:

@@ -325,7 +325,9 @@ class Witness:
         position = decoded(encoded)
         with self._record.judging():
             node = self._server.node
-            is_rebuilt = node is not None and (node.replicas.rebuild_index > 0 or node.replicas.is_unconfirmed)
+            is_rebuilt = node is not None and (
+                node.replicas.quarantine.rebuild_index > 0 or node.replicas.is_unconfirmed
+            )
             if node is not None and self._record.skews:
                 received = [each.meta.last_index for at, each in self._record.received if at == self._server_id]
                 if node.snapshots.status().index in received:
