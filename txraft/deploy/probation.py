@@ -69,9 +69,7 @@ class Probation:
         first_term, _ = self._first_command(raft)
         if first_term < (raft.log.term(raft.applied_index - 1) or 0):
             return
-        findings = state.sessions.comparisons.last
-        agreed = findings.agreed.get(raft.server_id) if findings else None
-        if state.changed_index <= (agreed.index if agreed else 0) and not verifier.tentative_index:
+        if state.changed_index <= state.agreed_index(raft.server_id) and not verifier.tentative_index:
             self.is_on = False
 
     def _first_command(self, raft: Raft) -> tuple[int, float]:

@@ -91,7 +91,7 @@ class Replays:
         self._digester = digester
         self._controlled: ControlResult | None = None
         self._controlled_at = 0, 0
-        """The `_position` at which the control run has ended."""
+        """The `TrackedState.position` at which the control run has ended."""
         self._server = server
         self._state = state
         self._store = store
@@ -128,11 +128,6 @@ class Replays:
         if state.unconfirmed is not Unconfirmed.DIGEST:
             return state.unconfirmed >= Unconfirmed.FILES
         return state.other_state is not None and bool(state.activations) and not self._is_tested
-
-    @property
-    def _position(self) -> tuple[int, int]:
-        """A value that changes whenever the machine's state may have changed."""
-        return self._state.origin, self._state.changed_index
 
     @property
     def why_no_copy(self) -> str | None:
@@ -252,7 +247,7 @@ class Replays:
         if first_index < self._stop_index:
             last_index = min(last_index, self._stop_index - 1)
         control = self._controlled or ControlResult({})
-        is_whole = last_index == raft.applied_index and self._controlled_at == self._position
+        is_whole = last_index == raft.applied_index and self._controlled_at == self._state.position
         request = ReplayRequest(
             code,
             snapshot,
@@ -298,7 +293,7 @@ class Replays:
             elif isinstance(outcome, ControlResult):
                 self._controlled = outcome
 
-        self._controlled_at = self._position
+        self._controlled_at = self._state.position
         self._child = Deferred.fromCoroutine(run_control(self._digester, in_child, self._server.clock))
         self._child.addBoth(ended)
 
@@ -332,7 +327,7 @@ class Replays:
     def _ended(self, outcome: object, request: ReplayRequest, tolerance: Tolerance) -> None:
         self._child = None
         self.problem = ""
-        if isinstance(outcome, ControlResult) and self._controlled_at == self._position:
+        if isinstance(outcome, ControlResult) and self._controlled_at == self._state.position:
             _log.info(
                 "the source archive computes the same state as the installed code, so this server keeps its state"
             )

@@ -55,7 +55,7 @@ async def comparer(state: TrackedState, snapshot: Snapshot, forker: IForker | No
     Return None if the snapshot is to be restored in any case.
     """
     machine = state.machine
-    position = (state.origin, state.changed_index)
+    position = state.position
     # A digest would have confirmed an equal state, and a prepared restore begins with a new one.
     if IComparedMachine.providedBy(machine) or IPreparedRestore.providedBy(machine):
         return None
@@ -71,4 +71,4 @@ async def comparer(state: TrackedState, snapshot: Snapshot, forker: IForker | No
     except Exception:
         # The new code's `snapshot` may raise anything.
         return None
-    return lambda chunks: (state.origin, state.changed_index) == position and _hash(chunks) == own
+    return lambda chunks: state.position == position and _hash(chunks) == own

@@ -175,6 +175,16 @@ class TrackedState(State):
         return self.has_inactive_code, self.unconfirmed, self.dispute
 
     @property
+    def position(self) -> tuple[int, int]:
+        """A value that changes whenever the machine's state may have changed."""
+        return self.origin, self.changed_index
+
+    def agreed_index(self, server_id: str) -> int:
+        """Return the last check at which a server's digest agreed with a majority's; 0 if there was none."""
+        findings = self._comparisons.last
+        return findings.agreed.get(server_id, Point()).index if findings is not None else 0
+
+    @property
     def unequal_index(self) -> int:
         """The first entry that may have been applied wrongly since the state last matched a trusted peer's; or 0."""
         return self._since_equal.first_index

@@ -249,9 +249,7 @@ class ReplayVerifier:
             self._write(meta.last_term, meta.last_index)
 
     def _prune(self) -> None:
-        findings = self._state.sessions.comparisons.last
-        agreed = findings.agreed.get(self._server.identity.server_id) if findings is not None else None
-        self._checksums.prune(agreed.index if agreed is not None else 0)
+        self._checksums.prune(self._state.agreed_index(self._server.identity.server_id))
 
     def _write(self, term: int, index: int) -> None:
         state = self._state
