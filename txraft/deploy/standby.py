@@ -77,10 +77,9 @@ class StandbyComparison:
         Record whether this server, on new code, has caught up and then passed a comparison with its peers' states.
         """
         state = self._state
-        last = self._own.confirmation
-        if not state.unconfirmed and last.result is Result.DIFFERS:
+        if not state.unconfirmed and self._own.confirmation.result is Result.DIFFERS:
             self._own.forget_confirmation()
-            last = self._own.confirmation
+        last = self._own.confirmation
         self._is_new &= not self.was_compared
         if last.result is Result.DIFFERS:
             self.was_compared = False

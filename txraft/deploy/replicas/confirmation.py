@@ -120,13 +120,11 @@ def confirm(
     return Confirmation(own.index, Result.FAILED if has_failed else Result.NO_REFERENCE)
 
 
-def last_own_digest(raft: Raft, first_index: int, last_index: int) -> Report | None:
-    """Return the last state hash that this server has logged for an index in this inclusive range, or None."""
-    last = None
-    for report in _digests(raft, first_index, last_index):
-        if report.server_id == raft.server_id:
-            last = report
-    return last
+def last_own_digest(raft: Raft) -> Report | None:
+    """Return the last state hash that this server has logged for an entry that it hasn't applied yet, or None."""
+    logged = _digests(raft, raft.applied_index + 1, raft.log.last_index)
+    own = [each for each in logged if each.server_id == raft.server_id]
+    return own[-1] if own else None
 
 
 def last_digest(raft: Raft, first_index: int, last_index: int, findings: Findings | None) -> Report | None:

@@ -65,6 +65,10 @@ class _TooLarge(BaseException):
     """Aborts hashing a state that would block the reactor too long. User code's `except Exception` can't catch it."""
 
 
+def _give_up() -> None:
+    raise _TooLarge
+
+
 class Digester:
     """
     Hashes one server's state, so that it can be compared with the other replicas.
@@ -101,7 +105,7 @@ class Digester:
         """
         if self._forker is None or (self.cost_ms <= INLINE_MS and new_bytes <= INLINE_BYTES):
             try:
-                return succeed(self._record_cost(self._compute(self._limit(), is_exact, scans)))
+                return succeed(self._record_cost(self.compute(_give_up, is_exact, scans)))
             except _TooLarge:
                 pass
             except Exception as error:
@@ -113,10 +117,6 @@ class Digester:
         fork_ms = int((self.cpu_s() - began) * 1000)
         return done.addCallback(self._from_child, fork_ms)
 
-    def compute(self, alive: Callable[[], None], is_exact: bool = False, scans: bool = False) -> Digest:
-        """Hash the whole state, calling `alive` as a heartbeat. This blocks, so run it in a child process."""
-        return self._compute(_every(INLINE_VALUES, alive), is_exact, scans)
-
     def _from_child(self, data: bytes | None, fork_ms: int) -> Digest:
         digest = self._record_cost(msgspec.msgpack.decode(data or b"", type=Digest))
         return msgspec.structs.replace(digest, cost_ms=digest.cost_ms + fork_ms)
@@ -125,13 +125,13 @@ class Digester:
         self.cost_ms = digest.quick_ms
         return digest
 
-    def _limit(self) -> Callable[[int], None]:
-        def give_up() -> None:
-            raise _TooLarge
+    def compute(self, alive: Callable[[], None], is_exact: bool = False, scans: bool = False) -> Digest:
+        """
+        Hash the whole state. This blocks, so run it in a child process, unless `alive` raises.
 
-        return _every(INLINE_VALUES, give_up)
-
-    def _compute(self, progress: Callable[[int], None], is_exact: bool, scans: bool) -> Digest:
+        :param alive: called after every `INLINE_VALUES` values, as a heartbeat.
+        """
+        progress = _every(INLINE_VALUES, alive)
         began = self.cpu_s()
         digest = partial(self._hash_snapshot, is_exact) if self.machine is None else self.machine.digest
         sums = self._state.extras.txraft_sums

@@ -108,7 +108,7 @@ class OwnDigest:
         self._quarantine = quarantine
         self._on_done = on_done
         self._digested_index = 0
-        self._earlier: list[Report] = []
+        self._earlier: Report | None = None
         """This server's last digest from before its start, if there is one."""
 
     @property
@@ -273,9 +273,8 @@ class OwnDigest:
 
     def check_replay(self, raft: Raft) -> None:
         """At startup, find this server's last state hash in the log, to verify that the replay reproduces it."""
-        own = last_own_digest(raft, raft.applied_index + 1, raft.log.last_index)
-        self._state.unchecked_index = own.index if own is not None else 0
-        self._earlier = [own] if own is not None else []
+        self._earlier = last_own_digest(raft)
+        self._state.unchecked_index = self._earlier.index if self._earlier is not None else 0
 
     def drop_useless_digest(self, raft: Raft) -> None:
         """
@@ -358,7 +357,7 @@ class OwnDigest:
         is_replay = own.index == state.unchecked_index and state.unconfirmed <= Unconfirmed.DIGEST and not own.problem
         if is_replay and found.is_equal:
             self._verifier.record_verified(own.index)
-        earlier = [each for each in self._earlier if each.index == own.index]
+        earlier = [self._earlier] if self._earlier is not None and self._earlier.index == own.index else []
         mismatch = Mismatch(False, state.origin + 1, own.index, found.parts or differing_parts(own, earlier))
         if is_replay and (differing_parts(own, earlier) if earlier else found.parts):
             self._verifier.record_own_mismatch(mismatch)

@@ -10,13 +10,12 @@ import attrs
 
 from txraft import reason_codes
 from txraft.compat.sentences import BESIDE_STANDBY, IN_SNAPSHOTS, SNAPSHOTS_DIFFER
-from txraft.deploy.replicas.timed_checks import METHOD
+from txraft.deploy.replicas.timed_checks import DOCS, METHOD
 from txraft.node.diagnosis.machine_status import DIFFERS, EQUAL, NOT_CHECKED, ComparisonStatus
 from txraft.node.reason import Reason
 from txraft.sessions.comparisons import Findings, Point, Report, Round
 
 _CANNOT_TELL = "txraft can't tell whether the replicas are equal"
-_DOCS = "docs/plugin-digests.md"
 
 
 def describe_findings(
@@ -99,7 +98,7 @@ def _cannot_tell(reports: list[Report], shown: Round) -> str:
     if len({each.exact for each in reports if each.exact}) < 2:
         old = ", ".join(each.server_id for each in reports if not each.exact)
         cause = f"{old} ran txraft 0.8 at the last check, whose hash ignores the order of a snapshot's bytes"
-    return f"{_CANNOT_TELL}: {cause}. With a `digest` it could; see {_DOCS}"
+    return f"{_CANNOT_TELL}: {cause}. With a `digest` it could; see {DOCS}"
 
 
 def _snapshots_differ(reports: list[Report], shown: Round) -> str:
@@ -110,7 +109,7 @@ def _snapshots_differ(reports: list[Report], shown: Round) -> str:
         return ""
     return (
         f"{SNAPSHOTS_DIFFER} at entry {shown.at.index}. Either the replicas have diverged, or `snapshot` writes a set "
-        f"or a map in no fixed order. A digest tells which; see {_DOCS}"
+        f"or a map in no fixed order. A digest tells which; see {DOCS}"
     )
 
 

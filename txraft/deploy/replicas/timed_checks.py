@@ -57,6 +57,8 @@ STAGGER_S = 1.5
 METHOD = "unordered"
 """The `Report.method` of a server that has taken a timed snapshot."""
 
+DOCS = "docs/plugin-digests.md"
+
 Fields = dict[str, Any]
 """The fields of a `Report` that say what a server has found."""
 
@@ -65,7 +67,6 @@ _EMPTY = (
     "The state machine's `snapshot` has returned no bytes. Unless the state really is empty, it will be lost at the "
     "next clean stop, backup or deployment; see docs/plugin-snapshots.md#if-snapshot-or-restore-is-a-stub."
 )
-_DOCS = "docs/plugin-digests.md"
 
 _log = Logger()
 
@@ -260,7 +261,7 @@ class TimedChecks:
         if hashed.majority() is None and any(not each.says_same(hashed.compared[0]) for each in hashed.compared):
             causes.append("their snapshots differ, and no majority agrees. They may have a time stamp, or be diverged")
         if causes:
-            sentence = f"The replicas can't be compared: {causes[0]}. With a `digest` they could; see {_DOCS}."
+            sentence = f"The replicas can't be compared: {causes[0]}. With a `digest` they could; see {DOCS}."
             yield Reason(reason_codes.NOT_COMPARABLE, sentence, grace_s=math.inf)
 
 
