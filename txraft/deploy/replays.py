@@ -21,7 +21,7 @@ from enum import Enum
 from typing import Any
 
 import attrs
-from twisted.internet.defer import CancelledError, Deferred
+from twisted.internet.defer import CancelledError, Deferred, succeed
 from twisted.logger import Logger
 from twisted.python.failure import Failure
 
@@ -101,7 +101,8 @@ class Replays:
         """What the next child may accept."""
         self._stop_index = 0
         """The entry at which a child has crashed or hung. A child that begins before it also ends before it."""
-        self._probe: Deferred[Any] | None = None
+        self._probe: Deferred[Any] = succeed(None)
+        """The last probe. Cancelling one that has ended does nothing."""
         self._probed: tuple[Activate | None, str | None] = None, None
         """The code of the last probe, and why it has failed. None while it runs."""
         self._pruned: object = None
@@ -173,17 +174,15 @@ class Replays:
 
     def stop(self) -> None:
         """Kill the child processes that replay the log or test an archive."""
-        for child in (self._child, self._probe):
-            if child is not None:
-                child.cancel()
+        if self._child is not None:
+            self._child.cancel()
+        self._probe.cancel()
 
     def _begin_probe(self, code: Activate) -> None:
         def ended(failure: Failure | None) -> None:
-            self._probe = None
             self._probed = (code, failure.getErrorMessage() if failure else "")
 
-        if self._probe is not None:
-            self._probe.cancel()
+        self._probe.cancel()
         if self.archive is None or not self.archive.has(code):
             self._probed = code, _no_copy(code.fingerprint)
             return

@@ -93,7 +93,8 @@ class SourceArchive(MultiService):
                 _log.warn("{sentence}", sentence=each.sentence)
             self._folder.tidy()
             try:
-                self._stored(self._folder.store(self._data, self._sources, known))
+                self._archives = self._folder.store(self._data, self._sources, known)
+                self._own = self._archives[0]
             except StorageError as error:
                 _log.warn(
                     "the source archive of this code can't be stored: {error}. Until it is stored, keep this code's "
@@ -116,10 +117,6 @@ class SourceArchive(MultiService):
             for problem in problems:
                 _log.warn("a source archive of earlier code is ignored: {problem}. You can delete it", problem=problem)
         return self._archives
-
-    def _stored(self, found: list[Archive]) -> None:
-        self._archives = found
-        self._own = found[0]
 
     def _check(self) -> None:
         if self._data and not self._is_busy and self._may_write():
@@ -195,13 +192,7 @@ class SourceArchive(MultiService):
         return self._begin(Job(request.code, request), lambda process: _replay(process, request, runs, store), runs)
 
     def _begin(self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun] = ()) -> Deferred[R]:
-        def ended(result: Any) -> Any:
-            self._jobs.discard(done)
-            return result
-
-        done = Deferred.fromCoroutine(self._with_each_archive(job, talk, runs))
-        self._jobs.add(done)
-        return done.addBoth(ended)
+        return _track(self._jobs, Deferred.fromCoroutine(self._with_each_archive(job, talk, runs)))
 
     async def _with_each_archive(
         self, job: Job, talk: Callable[[Process], Awaitable[R]], runs: Sequence[EntryRun]
@@ -230,7 +221,7 @@ class SourceArchive(MultiService):
                 verb = "differs" if error.raised in (OtherExceptions.__name__, OtherResults.__name__) else "can't run"
                 failures.append(ChildFailed(f"the {title} {verb}: {error}", error.raised))
             finally:
-                self._close(process)
+                _track(self._closing, process.close())
         raise (failures[0] if failures else ChildFailed(f"{self._folder.path} has no {title}"))
 
     def _entry_in(self, runs: Sequence[EntryRun], index: int) -> str:
@@ -239,9 +230,16 @@ class SourceArchive(MultiService):
         call = self._describe_call(run.kind, run.commands[index - run.first_index])
         return f"entry {index}, {call}" if call else f"entry {index}"
 
-    def _close(self, process: Process) -> None:
-        self._closing.add(closed := process.close())
-        closed.addCallback(lambda _: self._closing.discard(closed))
+
+def _track(pending: set[Deferred[Any]], deferred: Deferred[R]) -> Deferred[R]:
+    """Keep `deferred` in `pending` until it fires, so that a stop can cancel or await it."""
+
+    def ended(result: Any) -> Any:
+        pending.discard(deferred)
+        return result
+
+    pending.add(deferred)
+    return deferred.addBoth(ended)
 
 
 async def _replay(
