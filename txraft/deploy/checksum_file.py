@@ -46,9 +46,8 @@ class ChecksumFile:
             if self._descriptor is None:
                 require_original(self._path)
                 self._descriptor = os.open(self._path, os.O_WRONLY | os.O_CREAT | os.O_CLOEXEC, 0o600)
-            os.pwrite(
-                self._descriptor, (_HEAD.pack(len(record), crc32(record)) + record)[:_SLOT_BYTES], slot * _SLOT_BYTES
-            )
+            data = _HEAD.pack(len(record), crc32(record)) + record
+            os.pwrite(self._descriptor, data[:_SLOT_BYTES], slot * _SLOT_BYTES)
         except OSError:
             # The older record stays true for its entries.
             return
