@@ -266,7 +266,7 @@ def test_health_says_whether_the_last_old_server_may_fail(has_copies):
 def test_the_cluster_is_unavailable_while_its_children_replay():
     world = before_the_last_restart()
     world.kill("s3")
-    world.wait(lambda: any(node._protection.replays._child for node in world.cluster.running()))
+    world.wait(lambda: any(node.replays._child for node in world.cluster.running()))
     assert verdict(world, "s1").state == "unavailable"
 
 

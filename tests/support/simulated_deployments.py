@@ -207,7 +207,7 @@ class World:
         usual, self.cluster.settings = self.cluster.settings, self.cluster.settings | settings
         self.cluster.start(name)
         self.cluster.settings = usual
-        kept = self.node(name)._protection.replays.archive = self.kept.setdefault(name, KeptCode(self, name))
+        kept = self.node(name).replays.archive = self.kept.setdefault(name, KeptCode(self, name))
         evidence = self.node(name).evidence
         evidence.store = self.notes.setdefault(name, Notes())
         evidence.start(self.node(name).raft)

@@ -31,7 +31,7 @@ from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
-from txraft.errors import ChangeRefused, Refusal
+from txraft.errors import ChangeRefused
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
@@ -72,10 +72,14 @@ class Deployments:
         upgrades: Upgrades,
         forker: IForker | None,
         propose: Callable[..., Deferred[Any]],
-        end_reads: Callable[[Refusal], None],
         has_unappended: Callable[[], bool],
     ) -> None:
-        """`Protection` explains the callables."""
+        """
+        Create the components that depend on each other through this object.
+
+        :param propose: replicates a log entry about the comparison of replicas (`Node.propose_check_entry`).
+        :param has_unappended: returns `Intake.has_unappended`.
+        """
         self.verifier = verifier = ReplayVerifier(server, state)
         self.replicas = replicas = Replicas(server, state, store, snapshots, upgrades, forker, propose, verifier, self)
         self.replays = Replays(server, state, store, snapshots, verifier, replicas.digester, self.warn)
@@ -87,7 +91,6 @@ class Deployments:
         self._server = server
         self._clock = server.clock
         self._state = state
-        self._end_reads = end_reads
         self._snapshots = snapshots
         self._upgrades = upgrades
         self._table = state.sessions.comparisons
@@ -397,7 +400,7 @@ class Deployments:
         # After a replay that differs only in results, take no snapshot: the old environment can bring them back.
         self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
         if server.refuses_clients and not was_on_standby:
-            self._end_reads(server.extension.refusal(raft))
+            server.stop_answering(server.extension.refusal(raft))
         if was_held and not server.must_not_append:
             server.arm_flush()
 

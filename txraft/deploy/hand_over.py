@@ -5,7 +5,7 @@ During a rollout, the servers with new code are on standby, and their states are
 the old code simply exited, they would have to replay the log with the source archive while clients wait. So at SIGTERM,
 that server holds commands back and keeps leading until it has a *successor*: a voter whose state is confirmed to be
 the same as its own. It either compares the states by a check, or copies its own by a final snapshot. It starts with the
-method that `prefers_copy` chooses, and tries the other one if that fails.
+method that `HandOver._prefers_copy` chooses, and tries the other one if that fails.
 
 | state                 | commands | queries | ends when                              | next state                     |
 |-----------------------|----------|---------|----------------------------------------|--------------------------------|
@@ -116,7 +116,7 @@ class Observed(NamedTuple):
 
     :ivar may_leave: there is a successor, or none is needed.
     :ivar must_hand_over: this server leads, and no other voter with the active code stays.
-    :ivar prefers_copy: see the function of that name.
+    :ivar prefers_copy: a copy should be tried before a comparison.
     :ivar may_snapshot: no obstacle prevents the final snapshot.
     :ivar is_idle: all entries that this server has accepted are applied.
     :ivar is_saved: whether the final snapshot was written successfully; None until that is known.
@@ -194,20 +194,6 @@ def duty_of(facts: Facts) -> Duty:
         return Duty.WAIT_BRIEFLY if is_served(facts) else Duty.HAND_OVER
     can_lead = facts.membership.is_voter(facts.server_id) and facts.has_staying_quorum
     return Duty.REGAIN_LEADERSHIP if can_lead and not facts.has_verified_replica else Duty.WAIT_BRIEFLY
-
-
-def prefers_copy(facts: Facts, check_s: float, differing: Collection[str], is_cheap_to_copy: bool) -> bool:
-    """
-    Return whether to send a snapshot immediately, instead of starting a slow check.
-
-    :param check_s: how long that check would take.
-    :param differing: the servers whose last report said that their code computes a different state.
-    :param is_cheap_to_copy: whether a copy would probably be quicker than that check, which may also confirm nothing.
-        But a supervisor may cut a copy short, so a standby must be able to replay instead.
-    """
-    all_differ = all(each.differs or name in differing for name, each in facts.staying.items())
-    can_replay = any(each.has_copy for each in facts.staying.values())
-    return all_differ or check_s > HAND_OVER_S or (is_cheap_to_copy and can_replay)
 
 
 def has_successor(facts: Facts, caught_up: Collection[str], snapshot_index: int = 0) -> bool:
@@ -388,16 +374,25 @@ class HandOver:
         return has_successor(facts, ready)
 
     def _prefers_copy(self, facts: Facts) -> bool:
+        """Return whether to send a snapshot immediately, because a slow check would be useless or take longer."""
         findings = self._tracked.sessions.comparisons.last
         if findings is None or not self._avoids_check(facts):
             return False
+        all_differ = all(each.differs or name in findings.changed for name, each in facts.staying.items())
+        # A supervisor may cut a copy short, so an optional one needs a standby that can replay instead.
+        can_replay = any(each.has_copy for each in facts.staying.values())
+        return all_differ or self._replicas.check_s > HAND_OVER_S or (self._is_cheap_to_copy() and can_replay)
+
+    def _is_cheap_to_copy(self) -> bool:
+        """
+        Return whether the state is mostly a typed class's attributes, and quicker to write and restore than to hash.
+
+        That is so for records, but not for stored files.
+        """
         extras = self._tracked.extras
         database_bytes = extras.txraft_files.used_bytes if extras.txraft_files else 0
         is_attributes = extras.running_class is not None and 2 * database_bytes <= self._snapshots.newest_size
-        # A copy writes and restores the state. Records take much longer to hash than that, but stored files don't.
-        check_s = self._replicas.check_s
-        is_cheap_to_copy = is_attributes and 2 * self._snapshots.taker.cost_s < check_s
-        return prefers_copy(facts, check_s, findings.changed, is_cheap_to_copy)
+        return is_attributes and 2 * self._snapshots.taker.cost_s < self._replicas.check_s
 
     def _avoids_check(self, facts: Facts) -> bool:
         """Return whether a check is slow, and isn't needed to decide which of several differing states is right."""

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
-from typing import TYPE_CHECKING, Any
+from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred
 
@@ -34,7 +34,6 @@ from txraft.node.reason import Reason
 from txraft.node.requests.proposals import Proposals
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.policy import Obstacle
-from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, Snapshot
 from txraft.sessions.active_code import Activate
 
@@ -62,32 +61,19 @@ class Protection(Extension):
         state: TrackedState,
         store: ILogStore,
         snapshots: SnapshotKeeper,
-        upgrades: Upgrades,
         proposals: Proposals,
         forker: IForker | None,
-        propose: Callable[..., Deferred[Any]],
-        end_reads: Callable[[Refusal], None],
-        has_unappended: Callable[[], bool],
+        deployments: Deployments,
     ) -> None:
-        """
-        Create and connect the components that compare replicas and run deployments.
-
-        :param propose: replicates a log entry about the comparison of replicas (`Node.propose_check_entry`).
-        :param end_reads: fails all pending reads and watches with the given error (`Node.end_reads`).
-        :param has_unappended: returns `Intake.has_unappended`.
-        """
         self._server = server
         self._state = state
         self._proposals = proposals
-        self.deployments = deployments = Deployments(
-            server, state, store.snapshots, snapshots, upgrades, forker, propose, end_reads, has_unappended
-        )
+        self.deployments = deployments
         self.replicas = replicas = deployments.replicas
         self.verifier = deployments.verifier
-        self.replays = deployments.replays
         self.relay: PluginRelay | None = None
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
-        self.vouching = Vouching(server, state, replicas, deployments)
+        self.vouching = Vouching(server, state, deployments)
         self.reporter = Reporter(server, state, deployments)
         self.migrations = Migrations(server, state, snapshots, forker)
         self.may_convert_state = self.migrations.switching is not None
@@ -132,8 +118,7 @@ class Protection(Extension):
         is_check = run.kind is _CHECK
         if is_check:
             self.replicas.applied(raft, run)
-            if self.replicas.own.report is not None:
-                self.vouching.applied(raft)
+            self.vouching.applied(raft)
         elif self._state.unconfirmed_index:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
         if is_trusted and not is_check and not self.deployments.is_busy:
@@ -261,7 +246,7 @@ class Protection(Extension):
     def end(self, stopped: Stopped) -> None:
         # The children must end even if an earlier step raises.
         with ExitStack() as afterwards:
-            afterwards.callback(self.replays.stop)
+            afterwards.callback(self.deployments.replays.stop)
             afterwards.callback(self.migrations.stop)
             self.replicas.end(stopped)
 

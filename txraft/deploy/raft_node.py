@@ -6,6 +6,7 @@ from typing import TYPE_CHECKING, cast
 
 from twisted.internet.defer import Deferred
 
+from txraft.deploy.deployments import Deployments
 from txraft.deploy.protection import Protection
 from txraft.deploy.replay_job import ISourceArchive
 from txraft.deploy.reporter import log_failure
@@ -73,18 +74,19 @@ class RaftNode(Node):
         return TrackedState(self.machine, self.sessions, code_of(type(self.machine)), log_failure)
 
     def _make_extension(self, forker: IForker | None) -> Protection:
-        self._protection = made = Protection(
-            self._server, self._state, self._store, self.snapshots, self.upgrades, self._proposals, forker,
-            self.propose_check_entry, self._stop_answering, lambda: self._intake.has_unappended,
+        server, state, store, snapshots = self._server, self._state, self._store, self.snapshots
+        self.deployments = deployments = Deployments(
+            server, state, store.snapshots, snapshots, self.upgrades, forker, self.propose_check_entry,
+            lambda: self._intake.has_unappended,
         )  # fmt: skip
+        self._protection = made = Protection(server, state, store, snapshots, self._proposals, forker, deployments)
         # These attributes keep the names that earlier releases gave them.
         self.replicas = made.replicas
-        self.deployments = made.deployments
         self.migrations = made.migrations
         self.evidence = made.verifier
         self.rollout = made.reporter
         self.timed_start = made.timed_start
-        self.replays = made.replays
+        self.replays = deployments.replays
         self.kept_code: ISourceArchive | None = None  # Set it before the start.
         self.keyed_code: Code | None = None  # Likewise: a plugin's code, with the hashes of this server's keys.
         self.belonging: ClusterIdentity | None = None
@@ -125,7 +127,7 @@ class RaftNode(Node):
         return self._within_timeout(self.read_many(()))
 
     def startService(self) -> None:
-        self._protection.replays.archive = self.kept_code
+        self.replays.archive = self.kept_code
         if self.keyed_code is not None:
             self._state.use_code(self.keyed_code)
         super().startService()

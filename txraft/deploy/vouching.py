@@ -5,7 +5,6 @@ from __future__ import annotations
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.replicas.checks import DELAY_S
-from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.rules import peer_codes
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
@@ -20,10 +19,10 @@ class Vouching:
     restarts short. It remembers the last comparison of the replicas that this server has passed since its start.
     """
 
-    def __init__(self, server: LocalServer, state: TrackedState, replicas: Replicas, deployments: Deployments) -> None:
+    def __init__(self, server: LocalServer, state: TrackedState, deployments: Deployments) -> None:
         self._server = server
         self._table = state.sessions.comparisons
-        self._replicas = replicas
+        self._replicas = deployments.replicas
         self._deployments = deployments
         self._agreed_index = 0
 

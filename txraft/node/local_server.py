@@ -125,6 +125,7 @@ class LocalServer:
     :ivar extension: see `Extension`.
     :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
     :ivar wake: brings the core's timers and clocks up to date, if this server sleeps. See `txraft.node.ticker`.
+    :ivar stop_answering: ends the pending reads and watches with a refusal, because the state must not answer them.
     :ivar lease_clock: returns seconds for `Raft.lease_clock_ms`.
     :ivar was_busy_at: when the last slow command has ended here, or with a lease the last slow query.
     :ivar stalled_at: when the last command of at least `STALL_S` has ended here.
@@ -145,7 +146,7 @@ class LocalServer:
         self.clock = clock
         self.fail_with = fail_with
         self.wake: Callable[[], None] = lambda: None  # A server can only sleep after `attach`.
-        self._stop_answering = stop_answering
+        self.stop_answering = stop_answering
         self.lease_clock = unstoppable_clock(clock)
         self.identity = Identity("", settings.server_id, 0)
         self.extension = Extension()
@@ -188,7 +189,7 @@ class LocalServer:
         """
         if restriction not in self.restrictions:
             self.restrictions.append(restriction)
-            self._stop_answering(restriction.refusal(raft))
+            self.stop_answering(restriction.refusal(raft))
 
     def lift(self, restriction: Restriction) -> None:
         """End a restriction, if it is active. The server serves clients again unless another one remains."""
