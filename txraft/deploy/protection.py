@@ -160,8 +160,8 @@ class Protection(Extension):
 
     def why_not_preferred(self, raft: Raft, server_id: str) -> str:
         code = self.codes(raft).get(server_id)
-        is_served = peer_codes.keeps_active_code(self.deployments.facts(raft))
-        return texts.STANDBY_AS_LEADER if is_served and code and code.has_active_code is False else ""
+        has_active_code = peer_codes.keeps_active_code(self.deployments.facts(raft))
+        return texts.STANDBY_AS_LEADER if has_active_code and code and code.has_active_code is False else ""
 
     def check_change(self, raft: Raft, change: Change) -> None:
         self.deployments.require_successor(raft, change)

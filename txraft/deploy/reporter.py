@@ -84,7 +84,7 @@ class Reporter:
         # instead.
         comparison = self._deployments.comparison
         can_take_over = self._replays.why_no_copy == "" if comparison.differs else comparison.was_compared
-        return can_take_over and peer_codes.is_served(self._deployments.facts(raft), or_handed_over=True)
+        return can_take_over and peer_codes.is_served_or_switching(self._deployments.facts(raft))
 
     def codes(self, raft: Raft) -> dict[str, MemberCode]:
         """Return which version of the user's code each running member has, including this one, by server id."""

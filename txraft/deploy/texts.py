@@ -107,7 +107,7 @@ def reason_of(facts: Facts, found: Found) -> Reason:
         return Reason(code, _standby(found, risk) + _way_out(facts), grace_s=USUAL_ROLLOUT_S, private=risk)
     if keys := peer_codes.undecided_keys(facts):
         return Reason(reason_codes.CONFIRMING, _undecided(facts, keys), is_out=True)
-    if facts.knows_voters and not facts.is_paused and not peer_codes.is_served(facts, or_handed_over=True):
+    if facts.knows_voters and not facts.is_paused and not peer_codes.is_served_or_switching(facts):
         if reason := _outage(facts, found):
             return reason
     elif found.differs and found.why_no_copy:

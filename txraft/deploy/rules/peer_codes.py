@@ -1,8 +1,9 @@
 """
 Which servers run which code: the active code, this server's, or that of a majority.
 
-Two questions have their only definitions here. Is any server serving? See `is_served`. Can any code get a majority? See
-`lacks_majority`. The leader's steps, the plugin relay and the messages for operators all rely on these.
+Two questions about the present are answered only here. Is any server serving? The rules ask `is_served`, and the
+messages for operators `is_served_or_switching`. Can any code get a majority? Both ask `lacks_majority`, as does the
+plugin relay. `failures_survived` is a separate, cautious forecast for further failures.
 """
 
 from __future__ import annotations
@@ -32,20 +33,24 @@ def changed_keys(active: Activate | None, code: CodeId) -> list[str]:
     return active.differing_keys(code) if active is not None and active.names(replace(code, keys=None)) else []
 
 
-def is_served(facts: Facts, or_handed_over: bool = False) -> bool:
-    """
-    Return whether another voter answers clients with the active code, and is neither stopping nor out of space.
-
-    :param or_handed_over: also count a stopping voter, whose clients only wait for the switch. It doesn't count if a
-        quorum of voters stays, but their codes differ. Without such a quorum, a blocked standby may be about to answer,
-        and the health already reports any voter that is down.
-    """
-    counts_stopping = or_handed_over and not (facts.has_staying_quorum and lacks_majority(facts))
-    voters = facts.voters if counts_stopping else facts.staying
+def is_served(facts: Facts) -> bool:
+    """Return whether another voter answers clients with the active code, and is neither stopping nor out of space."""
     # Check the code, too. A server that has just started claims to serve, until its snapshot or its log tells it which
     # code is active.
-    able = (each for each in voters.values() if each.serves and not each.lacks_room)
+    able = (each for each in facts.staying.values() if each.serves and not each.lacks_room)
     return any(facts.active is None or is_active(facts.active, each) for each in able)
+
+
+def is_served_or_switching(facts: Facts) -> bool:
+    """
+    Return whether operators may count on another voter's service. Unlike `is_served`, this holds throughout a switch.
+
+    A voter counts whatever its code, since it may have switched before this server. It also counts while it stops,
+    unless a quorum of voters stays and no code has a majority among them. Without such a quorum, a blocked standby may
+    be about to answer, and the health already reports any voter that is down.
+    """
+    voters = facts.staying if facts.has_staying_quorum and lacks_majority(facts) else facts.voters
+    return any(each.serves for each in voters.values())
 
 
 def is_alike(facts: Facts, status: DeploymentStatus) -> bool:
