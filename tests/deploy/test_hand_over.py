@@ -1,11 +1,13 @@
 """The transitions of the hand-over, as a table. test_switch_copies.py has them in simulated clusters."""
 
 import math
+from types import SimpleNamespace
 
 import pytest
 
 from txraft.deploy import hand_over
 from txraft.deploy.hand_over import FINAL, Observed, State, next_state
+from txraft.deploy.replicas.rebuilding import Reached
 
 SIGNAL = {"WAITING_FOR_PEERS": 0}
 COMPARED = SIGNAL | {"COMPARING": 1}
@@ -84,3 +86,13 @@ def test_at_75_seconds_the_server_passes_to_a_final_state_without_waiting_or_rep
 def test_the_modules_table_has_each_state():
     rows = {line.split("|")[1].strip() for line in hand_over.__doc__.splitlines() if line.startswith("| ")}
     assert rows - {"", "state"} == {*State.__members__}
+
+
+@pytest.mark.parametrize(
+    ("began_at", "offset", "progress_at"),
+    [(1005, 200, 1020), (1005, 100, 1005), (10, 300, 1020), (10, 200, 1000)],
+    ids=["on time", "too slow", "resumed", "resumed too slowly"],
+)
+def test_a_transfer_advances_only_at_a_rate_that_meets_the_deadline(began_at, offset, progress_at):
+    reached = Reached(SimpleNamespace(size=900), offset, 1020, began_at)
+    assert reached.progress_at(since=1000, deadline=1075) == progress_at

@@ -26,10 +26,14 @@ method that `HandOver._prefers_copy` chooses, and tries the other one if that fa
 | LEAVING               | refused  | refused | (final)                                |                                |
 | ORDINARY_STOP         | served   | served  | (final)                                |                                |
 
-*Copy failed* leads to COMPARING_INSTEAD, or to LEAVING if the server has already compared. In addition, every state
-that holds commands ends in LEAVING as soon as there is a successor, or when 75 s have passed since SIGTERM. A transfer
-counts as advancing only if its rate would complete it by then. Only a typed class has its queries served while commands
-are held, because a plugin's queries share a queue with its commands.
+*Copy failed* leads to COMPARING_INSTEAD, or to LEAVING if the server has already compared. SENDING_AND_COMPARING is
+skipped in that case too, or if a check would take over 15 s. It ends in *copy failed* if all transfers have failed
+before their first byte.
+
+In addition, every state that holds commands ends in LEAVING as soon as there is a successor or none is needed any more
+(`duty_of`), or when 75 s have passed since SIGTERM. A transfer counts as advancing only if its rate would complete it
+by then. Only a typed class has its queries served while commands are held, because a plugin's queries share a queue
+with its commands.
 
 In a final state, the stop continues as on any server. `RaftNode.leave` transfers leadership, and the new leader
 activates its code. A plugin's held calls are forwarded to that leader (`plugin_relay`), while other clients retry
@@ -56,6 +60,7 @@ from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.deploy import texts
 from txraft.deploy.replicas.confirmation import SLOW_CHECK_S
+from txraft.deploy.replicas.rebuilding import Reached
 from txraft.deploy.rules.facts import Facts
 from txraft.deploy.rules.own_code import lacks_evidence
 from txraft.deploy.rules.peer_codes import is_alike, is_served, lacks_majority
@@ -141,9 +146,11 @@ def next_state(state: State, entered_at: Mapping[State, float], seen: Observed, 
     has_compared = State.COMPARING in entered_at
     copy_failed = State.LEAVING if has_compared else State.COMPARING_INSTEAD
     start_copy = State.APPLYING if seen.may_snapshot else copy_failed
+    after_stall = State.LEAVING if seen.progress_at >= signalled_at else copy_failed
+    is_out_of_time = now >= signalled_at + LONGEST_WAIT_S
 
     def has_expired(since: float, timeout_s: float = HAND_OVER_S) -> bool:
-        return now >= min(since + timeout_s, signalled_at + LONGEST_WAIT_S)
+        return is_out_of_time or now >= since + timeout_s
 
     match state:
         case State.WAITING_FOR_PEERS if seen.must_hand_over:
@@ -162,14 +169,14 @@ def next_state(state: State, entered_at: Mapping[State, float], seen: Observed, 
             return copy_failed
         case State.SAVING if seen.is_saved:
             return State.SENDING
-        case State.SAVING if seen.is_saved is False or has_expired(math.inf):
+        case State.SAVING if seen.is_saved is False or is_out_of_time:
             return copy_failed
         case State.SENDING if has_expired(entered_at[state], OFFER_S) and has_expired(seen.progress_at):
-            return State.LEAVING if seen.progress_at >= signalled_at else copy_failed
+            return after_stall
         case State.SENDING if seen.may_outrun_copy and not has_compared and has_expired(entered_at[state], SLOW_LINK_S):
             return State.SENDING_AND_COMPARING
         case State.SENDING_AND_COMPARING if has_expired(max(entered_at[state], seen.progress_at)):
-            return State.LEAVING if seen.progress_at >= signalled_at else copy_failed
+            return after_stall
         case State.COMPARING_INSTEAD if has_expired(entered_at[state]):
             return State.LEAVING
     return state
@@ -241,7 +248,7 @@ class HandOver:
 
     @property
     def is_leaving(self) -> bool:
-        """Whether this server's stop has started."""
+        """Whether this server's stop has started, in any state. Peers get this in its status."""
         return self.state is not State.RUNNING
 
     @property
@@ -267,11 +274,15 @@ class HandOver:
         if self.state not in FINAL:
             return False
         facts = self._deployments.facts(raft)
-        return lacks_majority(facts) and not self._has_silent_peer(raft, facts)
+        return lacks_majority(facts) and not self._has_silent_voter(facts)
 
     async def run(self, take_final_snapshot: TakeSnapshot) -> None:
-        """Start the stop, and return in a final state. This never fails."""
-        if self.state in (State.RUNNING, State.ORDINARY_STOP):
+        """
+        Start the stop, and return in a final state, or as soon as the server isn't running. This never fails.
+
+        A second call after an `ORDINARY_STOP` starts over, since the other servers may have stopped in between.
+        """
+        if self._server.live is not None and self.state in (State.RUNNING, State.ORDINARY_STOP):
             self.state = State.WAITING_FOR_PEERS
             self._entered_at = {self.state: self._server.clock.seconds()}
         while (raft := self._server.live) is not None and self.state not in FINAL:
@@ -321,7 +332,7 @@ class HandOver:
     # -- observing
 
     def _observe(self, raft: Raft) -> Observed:
-        """Tell the peers that this server is stopping, and collect the inputs of `next_state`."""
+        """Collect the inputs of `next_state`. This also sends this server's status, and requests any check."""
         if self._tracked.sessions.comparisons.code is None:
             return Observed(may_leave=True)
         deployments = self._deployments
@@ -336,25 +347,25 @@ class HandOver:
             is_idle=self._is_idle(raft),
             is_saved=self._is_saved,
             progress_at=self._progress_at(facts) if State.SENDING in self._entered_at else -math.inf,
-            may_outrun_copy=self._replicas.check_s <= HAND_OVER_S and not self._voters_with_snapshot(raft),
+            may_outrun_copy=self._replicas.check_s <= HAND_OVER_S and not self._voters_with_snapshot(facts),
         )
 
     def _may_leave(self, raft: Raft, facts: Facts, duty: Duty) -> bool:
         if duty is Duty.NONE:
-            return not (self.is_handing_over and facts.is_trusted and self._has_silent_peer(raft, facts))
+            return not (self.is_handing_over and facts.is_trusted and self._has_silent_voter(facts))
         if duty is Duty.WAIT_BRIEFLY:
             waits_until = self._entered_at[State.WAITING_FOR_PEERS] + 2 * self._server.settings.heartbeat_rate / 1000
             return self._server.clock.seconds() >= waits_until
         return duty is Duty.HAND_OVER and self.is_handing_over and self._seek_successor(raft, facts)
 
-    def _has_silent_peer(self, raft: Raft, facts: Facts) -> bool:
+    def _has_silent_voter(self, facts: Facts) -> bool:
         """
-        Return whether a peer is probably up although its status has expired.
+        Return whether a voter is probably up although its status has expired.
 
         A restore can block a standby until its link drops, and all statuses expire while this server stalls.
         """
-        expected = [*self._deployments.statuses.connected(), *self._voters_with_snapshot(raft)]
-        return any(each not in facts.others for each in expected)
+        expected = [*self._deployments.statuses.connected(), *self._voters_with_snapshot(facts)]
+        return any(each not in facts.others for each in filter(facts.membership.is_voter, expected))
 
     def _seek_successor(self, raft: Raft, facts: Facts) -> bool:
         """Return whether there is a successor, or can never be one. While comparing, this also proposes the check."""
@@ -403,17 +414,18 @@ class HandOver:
     def _is_idle(self, raft: Raft) -> bool:
         return raft.applied_index == raft.log.last_index and not self._has_unappended()
 
-    def _voters_with_snapshot(self, raft: Raft) -> list[str]:
-        """During a copy, return the voters that have stored all of the final snapshot."""
+    def _transfers(self, facts: Facts) -> dict[str, Reached]:
+        """During a copy, return how far each voter has received this server's snapshot."""
         reached = self._replicas.quarantine.sender.reached if self.is_copying else {}
-        voters = filter(raft.membership.is_voter, reached)
-        return [name for name in voters if reached[name].includes(self._tracked.changed_index)]
+        return {name: each for name, each in reached.items() if facts.membership.is_voter(name)}
+
+    def _voters_with_snapshot(self, facts: Facts) -> list[str]:
+        return [name for name, each in self._transfers(facts).items() if each.includes(self._tracked.changed_index)]
 
     def _progress_at(self, facts: Facts) -> float:
         if self.answers_queries and any(each.is_restoring for each in facts.staying.values()):
             # A restore counts as progress, because only this server can answer queries until it has ended.
             self._restoring_at = self._server.clock.seconds()
-        deadline = self._entered_at[State.WAITING_FOR_PEERS] + LONGEST_WAIT_S
-        reached = self._replicas.quarantine.sender.reached
-        transfers = [each for name, each in reached.items() if facts.membership.is_voter(name)]
-        return max([self._restoring_at, *(each.at if each.ends_by(deadline) else each.began_at for each in transfers)])
+        signalled_at = self._entered_at[State.WAITING_FOR_PEERS]
+        period = signalled_at, signalled_at + LONGEST_WAIT_S
+        return max([self._restoring_at, *(each.progress_at(*period) for each in self._transfers(facts).values())])

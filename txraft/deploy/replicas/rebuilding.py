@@ -201,9 +201,15 @@ class Reached(NamedTuple):
     at: float
     began_at: float
 
-    def ends_by(self, deadline: float) -> bool:
-        """Return whether the transfer will be complete by the time `deadline`, at its average rate so far."""
-        return (self.at - self.began_at) * self.snapshot.size <= (deadline - self.began_at) * self.offset
+    def progress_at(self, since: float, deadline: float) -> float:
+        """
+        Return when the transfer last advanced, or when it started if its average rate wouldn't meet the `deadline`.
+
+        Time before `since` doesn't count, because an attempt may have broken off long ago.
+        """
+        began_at = max(self.began_at, since)
+        is_on_time = (self.at - began_at) * self.snapshot.size <= (deadline - began_at) * self.offset
+        return self.at if is_on_time else began_at
 
     def includes(self, index: int) -> bool:
         """Return whether the follower has all of a snapshot with the entry at `index`."""
