@@ -126,7 +126,7 @@ def test_entries_in_the_snapshot_of_a_stop_count_as_served():
     world = with_a_past(size=1)
     node = world.node("s1")
     served_index = node.raft.applied_index
-    node._protection.stopping.record_served()
+    Deferred.fromCoroutine(node._protection.stopping.record_served())
     # As if these entries were committed during the stop.
     world.sell(5000)
     world.stop("s1")

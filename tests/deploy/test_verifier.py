@@ -2,6 +2,7 @@
 
 import msgspec
 import pytest
+from twisted.internet.defer import Deferred
 
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import priced, reordered
@@ -159,7 +160,7 @@ def test_a_server_that_has_missed_the_last_digest_does_not_silence_the_alarm():
 def test_a_stop_that_is_cut_short_excuses_no_difference():
     world = shop(1)
     world.sell(20)
-    world.node("s1")._protection.stopping.record_served()
+    Deferred.fromCoroutine(world.node("s1")._protection.stopping.record_served())
     world.sell(0)
     crash(world, ["s1"], environment=RAISES)
     world.wait(world.all_refuse, 5)

@@ -65,12 +65,12 @@ class Feature:
     VERSIONS_WITH_CODE = Level.V0_5
     """`Activate` entries record the versions of a typed class."""
     RECORDED_LIBRARIES = Level.V0_5
-    IDEMPOTENT_VALUES = Level.V0_5
+    VALUE_HASHES = Level.V0_5
     """A command with an idempotency key also has a hash of its decoded arguments."""
 
     RECORDED_FILES = Level.V0_6
     """`Activate` entries record the hashes of dependencies, and the builds of Python and the libraries."""
-    BUFFERED_WRITES = Level.V0_6
+    COLLECTED_WRITES = Level.V0_6
     """During a rollout, new code buffers its writes to attributes that the old class doesn't have."""
     EXTRA_LOG_RECORDS = Level.V0_6
     """A command's `logging` calls below the enabled level are evaluated."""

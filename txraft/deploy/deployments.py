@@ -44,7 +44,10 @@ IDLE_POLL_S = 0.1
 """While all servers serve, a server evaluates the rules at this interval, and whenever a status arrives."""
 
 _LEVELS = [each for each in reversed(Level) if Feature.ACTIVE_CODE <= each <= Feature.TIMED_CHECKS]
-"""The feature levels that matter to deployments. Recording a later one would keep earlier releases out for nothing."""
+"""
+The feature levels that matter to deployments. Extend the range when a newer `Feature` does. Recording a later level
+than necessary would keep earlier releases out for nothing.
+"""
 
 _log = Logger("txraft.node.deployments.deployments.Deployments")
 

@@ -252,10 +252,10 @@ class Protection(Extension):
 
     def save_state(self) -> Deferred[None]:
         self.replicas.timed.stop()
-        return self.stopping.save_state()
+        return Deferred.fromCoroutine(self.stopping.save_state())
 
     def close(self) -> None:
-        self.stopping.record_served()
+        Deferred.fromCoroutine(self.stopping.record_served())
         self.verifier.stop()
 
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from typing import TYPE_CHECKING, cast
+from typing import cast
 
 from twisted.internet.defer import Deferred
 
@@ -18,9 +18,6 @@ from txraft.node.forking import IForker
 from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.node.node import Node
 from txraft.user_code.fingerprint import Code, code_of
-
-if TYPE_CHECKING:
-    from txraft.deploy.plugin_relay import PluginRelay
 
 
 class DeploymentInspector(Inspector):
@@ -68,7 +65,6 @@ class RaftNode(Node):
     inspector: DeploymentInspector
     _inspector_class = DeploymentInspector
     _state: TrackedState
-    _relay: PluginRelay | None = None
 
     def _make_state(self) -> TrackedState:
         return TrackedState(self.machine, self.sessions, code_of(type(self.machine)), log_failure)
@@ -99,7 +95,7 @@ class RaftNode(Node):
             # Imported only now, since txraft's own machines need none of its modules.
             from txraft.deploy.plugin_relay import PluginRelay
 
-            self._diversion = self._relay = self._protection.relay = PluginRelay(
+            self._diversion = self._protection.relay = PluginRelay(
                 self._server, state, self.deployments, self.rollout, self._intake, self._proposals, self._reads,
                 self.watches, self.query,
             )  # fmt: skip
@@ -109,8 +105,8 @@ class RaftNode(Node):
         Fail pending reads and watches, since this server's state must no longer answer them. On standby, a plugin's
         requests stay open instead, and `PluginRelay` takes them over.
         """
-        if self._relay is not None and self._server.refuses_clients:
-            self._relay.enter_standby(refusal)
+        if (relay := self._protection.relay) is not None and self._server.refuses_clients:
+            relay.enter_standby(refusal)
             return
         # First, since a client leaves at any refusal, and then can't know what became of its commands.
         self.admission.refuse_all(refusal)
@@ -121,7 +117,7 @@ class RaftNode(Node):
 
     def _answer_held_calls(self, _: None) -> Deferred[None] | None:
         """At shutdown, wait for the results of calls that a deployment has delayed, before the plugin's ports close."""
-        if self._relay is None or not self._relay.is_busy or self.tunnels.other_leader_id is None:
+        if (relay := self._protection.relay) is None or not relay.is_busy or self.tunnels.other_leader_id is None:
             return None
         # The relay answers in order.
         return self._within_timeout(self.read_many(()))
@@ -132,5 +128,5 @@ class RaftNode(Node):
             self._state.use_code(self.keyed_code)
         super().startService()
         self.belonging = self._cluster_identity
-        if self._relay is not None and self.raft is not None:
-            self._relay.start(self.raft)
+        if (relay := self._protection.relay) is not None and self.raft is not None:
+            relay.start(self.raft)

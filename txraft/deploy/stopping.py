@@ -9,7 +9,6 @@ from __future__ import annotations
 
 from collections.abc import Callable
 
-from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 from twisted.logger import Logger
 
@@ -43,21 +42,12 @@ class Stopping:
         self._deployments = deployments
         self._has_recorded = False
 
-    def save_state(self) -> Deferred[None]:
-        """
-        Take a final snapshot, so that the next start replays nothing. Call this after the last answer to a client.
-        """
-        return Deferred.fromCoroutine(self._save_state())
-
-    def record_served(self) -> Deferred[None]:
+    async def record_served(self) -> None:
         """
         Write to disk the last entry whose effect clients may have seen. Further calls do nothing.
 
         After a restart, changed code can safely apply the later entries, since that changes no acknowledged result.
         """
-        return Deferred.fromCoroutine(self._record_served())
-
-    async def _record_served(self) -> None:
         if self._has_recorded or not self._deployments.is_enabled:
             return
         self._has_recorded = True
@@ -66,7 +56,10 @@ class Stopping:
         except StorageError as error:
             _log.warn("cannot record that this server has stopped in order: {why}", why=error)
 
-    async def _save_state(self) -> None:
+    async def save_state(self) -> None:
+        """
+        Take a final snapshot, so that the next start replays nothing. Call this after the last answer to a client.
+        """
         raft = self._server.live
         state = self._state
         settings = self._server.settings

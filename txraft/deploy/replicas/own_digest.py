@@ -155,7 +155,7 @@ class OwnDigest:
             if is_replayed or self._state.unconfirmed_index:
                 self.confirming = Confirmation(index, is_live=not self._server.is_replaying)
             self._digest(raft, findings.current, self._must_scan(raft, findings.current))
-            self.confirm(raft)
+            self.confirm(raft)  # The deployment is evaluated after each check entry anyway.
 
     def _must_scan(self, raft: Raft, round_: Round) -> bool:
         """

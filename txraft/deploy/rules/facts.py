@@ -83,7 +83,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar changed_index: the last entry that may have changed the state.
     :ivar has_new_versions: this server's class declares another `version` than the cluster uses.
     :ivar awaits_versions: this server's code is active, but the entry that raises `version` has yet to come.
-    :ivar level: the feature level that all members support; 0 on a follower, or if they don't support active code.
+    :ivar level: the feature level that all members support, among `deployments._LEVELS`; 0 if none, or on a follower.
     :ivar served_index: the last entry whose effect this server's clients may have seen, or that is in its snapshots.
     :ivar has_migrated: a migration has just replaced the class, as it does on all servers at the same entry.
     :ivar is_paused: no entries are applied, since the state is being compared or saved.
@@ -144,7 +144,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     is_unmarked: bool = False
 
     def all_know(self, feature: Level) -> bool:
-        """Return whether this server leads, and all members support a `txraft.core.levels.Feature`."""
+        """Return whether this server leads, and all members support a `Feature` that matters to deployments."""
         return self.level >= feature
 
     @property
@@ -180,11 +180,6 @@ class Facts(Struct, frozen=True, kw_only=True):
         return all(each in self.others for each in self.membership.members if each != self.server_id)
 
     @property
-    def are_all_up(self) -> bool:
-        """Whether each voter is up."""
-        return all(each in self.others or each == self.server_id for half in self.membership.halves for each in half)
-
-    @property
     def missing_voters(self) -> list[str]:
         """The voters that are down or are shutting down, which may include this server."""
         staying = [*self.staying] if self.is_leaving else [*self.staying, self.server_id]
@@ -193,7 +188,8 @@ class Facts(Struct, frozen=True, kw_only=True):
     @property
     def awaits_no_voter(self) -> bool:
         """Whether recovery may go on without waiting for more voters: all are up, or the wait has timed out."""
-        return self.are_all_up or self.has_waited
+        voters = {each for half in self.membership.halves for each in half}
+        return voters <= {self.server_id, *self.others} or self.has_waited
 
     @property
     def has_verified_replica(self) -> bool:

@@ -136,7 +136,7 @@ def collects_writes(active: Activate | None) -> bool:
 
     The writes are kept or dropped when the new code takes over. Buffering begins once all members run txraft 0.6.
     """
-    return active is not None and active.level >= Feature.BUFFERED_WRITES
+    return active is not None and active.level >= Feature.COLLECTED_WRITES
 
 
 def extra_records_under(active: Activate | None) -> ExtraRecords:

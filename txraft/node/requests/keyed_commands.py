@@ -51,7 +51,7 @@ class KeyedCommands:
         settings = self._server.settings
         has_space = self.has_space(user)
         max_keys = settings.max_idempotency_keys if has_space else 0
-        values_hash = hash_of(values) if values and self._upgrades.all_know(Feature.IDEMPOTENT_VALUES) else b""
+        values_hash = hash_of(values) if values and self._upgrades.all_know(Feature.VALUE_HASHES) else b""
         age_ms = settings.idempotency_age
         entry = KeyedCommand(user, hash_of(key), hash_of(arguments), age_ms, max_keys, command, values_hash)
         self._submit(entry.encode(), len(command), waiter if has_space else _AtLimit(self, entry, waiter))
@@ -78,16 +78,16 @@ class KeyedCommands:
 
     def is_too_early(self, message: Propose) -> bool:
         """Return whether the leader must refuse another server's entries, because a member can't read one of them."""
-        if self._upgrades.active_level >= Feature.IDEMPOTENT_VALUES:
+        if self._upgrades.active_level >= Feature.VALUE_HASHES:
             return False
         letters = {entry[:1] for kind, run in message.runs if kind is EntryKind.SESSION for entry in run}
         if WITH_VALUES in letters:
-            return not self._upgrades.all_know(Feature.IDEMPOTENT_VALUES)
+            return not self._upgrades.all_know(Feature.VALUE_HASHES)
         return LETTER in letters and not self._table.is_used and bool(self._behind())
 
     def tick(self) -> None:
         """Once idempotency keys are in use, keep out releases that can't read them. Call this after each tick."""
-        level = Feature.IDEMPOTENT_VALUES if self._table.has_values else Feature.IDEMPOTENCY_KEYS
+        level = Feature.VALUE_HASHES if self._table.has_values else Feature.IDEMPOTENCY_KEYS
         if self._table.is_used and self._upgrades.active_level < level:
             self._upgrades.found(level)
 
