@@ -120,9 +120,9 @@ def test_standbys_stay_proven_and_raise_no_alarm_during_an_ordinary_hand_over(ki
 def test_a_standby_that_is_still_hashing_stays_ready_after_the_others_have_switched(kind):
     world = kind().before_switch(digest_s=1)
     world.set_times("s2", digest_s=8)
-    world.signal()
+    world.signal().wait_for_exit()
     slow = world.node("s2")
-    assert not world.cluster.run_until(lambda: not (slow.inspector.is_fit_for_clients() and world.is_ready("s2")), 6)
+    assert not world.cluster.run_until(lambda: not (slow.inspector.is_fit_for_clients() and world.is_ready("s2")), 4)
     assert world.serves("s1") and not world.serves("s2")
 
 

@@ -372,7 +372,7 @@ def test_a_failing_standby_says_which_commands_may_have_run():
     world = Rollout()
     node = world.standby()
     sent = node.propose(b"a")
-    world.wait(lambda: node._relay._sent)
+    world.wait(lambda: node._protection.relay._sent)
     calls, errors = [sent, node.propose(b"b")], []
     node.fail_with(FatalError("disk"))
     for call in calls:
