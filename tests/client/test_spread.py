@@ -174,6 +174,31 @@ def test_a_client_moves_to_another_listed_server_and_returns_when_its_own_is_usa
     assert crowd.longest_s < 0.1
 
 
+@pytest.mark.parametrize("fault", [freeze, cut_off])
+def test_a_client_leaves_a_failed_substitute_while_it_waits_for_an_answer_from_its_own_server(fault):
+    crowd = Crowd(size=5)
+    own, other = crowd.others(crowd.leader)[-2:]
+    client = crowd.add_at(own, f"{own}:1,{other}:1")
+    freeze(crowd, own)
+    assert crowd.reaches([other], 3)
+    assert crowd.cluster.run_until(lambda: (scout := client.protocol._connection.scout) and scout.wanted, 10)
+    crowd.longest_s = 0
+    fault(crowd, other)
+    assert crowd.leaves(other, 1.3)
+    crowd.cluster.run(1)
+    assert 0 < crowd.longest_s < 1
+
+
+def test_a_client_leaves_a_substitute_that_only_greets_it():
+    crowd = Crowd(size=5)
+    own, other = crowd.others(crowd.leader)[-2:]
+    crowd.add_at(own, f"{own}:1,{other}:1")
+    mute(crowd, other)
+    crash(crowd, own)
+    crowd.cluster.run(6)
+    assert other in crowd.network.attempts and crowd.longest_s < 1
+
+
 @pytest.mark.parametrize("fault", [crash, freeze, cut_off])
 def test_a_client_that_lists_only_its_own_server_uses_the_others_meanwhile(fault):
     crowd = Crowd()

@@ -187,20 +187,20 @@ class _Client(BlockingConnection):
         return self._helping
 
     def __reduce__(self) -> tuple[Any, ...]:
-        *fields, spread = attrs.astuple(self.settings)
+        given = self.settings
+        fields = given.servers, given.timeout_s, given.tls_dir, given.login, self.protocol.calls.numbering
         # Earlier releases can load the pickle unless it needs `spread`.
-        return _unpickled, (*fields, self.protocol.calls.numbering, *([spread] if spread else []))
+        return _unpickled, (*fields, True) if given.spread else fields
 
 
-_unpickled_clients: dict[tuple[Any, ...], _Client] = {}
+_unpickled_clients: dict[tuple[ClientSettings, Numbering | None], _Client] = {}
 
 
-def _unpickled(*fields: Any) -> _Client:
-    """
-    Return an open client. A pool unpickles one for each task, and these shouldn't each open a session.
-
-    :param fields: the first four of `ClientSettings`, and optionally the `Numbering` and `spread`.
-    """
-    if fields not in _unpickled_clients or _unpickled_clients[fields].is_closed:
-        _unpickled_clients[fields] = _Client(ClientSettings(*fields[:4], *fields[5:]), *fields[4:5])
-    return _unpickled_clients[fields]
+def _unpickled(
+    servers: str, timeout_s: float, tls_dir: str | None, login: Any, numbering: Any = None, spread: bool = False
+) -> _Client:
+    """Return an open client. A pool unpickles one for each task, and these shouldn't each open a session."""
+    key = ClientSettings(servers, timeout_s, tls_dir, login, spread), numbering
+    if key not in _unpickled_clients or _unpickled_clients[key].is_closed:
+        _unpickled_clients[key] = _Client(*key)
+    return _unpickled_clients[key]

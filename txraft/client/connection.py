@@ -53,7 +53,7 @@ REFRESH_S = 30.0
 DRAIN_S = 0.5
 """How long a client waits for a follower's answers before it repeats the calls at a better server."""
 UNREADY_S = 0.5
-"""How long a new client with `spread` waits for a follower's first answer. The follower may be restoring a snapshot."""
+"""How long a client with `spread` waits for a follower's first answer. The follower may be restoring a snapshot."""
 
 SERVER_CLOSED = "the server has closed the connection"
 
@@ -204,10 +204,10 @@ class ServerConnection:
         in_flight = self._calls.in_flight
         self.hello_at = now + (self.check_s if in_flight.pending or in_flight.watches else REFRESH_S)
         choice, needs_leader = self._choice, self._calls.needs_leader
-        if before is None and choice.spreads and not choice.moves:
+        if before is None and choice.spreads:
             self._unready_at = now + UNREADY_S
         self.is_lagging = (now >= self._unready_at and welcome.leader != "") or welcome.is_cut_off
-        has_better = choice.find_better(self.address, home(), now)
+        has_better = choice.find_better(self.address, home(), now)  # This also sets the address to try next.
         if choice.spreads or not needs_leader:
             has_better = choice.find_own(self.address, welcome, now)
         self.wants_better = (has_better or (self.is_lagging and needs_leader)) and not welcome.no_queries
@@ -233,7 +233,14 @@ class ServerConnection:
         if self._calls.forbids_early_move:
             self.leave_at = inf
             return inf
+        ask_at = self.silence.ask_at if self.silence else inf
+        if (scout := self.scout) and scout.wanted and scout.welcome is None and (self.is_lagging or now >= ask_at):
+            # The connected server is failing, too. Finding any usable one matters more than the return.
+            self._choice.avoid(scout.wanted, now, MIN_AVOID_S)
+            self.scout, self.wants_better = None, self.is_lagging
         wake_at = self._scout(now) if self.wants_better else inf
+        if self.scout and self.scout.wanted and now < ask_at:
+            wake_at = min(wake_at, ask_at)
         return wake_at if self.wants_better or self.silence is None else self._ask_witness(now, home)
 
     def _scout(self, now: float) -> float:

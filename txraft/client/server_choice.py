@@ -231,7 +231,11 @@ class ServerChoice:
         return self._may_follow(self.leader, now) and address not in (home, self.leader)
 
     def find_own(self, address: str, welcome: Welcome, now: float) -> bool:
-        """Return whether to try `own` now, instead of the connected server, which has sent `welcome`."""
+        """
+        Return whether to try `own` now, instead of the connected server, which has sent `welcome`.
+
+        This also updates `own` and its backoff, and makes it the next address to try.
+        """
         if self.own in (address, welcome.address):
             self.own = self.own if self.spreads else ""
             return False
