@@ -147,7 +147,7 @@ def test_a_lone_request_stays_within_its_flushes(method, asked, budgets, monkeyp
     one_by_one(cluster, request, 2)
     flushes.clear()
     one_by_one(cluster, request, REQUESTS)
-    found = [flushes[node._loop] / REQUESTS for node in nodes]
+    found = [flushes[node._main_loop] / REQUESTS for node in nodes]
     if (method, asked) == ("read", 0):
         found[1:] = sorted(found[1:])  # Either follower may be the quicker one.
     assert len(results) == 2 + REQUESTS
@@ -171,8 +171,8 @@ def calls_of_a_tick(may_sleep: bool = True) -> list[float]:
     cluster = settled_cluster()
     nodes = sorted(cluster.running(), key=lambda node: node is not cluster.leader())
     for node in () if may_sleep else nodes:
-        node._loop.wake()
-        node._loop.ticker._stable_ticks = -160
+        node._main_loop.wake()
+        node._main_loop.ticker._stable_ticks = -160
     with counted(server_of) as calls:
         cluster.run(160 * nodes[0].settings.tick_s)
     return [calls[node._server] / 160 for node in nodes]

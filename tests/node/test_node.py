@@ -292,7 +292,7 @@ class Ends(SynchronousTestCase):
         outcome = Outcome(node.propose(b"x"))
         term = node.raft.term
         other = next(server_id for server_id in cluster.ids if server_id != node.settings.server_id)
-        node._loop.receive(other, [AppendEntries(term, 0, 0, 0, 0, LogSlice(1))])
+        node._main_loop.receive(other, [AppendEntries(term, 0, 0, 0, 0, LogSlice(1))])
         cluster.run(0.1)
         self.assertIsInstance(outcome.value, Stopped, "it had not been appended yet")
         self.assertIsInstance(failed.value, FatalError)

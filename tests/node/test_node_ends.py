@@ -41,7 +41,7 @@ class LeadershipLost(SynchronousTestCase):
         term, log, commit_index = new.raft.term, new.raft.log, new.raft.commit_index
         entries = AppendEntries(term, 2, log.term(2), 2, 0, log.slice(3, 1000))
         heartbeat = AppendEntries(term, log.last_index, term, commit_index, 0, LogSlice(log.last_index + 1))
-        old._loop.receive(new.settings.server_id, [entries, heartbeat])
+        old._main_loop.receive(new.settings.server_id, [entries, heartbeat])
         self.assertEqual(old.raft.commit_index, 3)
         cluster.resume(name)
         cluster.run(1)

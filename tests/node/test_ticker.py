@@ -54,7 +54,7 @@ def idle(**settings):
 
 def fall_asleep(cluster, node):
     """Run until the node begins a sleep of a whole heartbeat period."""
-    ticker = node._loop.ticker
+    ticker = node._main_loop.ticker
     assert cluster.run_until(lambda: ticker.skipped >= 7 and ticker._due > cluster.clock.seconds() + TICK_S * 0.99)
 
 
@@ -101,7 +101,9 @@ def test_a_pause_in_its_sleep_makes_no_follower_give_its_leader_up():
     cluster, (_, follower, _) = idle()
     fall_asleep(cluster, follower)
     # After a real pause, timers may run before the messages are read.
-    assert follower.raft.role.elapsed_ticks + follower._loop.ticker.skipped <= follower.raft.settings.heartbeat_ticks
+    assert (
+        follower.raft.role.elapsed_ticks + follower._main_loop.ticker.skipped <= follower.raft.settings.heartbeat_ticks
+    )
 
 
 @pytest.mark.parametrize("turn_s", [0, 0.025], ids=["asleep", "with long turns"])
@@ -111,8 +113,8 @@ def test_a_leader_sends_its_heartbeats_on_time(turn_s, monkeypatch):
     sent = times_of(cluster, leader.raft, "send", lambda to, message: to == receiver)
     if turn_s:
         monkeypatch.setattr(Loop, "_is_idle", lambda loop, raft: False)
-        leader._loop.ticker._tick_s = turn_s
-        leader._loop.wake()
+        leader._main_loop.ticker._tick_s = turn_s
+        leader._main_loop.wake()
     cluster.run(1)
     assert 0.079 < min(gaps(sent)) <= max(gaps(sent)) < 0.081 + turn_s
 
@@ -122,11 +124,11 @@ def test_a_request_wakes_all_servers(method):
     cluster, nodes = idle()
     fall_asleep(cluster, nodes[0])
     cluster.run(2.5 * TICK_S)
-    assert all(node._loop.ticker.skipped for node in nodes)
+    assert all(node._main_loop.ticker.skipped for node in nodes)
     getattr(nodes[0], method)(b"")
     before = [_activity(node.raft) for node in nodes]
     assert cluster.run_until(lambda: all(_activity(node.raft) not in before for node in nodes))
-    assert [node._loop.ticker.skipped for node in nodes] == [0, 0, 0]
+    assert [node._main_loop.ticker.skipped for node in nodes] == [0, 0, 0]
 
 
 @pytest.mark.parametrize("method", ["propose", "read"])
@@ -136,7 +138,7 @@ def test_all_servers_sleep_again_right_after_a_request(method, asked):
     answers = []
     getattr(nodes[asked], method)(b"").addCallback(answers.append)
     assert cluster.run_until(lambda: answers)
-    assert cluster.run_until(lambda: all(node._loop.ticker.skipped for node in nodes), 3 * TICK_S)
+    assert cluster.run_until(lambda: all(node._main_loop.ticker.skipped for node in nodes), 3 * TICK_S)
 
 
 def test_a_leader_stays_awake_until_it_has_told_a_commit(monkeypatch):
@@ -153,7 +155,7 @@ def test_a_leader_stays_awake_until_it_has_told_a_commit(monkeypatch):
     fall_asleep(cluster, leader)
     cluster.run(TICK_S)
     leader.raft.role.reserve(0, 1)
-    leader._loop.flush(lambda raft: raft.role.propose([b""], is_quick=True))
+    leader._main_loop.flush(lambda raft: raft.role.propose([b""], is_quick=True))
     index = leader.raft.log.last_index
     assert cluster.run_until(lambda: leader.raft.commit_index == index)
     assert cluster.run_until(lambda: all(node.raft.applied_index == index for node in followers), 2.5 * TICK_S)
@@ -162,13 +164,13 @@ def test_a_leader_stays_awake_until_it_has_told_a_commit(monkeypatch):
 @pytest.mark.parametrize("event", ["read", "wake"])
 def test_an_event_in_the_last_tick_of_a_sleep_ends_the_rest_of_the_components(event):
     cluster, (_, follower, _) = idle()
-    ticker = follower._loop.ticker
+    ticker = follower._main_loop.ticker
     assert cluster.run_until(lambda: ticker.rest_ticks and not ticker.skipped)
     ticks = times_of(cluster, follower._extension, "tick")
     if event == "read":
         cluster.leader().read(b"")
     else:
-        follower._loop.wake()
+        follower._main_loop.wake()
     assert cluster.run_until(lambda: ticks, 2.5 * TICK_S)
 
 
@@ -176,7 +178,7 @@ def test_a_new_leader_stays_awake_for_an_election_timeout():
     cluster, (leader, successor, _) = idle()
     leader.transfer_leadership(successor.settings.server_id)
     assert cluster.run_until(lambda: cluster.leader() is successor)
-    assert not cluster.run_until(lambda: successor._loop.ticker.skipped, 0.28)
+    assert not cluster.run_until(lambda: successor._main_loop.ticker.skipped, 0.28)
 
 
 def test_a_server_whose_ticks_are_late_counts_only_its_turns():
@@ -201,7 +203,7 @@ def test_a_closed_port_wakes_the_follower_that_waits_for_its_turn():
     cluster, (leader, _, follower) = idle()
     fall_asleep(cluster, follower)
     cluster.pause(leader.settings.server_id)
-    follower._loop.port_closed(leader.settings.server_id)
+    follower._main_loop.port_closed(leader.settings.server_id)
     assert follower.raft.role.name == "follower"
     assert cluster.run_until(lambda: follower.raft.role.name != "follower", 3.5 * TICK_S)
 
@@ -291,7 +293,7 @@ def test_a_heartbeat_that_has_waited_during_a_pause_makes_no_state_young():
 
 def test_a_server_that_fails_in_a_tick_of_its_rest_leaves_no_timer():
     cluster, (leader, _, _) = idle()
-    ticker = leader._loop.ticker
+    ticker = leader._main_loop.ticker
     assert cluster.run_until(lambda: ticker.rest_ticks and ticker.skipped)
     leader._transport.flush = lambda: leader.fail_with(FatalError("the network has failed"))
     assert cluster.run_until(lambda: leader.failure)

@@ -111,7 +111,7 @@ class Node(Service):
     :ivar on_failing: called when this server fails, while it can still send a `Report`.
     """
 
-    _loop: Loop | None = None
+    _main_loop: Loop | None = None
     _diversion: Diversion | None = None
     _closed: Deferred[None] | None = None
 
@@ -540,11 +540,11 @@ class Node(Service):
         return self._changes.transfer(leader, server_id, lambda: self._clock.seconds() >= deadline, is_ordered)
 
     def _begin_change(self, raft: Raft) -> None:
-        assert self._loop is not None
+        assert self._main_loop is not None
         self._server.arm_flush()
         # Append earlier proposals before the change. Update the time first, or their leases would expire up to one tick
         # early.
-        self._loop.set_time(raft)
+        self._main_loop.set_time(raft)
         self.upgrades.propose(raft)
         self._intake.append_proposals(raft)
 
@@ -614,14 +614,14 @@ class Node(Service):
             recovered = without_unfinished_bootstrap(recovered)
             raft = raft_from_disk(self.settings, self._core_settings, self._rng, recovered)
             cluster_identity = ClusterIdentity(self._server, raft, recovered.identity, self._store)
-            loop = self._connect(raft, cluster_identity)
+            loop = self._make_loop(raft, cluster_identity)
         except Exception:
             self._store.close()
             self._restore_clock()
             raise
         self.succession.start(raft)
         self.raft = raft
-        self._loop = loop
+        self._main_loop = loop
         self._server.attach(raft, loop.flush, loop.wake)
         self._cluster_identity = self.inspector.cluster_identity = cluster_identity
         Service.startService(self)
@@ -632,7 +632,7 @@ class Node(Service):
         loop.ticker.start()
         self._server.arm_flush()
 
-    def _connect(self, raft: Raft, cluster_identity: ClusterIdentity) -> Loop:
+    def _make_loop(self, raft: Raft, cluster_identity: ClusterIdentity) -> Loop:
         """Create the main loop, and start the transport that feeds it."""
         transport = self._transport
         peer_disks = PeerDisks(raft)
@@ -756,8 +756,8 @@ class Node(Service):
     def _close(self) -> Deferred[None]:
         """Close network and disk, once. Fires when they are closed, or after `stop_timeout`."""
         if self._closed is None:
-            if self._loop is not None:
-                self._loop.ticker.stop()
+            if self._main_loop is not None:
+                self._main_loop.ticker.stop()
             self._extension.close()
             if self._diversion is not None:
                 self._diversion.close()

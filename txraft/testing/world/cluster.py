@@ -179,13 +179,13 @@ class Cluster:
             server.node = None
             raise
         raft = node.raft
-        assert raft is not None and node._loop is not None
+        assert raft is not None and node._main_loop is not None
         raft.bootstrap = functools.partial(self._bootstrap, server.server_id, raft.bootstrap)  # type: ignore[method-assign]
         if server.own_disk is None:
             self._rafts[server.server_id], self._stores[server.server_id] = raft, store
             self._changed[server.server_id] = None
             # mypy: a method of this object only.
-            raft.tick = functools.partial(self._tick, node._loop.ticker, raft, raft.tick)  # type: ignore[method-assign]
+            raft.tick = functools.partial(self._tick, node._main_loop.ticker, raft, raft.tick)  # type: ignore[method-assign]
             self.on_start(server)
         server.transport.on_send = _LinkedMessages(raft, server.transport).check
 
