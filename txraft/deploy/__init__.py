@@ -33,8 +33,9 @@ any code may apply the later entries, since no client has seen their effect. Cod
 replay by the old code. It would otherwise drop its writes to new fields, which the old version lacks.
 
 Read `rules` first: its pure functions decide which server serves, which state counts, and when to switch. `deployments`
-gathers their facts and acts, with the state in `standby`, `override` and `shutdown`. `reporter` tells operators.
-`protection` connects all of this to the hooks of a node, and `raft_node` makes the public class of both.
+gathers their facts and acts, with the state in `standby` and `override`. `hand_over` is the state machine by which the
+last server with the old code stops. `reporter` tells operators. `protection` connects all of this to the hooks of a
+node, and `raft_node` makes the public class of both.
 
 All loggers keep the names that they had in earlier releases.
 """
