@@ -75,10 +75,27 @@ def test_held_calls_are_answered_if_a_plugin_without_digests_activates_a_minorit
 
 
 def test_held_calls_wait_for_a_standby_that_its_restore_blocks():
-    world = PluginRollout(stop_timeout=5000).before_switch(digest_s=16)
-    world.set_times("s2", restore_s=4, restore_blocks=True)
-    world.set_times("s1", restore_s=3.5)
-    assert stop_with_a_held_call(world)[0].value == 4
+    world = PluginRollout(stop_timeout=5000, forward_timeout=20_000)
+    for name in STANDBYS:
+        world.deploy(name, plain_hashed_tight)
+    total = world.sell(5000, "s3")
+    world.run(0.5)
+    world.set_times("s1", restore_s=4)
+    world.set_times("s2", restore_s=7, restore_blocks=True)
+    outcome, seconds = stop_with_a_held_call(world)
+    assert (outcome.value, seconds > 7) == (total + 1, True)
+
+
+def test_held_calls_are_answered_if_the_missing_server_returns_during_the_hand_over():
+    world = with_one_down()
+    world.set_times(digest_s=3)
+    world.signal()
+    outcome = Outcome(world.node("s3").propose(b"[99, 1]"))
+    world.run(1)
+    world.cluster.network.heal()
+    world.start_changed("s2")
+    world.wait_for_exit()
+    assert outcome.value == 2
 
 
 # -- the verdict
