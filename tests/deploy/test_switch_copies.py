@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.nodes import Outcome
 from tests.support.switches import LARGE_SALE, STANDBYS, PluginRollout, TypedRollout, visible_code  # noqa: F401
-from tests.support.tills import capped, first, tabled
+from tests.support.tills import capped, first, plain_hashed_tight, tabled
 from txraft.errors import Quarantined
 from txraft.testing.checks.machine_truth import Witness
 
@@ -92,6 +92,16 @@ def test_a_standby_that_was_confirmed_after_the_last_command_succeeds_at_once(ki
     world = kind().before_switch(is_idle=True, snapshot_s=5).signal()
     world.wait(lambda: all(map(world.serves, STANDBYS)), 1)
     assert world.since_signal("transfer") + world.since_signal("digest") == []
+
+
+def test_a_status_from_before_the_last_command_makes_no_successor():
+    world = PluginRollout()
+    for name in STANDBYS:
+        world.deploy(name, plain_hashed_tight)
+    world.sell(LARGE_SALE, "s3")
+    assert world.node("s3").deployments.facts(world.node("s3").raft).others["s2"].is_confirmed
+    world.signal().finish_switch()
+    assert world.last_stop.seconds < 2
 
 
 # -- the copy

@@ -203,14 +203,15 @@ def duty_of(facts: Facts) -> Duty:
     return Duty.REGAIN_LEADERSHIP if can_lead and not facts.has_verified_replica else Duty.WAIT_BRIEFLY
 
 
-def has_successor(facts: Facts, caught_up: Collection[str], snapshot_index: int = 0) -> bool:
+def has_successor(facts: Facts, ready: Collection[str], changed_index: int, compared: Collection[str]) -> bool:
     """
-    Return whether a voter in `caught_up` is confirmed to have this server's state.
+    Return whether a voter that is `ready` to lead is confirmed to have this server's state.
 
-    :param snapshot_index: an entry that this voter's snapshot must include, so that a stale status doesn't count.
+    Its status may date from before `changed_index`, the last entry that has changed that state. So the voter must also
+    have a snapshot with that entry, or be among those `compared` by a digest after it.
     """
-    confirmed = [each for name, each in facts.staying.items() if each.is_confirmed and name in caught_up]
-    return any(each.served_index >= snapshot_index for each in confirmed)
+    confirmed = {name: each for name, each in facts.staying.items() if each.is_confirmed and name in ready}
+    return any(each.served_index >= changed_index or name in compared for name, each in confirmed.items())
 
 
 # -- running the state machine
@@ -370,19 +371,18 @@ class HandOver:
     def _seek_successor(self, raft: Raft, facts: Facts) -> bool:
         """Return whether there is a successor, or can never be one. While comparing, this also proposes the check."""
         compares = not (self.is_copying or lacks_evidence(facts.active))
-        ready = raft.leader().successors()
-        if self._is_idle(raft) and (not compares or self._avoids_check(facts)):
-            changed_index = self._tracked.changed_index
-            compared = {each.server_id for each in self._replicas.digests_after(changed_index)}
-            if has_successor(facts, ready, changed_index) or has_successor(facts, compared & {*ready}):
-                return True
+        changed_index = self._tracked.changed_index
+        compared = {each.server_id for each in self._replicas.digests_after(changed_index)}
+        is_found = has_successor(facts, raft.leader().successors(), changed_index, compared)
+        if is_found and self._is_idle(raft) and (not compares or self._avoids_check(facts)):
+            return True
         if not (compares and self._replicas.check_at_once(raft)):
             return False
         if all(each.differs and each.needs_rebuild_entry for each in facts.staying.values()):
             # Such a server accepts no snapshot once its state has differed, so waiting is useless.
             _deployment_log.warn(texts.LAST_CONFIRMED_STATE)
             return True
-        return has_successor(facts, ready)
+        return is_found
 
     def _prefers_copy(self, facts: Facts) -> bool:
         """Return whether to send a snapshot immediately, because a slow check would be useless or take longer."""
