@@ -57,6 +57,7 @@ def health_of(world):
 def test_held_calls_are_refused_and_do_not_delay_the_stop(prepare):
     outcome, seconds = stop_with_a_held_call(prepare())
     assert isinstance(outcome.value, Quarantined) and seconds < 2
+    assert "no majority of the others has the same code" in str(outcome.value)
 
 
 def test_held_calls_are_answered_if_the_standbys_differ_only_in_their_hosts_files():

@@ -54,6 +54,9 @@ class Reporter:
         Return the error for clients while a deployment keeps this server from answering. The error redirects them to
         the leader, unless the leader can't answer either.
         """
+        if self._deployments.hand_over.must_return(raft):
+            why = "this server is stopping, and no majority of the others has the same code"
+            return Quarantined(None, why=why, advice="try again when it has restarted")
         leader = self._server.not_leader(raft)
         why = "this server is on standby during a deployment"
         if self._state.unconfirmed and not self._state.has_inactive_code:
