@@ -154,6 +154,7 @@ def test_the_report_of_a_server_is_read(release, report):
 )
 def test_what_a_server_says_about_its_code_is_read(release, standing):
     payload = FRAMES[release]["Standing"]
+    standing = msgspec.structs.replace(standing, needs_rebuild_entry=release == "0.4")
     assert (payload[:1], peer_status.decode_status(payload[1:])) == (ReportKind.DEPLOYMENT.prefix, standing)
     assert msgspec.msgpack.decode(peer_status.encode_status(standing)) == msgspec.msgpack.decode(payload[1:])
 
