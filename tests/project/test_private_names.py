@@ -94,7 +94,7 @@ NO_USES = {"_rowid_", "_pytest", "_pydevd_bundle", "_IF_"}
 """Texts that the scan would take for uses: a column of SQLite, tools that txraft recognizes, and a part of opcodes."""
 
 OWN = {
-    *("_about_servers", "_carry_out", "_ends_idle_workers", "_for_goodbye", "_jobs", "_locks", "_loop"),
+    *("_about_servers", "_carry_out", "_ends_idle_workers", "_for_goodbye", "_jobs", "_locks", "_loop", "_main_loop"),
     *("_position", "_raise_counters", "_send", "_turns", "_wait"),
 }
 """Names of txraft that a module uses without importing the module that defines them."""

@@ -331,9 +331,15 @@ class OwnDigest:
             state.mark_unconfirmed(own.index, Unconfirmed.DIGEST)
         if not state.unconfirmed:
             return False
+        self._settle(raft, own, found, begun.is_live)
+        return differs or found.result is Result.EQUAL
+
+    def _settle(self, raft: Raft, own: Report, found: Confirmation, is_live: bool) -> None:
+        """Record how an unconfirmed state has compared. Confirm it if it is equal, or else limit its report `own`."""
+        state = self._state
         # A replay compares at the newest check, unless a switch follows. If that was slow, it isn't worth repeating.
         is_recent = self.is_slow and not any(isinstance(entry, Activate) for _, entry in unapplied(raft))
-        self.confirmation = attrs.evolve(found, is_live=begun.is_live or is_recent)
+        self.confirmation = attrs.evolve(found, is_live=is_live or is_recent)
         if found.is_equal:
             state.mark_equal(raft.applied_index)
         if found.result is Result.EQUAL:
@@ -346,7 +352,6 @@ class OwnDigest:
         else:
             parts = found.parts or msgspec.UNSET
             self.report = self.new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
-        return differs or found.result is Result.EQUAL
 
     def _record_differences(self, own: Report, found: Confirmation) -> None:
         """
