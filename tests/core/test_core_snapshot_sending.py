@@ -1,4 +1,4 @@
-"""Which peers need a snapshot, with one leader as a value. See docs/pitfalls.md, chapter 4."""
+"""Which peers need a snapshot, with one leader as a value. See tests/pitfalls.md, chapter 4."""
 
 from __future__ import annotations
 

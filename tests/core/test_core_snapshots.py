@@ -1,4 +1,4 @@
-"""Compacting the log and installing snapshots, with one server as a value. See docs/pitfalls.md, chapter 4."""
+"""Compacting the log and installing snapshots, with one server as a value. See tests/pitfalls.md, chapter 4."""
 
 from __future__ import annotations
 

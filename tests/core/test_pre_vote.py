@@ -1,4 +1,4 @@
-"""PreVote and CheckQuorum, with one server as a value. See docs/pitfalls.md, chapter 1."""
+"""PreVote and CheckQuorum, with one server as a value. See tests/pitfalls.md, chapter 1."""
 
 from __future__ import annotations
 

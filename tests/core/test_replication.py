@@ -1,4 +1,4 @@
-"""Replication and commitment, with one server as a value. See docs/pitfalls.md, chapter 2."""
+"""Replication and commitment, with one server as a value. See tests/pitfalls.md, chapter 2."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""Snapshots in a simulated cluster: taking, starting from one, and sending. See docs/pitfalls.md, chapter 4."""
+"""Snapshots in a simulated cluster: taking, starting from one, and sending. See tests/pitfalls.md, chapter 4."""
 
 from __future__ import annotations
 

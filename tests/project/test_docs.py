@@ -108,7 +108,7 @@ def addresses_in_the_source() -> dict[str, str]:
 
 def test_each_address_in_the_source_leads_to_a_page_and_its_section():
     found = addresses_in_the_source()
-    assert {"migrations.md#the-copy", "lost-servers.md#two-histories", "pitfalls.md"} <= set(found)
+    assert {"migrations.md#the-copy", "lost-servers.md#two-histories", "deploy.md"} <= set(found)
     assert {address: file for address, file in found.items() if not exists(address)} == {}
 
 

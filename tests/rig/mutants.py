@@ -1,7 +1,7 @@
 """
 Plants known bugs into the real code, one at a time, and says which of them the simulation or a test finds.
 
-A mutant is data: the row of docs/pitfalls.md that it stands for, the function that it changes, a piece of that
+A mutant is data: the row of tests/pitfalls.md that it stands for, the function that it changes, a piece of that
 function's text, and what replaces it. Each mutant runs in a process of its own. An import hook changes the text while
 the module is loaded, so the files stay as they are.
 

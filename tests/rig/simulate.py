@@ -18,7 +18,7 @@ from txraft.testing.campaign import Totals, be_quiet
 
 def coverage_rows(totals: Totals) -> list[tuple[str, str]]:
     never = missing(totals.reached)
-    reached = f"{len(EVERYTHING) - len(never):,} of {len(EVERYTHING):,} outcomes and rows of docs/pitfalls.md"
+    reached = f"{len(EVERYTHING) - len(never):,} of {len(EVERYTHING):,} outcomes and rows of tests/pitfalls.md"
     return [("coverage", f"{reached} were reached"), *(("  never", name) for name in never)]
 
 

@@ -50,7 +50,7 @@ class Watched:
 
 
 def test_every_row_of_the_catalogue_has_a_situation_or_a_reason():
-    rows = re.findall(r"^\| ([A-Z]\d\d) \|", (ROOT / "docs" / "pitfalls.md").read_text(), re.MULTILINE)
+    rows = re.findall(r"^\| ([A-Z]\d\d) \|", (ROOT / "tests" / "pitfalls.md").read_text(), re.MULTILINE)
     assert sorted([*SITUATIONS, *OUTSIDE]) == sorted(rows)
 
 

@@ -12,7 +12,7 @@ from tests.rig import mutants
 from tests.rig.mutants import Mutant, kill, kill_all, line, main, read_mutants
 
 TESTS = pathlib.Path(__file__).parents[1]
-CATALOGUE = TESTS.parent / "docs" / "pitfalls.md"
+CATALOGUE = TESTS / "pitfalls.md"
 SEEDS = 60
 """Number of seeds within which each mutant must be found. See `profile` in mutants.toml."""
 

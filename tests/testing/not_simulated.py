@@ -1,4 +1,4 @@
-"""The rows of docs/pitfalls.md that the simulation tests only in part, or not at all, and why."""
+"""The rows of tests/pitfalls.md that the simulation tests only in part, or not at all, and why."""
 
 IN_PART = {
     "S02": "tests/core/test_core_snapshots.py tests the rule for a single server",

@@ -150,5 +150,5 @@ The order in which to read
 7. `chain.py`, `histories.py`, `cluster_id.py`, `machine_id.py`, `levels.py`, `liveness.py` and `lease.py`: beyond the
    paper.
 
-Then read `txraft/node/loop.py` for the other side of `Ready`. `docs/pitfalls.md` lists known ways to get Raft wrong.
+Then read `txraft/node/loop.py` for the other side of `Ready`. `tests/pitfalls.md` lists known ways to get Raft wrong.
 """

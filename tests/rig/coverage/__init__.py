@@ -1,5 +1,5 @@
 """
-Measures what simulated runs have tested: role × message × outcome, and the situations of docs/pitfalls.md.
+Measures what simulated runs have tested: role × message × outcome, and the situations of tests/pitfalls.md.
 
 A passing check proves nothing about situations that never occurred. The core has no counters for this: all of them are
 kept here, by observing it.
@@ -13,7 +13,7 @@ from tests.rig.coverage.catalogue import SITUATIONS
 from tests.rig.coverage.cells import CELLS
 
 EVERYTHING = (*map(str, CELLS), *SITUATIONS)
-"""The names of all counters: `role Message: outcome`, and the ids of the rows in docs/pitfalls.md."""
+"""The names of all counters: `role Message: outcome`, and the ids of the rows in tests/pitfalls.md."""
 
 
 def missing(reached: Mapping[str, int]) -> list[str]:

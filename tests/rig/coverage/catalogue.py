@@ -1,4 +1,4 @@
-"""What a simulated run must reach to test each row of docs/pitfalls.md."""
+"""What a simulated run must reach to test each row of tests/pitfalls.md."""
 
 from __future__ import annotations
 
