@@ -1,4 +1,4 @@
-"""The keys of the kv machine in raft.conf, as one table: `KeyValueOptions`."""
+"""The kv machine's settings in raft.conf, which are all declared in `KeyValueOptions`."""
 
 from __future__ import annotations
 
@@ -45,7 +45,7 @@ def _parse_steps(text: str) -> int | None:
 
 @attrs.frozen
 class KeyValueOptions:
-    """The values of all keys, without the prefix: `port` is `kv_port`. Sizes are in bytes."""
+    """The parsed `kv_*` settings, named without the prefix: `port` is `kv_port`. Sizes are in bytes."""
 
     port: int = key(
         PORT,
@@ -115,8 +115,9 @@ class KeyValueOptions:
 
     @property
     def connection_limits(self) -> ConnectionLimits:
-        """The limits for the port."""
-        # Twice the limits of key and value, so a client whose value is slightly too long still gets a proper error.
+        """The limits that apply to client connections on the Redis port."""
+        # Allow twice the key and value limits, so that a client whose value is slightly too long still gets a proper
+        # error.
         request_bytes = 2 * (self.max_key_bytes + self.max_value_bytes) + 64 * 1024
         return ConnectionLimits(
             request_bytes,
@@ -129,9 +130,9 @@ class KeyValueOptions:
 
     def check_fits(self, max_command_bytes: int) -> None:
         """
-        Check that a command can hold the longest key with the longest value.
+        Check that a command with the longest allowed key and value fits within `max_command_bytes`.
 
-        :raises ConfigError: it can't.
+        :raises ConfigError: such a command would be too large.
         """
         longest = self.max_key_bytes + self.max_value_bytes + MAX_OVERHEAD_BYTES
         if longest > max_command_bytes:
@@ -142,12 +143,12 @@ class KeyValueOptions:
 
 
 OPTIONS: dict[str, Key] = keys_of(KeyValueOptions, "kv_")
-"""All keys by name, in the order of `--list-keys`."""
+"""All `kv_*` keys of raft.conf by name, in the order in which `--list-keys` prints them."""
 
 
 def parse_options(options: Mapping[str, str]) -> KeyValueOptions:
     """
-    Return the values of `options`. A key that is missing has its default.
+    Parse and validate the `kv_*` settings from raft.conf. Missing keys get their defaults.
 
     :raises ConfigError: a key is unknown, or a value isn't valid.
     """

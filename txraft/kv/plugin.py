@@ -36,12 +36,16 @@ from txraft.kv.store.values import MAX_INTEGER
 from txraft.kv.store.versions import VERSION
 
 SIMULATED_VALUE_BYTES = 40
-"""The longest value in simulated clusters: short, so that APPEND reaches it."""
+"""The maximum value length in simulated clusters. It is small, so that APPEND commands hit the limit."""
 
 
 @implementer(ITextPlugin, ISimulatedPlugin)
 class KeyValuePlugin(Plugin):
-    """See `Plugin` and the two interfaces. The keys in raft.conf are in `txraft.kv.options`."""
+    """
+    The plugin for the built-in key-value store. Its raft.conf keys are in `txraft.kv.options`.
+
+    The methods are documented in `Plugin`, `ITextPlugin` and `ISimulatedPlugin`.
+    """
 
     name = "kv"
     description = "keys and values, for Redis clients and for telnet"
@@ -59,7 +63,8 @@ class KeyValuePlugin(Plugin):
 
         if not isinstance(machine, KeyValueMachine):
             raise ConfigError(f"state_machine: the kv service needs the kv machine, not {type(machine).__name__}")
-        # Under asyncio, earlier releases opened no port. A program that names none may run several servers.
+        # Under asyncio, open the port only if `kv_port` is set. Earlier releases opened none there, so a program that
+        # doesn't set it may be running several servers, which would compete for the default port.
         if host.has_installed_reactor or "kv_port" in options:
             from txraft.kv.server.service import serve
 
@@ -81,7 +86,7 @@ class KeyValuePlugin(Plugin):
         return request
 
     def command(self, rng: random.Random) -> bytes:
-        """Return a command of a random kind on one of a few keys; sometimes bytes that are no command."""
+        """Return a random command on one of a few keys, for simulations. Occasionally return invalid bytes."""
         key, value = _key(rng), _value(rng)
         match rng.choices([*Op, None], (20, 20, 10, 10, 10, 15, 15, 1, 30, 5, 5, 0, 10, 1, 1, 1))[0]:
             case Op.CALL:
@@ -93,7 +98,8 @@ class KeyValuePlugin(Plugin):
             case Op.WATCH:
                 return pack_fields(Op.WATCH, [key])
             case Op.TRANSACTION:
-                # Half of these keys are watched, since that depends on where the command is in the log.
+                # Whether a key counts as changed depends on the index of its WATCH, which is unknown here. So pick one
+                # of the two extremes.
                 watched = {key: rng.choice((0, 2**63))} if rng.random() < 0.5 else {}
                 return pack_transaction(watched, [(True, _call(rng)), (False, bytes([Query.GET]) + key)])
             case Op.SET_WITH:
@@ -111,13 +117,13 @@ class KeyValuePlugin(Plugin):
             case Op.FLUSH:
                 return bytes([Op.FLUSH])
             case None:
-                # Servers stop at an entry that activates a later version.
+                # Leave out the UPGRADE opcode, because servers stop at an entry that activates a later version.
                 return rng.randbytes(rng.randrange(9)).replace(bytes([Op.UPGRADE]), b"")
             case op:
                 return pack_keyed(op, key, value)
 
     def query(self, rng: random.Random) -> bytes:
-        """Return a read request of a random kind. SCAN always starts at 0: later cursors differ between servers."""
+        """Return a random query, for simulations. SCAN always starts at 0, because other cursors differ by server."""
         match rng.choice([*Query]):
             case Query.GET_MANY | Query.EXISTS as kind:
                 return pack_fields(kind, [_key(rng), _key(rng)])
@@ -134,9 +140,9 @@ class KeyValuePlugin(Plugin):
 
     def check(self, machine: Any) -> None:
         """
-        Check that KEYS and DBSIZE agree.
+        Check that KEYS and DBSIZE report the same number of keys.
 
-        :raises AssertionError: they don't.
+        :raises AssertionError: the counts differ.
         """
         keys = machine.query(bytes([Query.KEYS]) + b"*")
         assert isinstance(keys, list)
@@ -159,7 +165,11 @@ def _key(rng: random.Random) -> bytes:
 
 
 def _call(rng: random.Random) -> bytes:
-    """Return a command for a collection. The keys are those of the strings, too, so some have the wrong type."""
+    """
+    Return a random `Op.CALL` command for simulations, such as HSET, RENAME or EVAL.
+
+    It uses the same keys as the string commands, so some commands find a value of the wrong type.
+    """
     key, member = _key(rng), b"%d" % rng.randrange(5)
     return pack_fields(
         Op.CALL,

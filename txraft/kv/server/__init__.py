@@ -1,8 +1,8 @@
 """
 The Redis port. Nothing here runs in `apply`, so it can differ between the servers of a cluster.
 
-Pipelined reads are evaluated between other work, so that one client can't delay a heartbeat. The port asks who a client
-is only while the cluster has users.
+Pipelined reads are interleaved with other work, so that one client can't delay a heartbeat. Clients have to
+authenticate only if the cluster has users.
 """
 
 from txraft.compat.moved import also_has_names_of

@@ -1,4 +1,8 @@
-"""Logins by AUTH and HELLO, and what a client may send before its login. `txraft.kv.store.access` has the rights."""
+"""
+Authentication with AUTH and HELLO, and the commands that a client may send before it has logged in.
+
+The permissions of users are checked in `txraft.kv.store.access`.
+"""
 
 from __future__ import annotations
 
@@ -22,16 +26,16 @@ NO_LOGIN_NOW = Refused(b"ERR AUTH is not supported in a transaction, or with sub
 _EARLY = frozenset(
     ("client", "cluster", "command", "config", "echo", "hello", "info", "ping", "quit", "role", "select")
 )
-"""A server answers these also before it knows the users, because they say how it is."""
+"""Commands that a server answers even before it has loaded the cluster's users, because they report its status."""
 
 
 def may_change_user(request: Request) -> bool:
-    """Return False if the client's user is certainly still the same after this request."""
+    """Return whether the request might change the connection's user: AUTH, HELLO, RESET, or any unparsed line."""
     return not isinstance(request, list) or request[0].upper() in (b"AUTH", b"HELLO", b"RESET")
 
 
 def login_of(arguments: Sequence[bytes]) -> tuple[str, bytes] | None:
-    """Return the user and the password if the request is a valid AUTH, or HELLO with AUTH. None: it is neither."""
+    """Return the user name and password from a valid AUTH or HELLO ... AUTH request, or None for other requests."""
     name, found = arguments[0].upper(), None
     if name == b"AUTH" and len(arguments) in (2, 3):
         found = arguments[1:] if len(arguments) == 3 else [DEFAULT.encode(), arguments[1]]
@@ -42,13 +46,13 @@ def login_of(arguments: Sequence[bytes]) -> tuple[str, bytes] | None:
 
 
 def without_login(arguments: Sequence[bytes]) -> list[bytes]:
-    """Return a HELLO with AUTH as one without."""
+    """Return the arguments of a HELLO request with its `AUTH user password` option removed."""
     at = _place_of_auth(arguments)
     return [*arguments[:at], *arguments[at + 3 :]]
 
 
 def _place_of_auth(arguments: Sequence[bytes]) -> int:
-    """Return where the option AUTH of HELLO is, or 0."""
+    """Return the position of the AUTH option in the arguments of HELLO, or 0 if there is no complete AUTH option."""
     at = 2
     while at < len(arguments) and arguments[at].upper() == b"SETNAME":
         at += 2
@@ -56,13 +60,17 @@ def _place_of_auth(arguments: Sequence[bytes]) -> int:
 
 
 def is_early(arguments: Sequence[bytes]) -> bool:
-    """Return whether a server answers this request also before it knows the users."""
+    """Return whether the server can answer this request before it has loaded the cluster's users."""
     command = find_command(arguments[0])
     return command is None or command.name in _EARLY
 
 
 def check(session: Session, arguments: Sequence[bytes]) -> Refused | None:
-    """Return why a client may not send this request now, or None if it may, or if the request is wrong anyway."""
+    """
+    Return the error reply if the client must log in first, or if its user has no permission for this request.
+
+    Return None if the request is allowed, or if it is malformed and will be rejected later anyway.
+    """
     command = find_command(arguments[0])
     if command is None or len(arguments) not in command.counts or command.name in ("auth", "quit", "reset"):
         return None

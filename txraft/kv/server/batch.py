@@ -1,4 +1,4 @@
-"""A batch: consecutive requests of one connection that go to the node together, and later their replies."""
+"""Batches of consecutive requests from one connection. A batch goes to the node as a unit, and collects the replies."""
 
 from __future__ import annotations
 
@@ -12,20 +12,21 @@ from txraft.kv.store.resp import Formats, format_results, simple_results
 
 MERGE_REQUESTS = 1024
 MERGE_BYTES = 256 * 1024
-"""A batch that waits takes in the requests after it, until it reaches one of these limits."""
+"""New requests are appended to a batch that hasn't been submitted yet, until it reaches one of these two limits."""
 
 _PART_BYTES = 64 * 1024
 
 ALONE = (Kind.SEARCH, Kind.IN_ORDER)
-"""Requests of these kinds are the only ones at the node for their connection."""
+"""Request kinds that are never batched, and never in flight together with another request of the same connection."""
 
 
 class Batch:
     """
-    Consecutive requests of one kind and protocol, and later their replies.
+    Consecutive requests of the same kind and protocol, and their results once they have been answered.
 
-    `received_bytes` is about the size of the requests on the wire. For local commands, `requests` has their results.
-    `unread_bytes` is about the size of the results, if the client was behind when they came.
+    `received_bytes` is the approximate size of the requests on the wire. For local commands, `requests` holds their
+    results. `unread_bytes` is the approximate size of the results if they count toward the connection's limit on unread
+    replies, as they do if the client was behind in reading when they arrived. Otherwise it is 0.
     """
 
     __slots__ = (
@@ -52,11 +53,11 @@ class Batch:
         self.unread_bytes = 0
         self.is_answered = False
         self.is_done = False
-        # How many results to format at a time, for about `_PART_BYTES`. The last ones show how large they are.
+        # How many results to format at a time. It adapts to the size of recent replies, aiming at `_PART_BYTES`.
         self._step = 2
 
     def answer(self, results: Sequence[object]) -> None:
-        """Take the results of all requests."""
+        """Store the results, one per request, and mark the batch as answered."""
         assert len(results) == len(self.requests), (len(results), len(self.requests))
         self._results: Iterator[object] = iter(results)
         self.requests = []
@@ -64,22 +65,22 @@ class Batch:
 
     @property
     def is_costly(self) -> bool:
-        """Whether it has reads that may take long, or need much memory, however short their requests are."""
+        """Whether the batch contains reads that may be slow or need a lot of memory, even if the requests are short."""
         return self.kind is Kind.READ and max(self.requests)[0] >= Query.CALL
 
     @property
     def queries(self) -> list[bytes]:
-        """The queries for the machine, in a batch that is neither local nor of the kind WRITE."""
+        """The batch's encoded queries for the state machine. Not valid for batches of kind LOCAL or WRITE."""
         return [each.make() for each in self.requests if each.is_read] if self.kind is Kind.IN_ORDER else self.requests
 
     def split_off(self, count: int) -> Batch:
-        """Return a new batch that takes over the first requests."""
+        """Move the first `count` requests into a new batch, and return that batch."""
         first = Batch(self.kind, self.formats)
         first.requests, self.requests = self.requests[:count], self.requests[count:]
         return first
 
     def next_replies(self) -> bytes:
-        """Return the next few replies. Sets `is_done` if they are the last ones."""
+        """Format and return the next few replies. Set `is_done` once no results are left."""
         results = list(islice(self._results, self._step))
         try:
             replies = b"".join(format_results(self.formats, results))
@@ -96,7 +97,7 @@ _SAMPLE = 1000
 
 
 def memory_of(result: object) -> int:
-    """Return about how many bytes a result needs. Of a large one, this looks at some elements only."""
+    """Estimate a result's size in memory, in bytes. For a large collection, extrapolate from a sample."""
     if type(result) is bytes:
         return 32 + len(result)
     if isinstance(result, dict):

@@ -1,11 +1,11 @@
 """
-Client connections: their state, and the commands that this server answers alone, such as PING, HELLO and CLIENT.
+The state of client connections, and the commands that the server answers locally, such as PING, HELLO and CLIENT.
 
-The reply to a command such as INFO takes long to make. Its result is a function, which is called when the reply is to
-be sent. So a client that asks a thousand times delays other work less.
+Some replies, such as that of INFO, are expensive to build. The handler then returns a function, which is called only
+when the reply is about to be sent, so that a client that pipelines a thousand such requests delays other work less.
 
-Some commands change what the next ones mean. If such a command is refused, the next ones are refused, too: after a
-refused `SELECT 1`, FLUSHDB must not empty database 0. `Block` says until when.
+Some commands change the meaning of the commands that follow. If such a command is refused, the following commands are
+refused too: after a refused `SELECT 1`, FLUSHDB must not empty database 0. A `Block` defines what ends this state.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ if TYPE_CHECKING:
     from txraft.kv.server.transactions import Transaction
 
 REDIS_VERSION = b"7.0.0"
-"""The version that clients see. They decide by it which commands they may use."""
+"""The Redis version that is reported to clients, which use it to decide which commands are available."""
 
 BAD_NAME = Refused(b"ERR Client names cannot contain spaces, newlines or special characters.")
 
@@ -38,16 +38,16 @@ BAD_NAME = Refused(b"ERR Client names cannot contain spaces, newlines or special
 @attrs.define
 class Context:
     """
-    What all connections of a server share.
+    The state shared by all Redis connections of one server.
 
-    :ivar sessions: the open connections, by id. `subscribers` has their protocols.
+    :ivar sessions: the sessions of the open connections, by id. `subscribers` maps the same ids to their protocols.
     :ivar notifier: sends keyspace notifications. `service.listen` sets it.
-    :ivar connections: how many there have been since the start, and `requests`, how many requests were answered.
-    :ivar max_connections: the most that are open at a time. `service.listen` sets it.
+    :ivar connections: the number of connections since the server started. `requests` counts the answered requests.
+    :ivar max_connections: the limit on open connections. `service.listen` sets it.
     :ivar started: when this server started, on the monotonic clock.
     :ivar port: the port for clients.
-    :ivar run_id: differs after each start.
-    :ivar allows_scripts: `kv_scripts`.
+    :ivar run_id: a random id that changes with each start.
+    :ivar allows_scripts: the value of `kv_scripts`.
     """
 
     host: Host
@@ -70,10 +70,10 @@ class Context:
 @attrs.frozen
 class Block:
     """
-    Why a connection's requests are refused: `cause` was refused, and the next requests rely on it.
+    A state in which a connection's requests are refused, because they rely on the refused command `cause`.
 
-    `advice` tells the user how to go on. `ended_by` has the commands that end the block, with their results. None
-    means that the command is carried out as usual.
+    `advice` tells the user how to proceed. `ended_by` maps each command that lifts the block to its result, where None
+    means that the command is executed as usual.
     """
 
     cause: bytes
@@ -86,13 +86,13 @@ _BLOCKING = {
     b"SSUBSCRIBE": Block(b"SSUBSCRIBE", _SUBSCRIBED, {b"SUNSUBSCRIBE": None}),
     b"MONITOR": Block(b"MONITOR", _SUBSCRIBED, {}),
 }
-"""Commands that this server doesn't have, but that change what the next ones mean."""
+"""Unsupported commands that would change the meaning of later commands, and therefore block the connection."""
 
 _SUBSCRIBING = (b"SUBSCRIBE", b"PSUBSCRIBE", b"UNSUBSCRIBE", b"PUNSUBSCRIBE")
 REFUSED_SUBSCRIBE = Block(b"SUBSCRIBE", _SUBSCRIBED, dict.fromkeys(_SUBSCRIBING))
-"""The client has tried to subscribe to a channel that this server doesn't have."""
+"""The block that applies after a client's first subscription was refused, for example for an unsupported channel."""
 _IS_SUBSCRIBED = Block(b"", b"", {})
-"""The client has subscribed in RESP2, where a reply could be taken for a message."""
+"""The block that applies while a RESP2 client is subscribed, because it could mistake a reply for a message."""
 
 _MISSING = {
     b"this server has no lists": b"LPUSH RPUSH LPUSHX RPUSHX LPOP RPOP LRANGE LLEN LINDEX LINSERT LSET LREM LTRIM LPOS "
@@ -106,7 +106,7 @@ _MISSING = {
     b"this server has no geospatial indexes": b"GEOADD GEODIST GEOHASH GEOPOS GEOSEARCH GEOSEARCHSTORE GEORADIUS",
 }
 _REASONS = {name: reason for reason, names in _MISSING.items() for name in names.split()}
-"""Why this server doesn't have some commands of Redis, by name."""
+"""Maps the name of an unsupported Redis command to the explanation in its error reply."""
 
 WRONG_DATABASE = Block(b"SELECT", b"this server has only database 0", {b"SELECT": None})
 _WRONG_USER = Block(b"AUTH", b"connect without a user name, as this server has none", {b"AUTH": None, b"HELLO": None})
@@ -115,13 +115,15 @@ _WRONG_USER = Block(b"AUTH", b"connect without a user name, as this server has n
 @attrs.define
 class Session:
     """
-    The state of one connection.
+    The state of one client connection.
 
-    `formats` is the protocol that it uses, `RESP2` or `RESP3`. `block` is None unless requests are refused because of
-    an earlier one. `transaction` is None unless the client has sent MULTI. `watched` has the result of the WATCH
-    command of each key, or 0 if there is none yet. `subscriptions` has pairs of whether it is a pattern, and the name.
-    Their values are different for each SUBSCRIBE. `user` is `ANYBODY` while the cluster has no users, and None if the
-    client must log in. Then `limits` doesn't count yet.
+    - `formats` is the connection's protocol, `RESP2` or `RESP3`.
+    - `block` is None unless requests are being refused because of an earlier request.
+    - `transaction` is None unless the client has sent MULTI.
+    - `watched` maps each watched key to the result of its WATCH command, or to 0 until that result arrives.
+    - `subscriptions` maps `(is_pattern, name)` to a token that identifies the SUBSCRIBE request.
+    - `user` is `ANYBODY` while the cluster has no users. It is None if the client still has to log in, and the
+      permissions in `limits` don't apply until then.
     """
 
     id: int
@@ -144,11 +146,11 @@ class Session:
         return 3 if self.formats is RESP3 else 2
 
     def become(self, user: User | None) -> None:
-        """From now on, the client has the rights of `user`."""
+        """Switch the session to `user` and that user's permissions. None means that the client has to log in."""
         self.user, self.limits = user, attrs.evolve(self.context.limits, user=user or ANYBODY)
 
     def restrict(self) -> None:
-        """Refuse most commands if there are subscriptions in RESP2, and allow them otherwise."""
+        """Block most commands while a RESP2 client has subscriptions, and lift that block otherwise."""
         if self.subscriptions and self.formats is RESP2:
             self.block = _IS_SUBSCRIBED
         elif self.block is _IS_SUBSCRIBED:
@@ -156,7 +158,7 @@ class Session:
 
 
 def blocked(session: Session, arguments: Arguments) -> object:
-    """Return the result of a request if an earlier refusal decides it, or None to carry it out."""
+    """Return the reply to a request on a blocked connection, or None if the request should be executed normally."""
     block, name = session.block, arguments[0].upper()
     if block is None or name in (b"QUIT", b"RESET"):
         return None
@@ -179,9 +181,10 @@ def blocked(session: Session, arguments: Arguments) -> object:
 
 def missing_command(session: Session, name: bytes) -> Refused | None:
     """
-    Return the reply to a command that this server doesn't have, if it needs more than Redis's usual error.
+    Return a specific error for an unsupported command, or None if Redis's "unknown command" error is enough.
 
-    Browsers send HTTP to any port that a web page names. Redis closes such connections, too.
+    This may also block the connection, or close it if the request is HTTP. Redis closes such connections too, because a
+    web page can make a browser send HTTP to any port.
     """
     name = name.upper()
     if name in (b"POST", b"HOST:"):
@@ -205,7 +208,7 @@ _SUBCOMMANDS = {
 
 
 def unknown_subcommand(arguments: Arguments) -> object:
-    """Return the error for a subcommand that this server doesn't have, or its help for HELP."""
+    """Return the error for an unsupported subcommand, or the list of supported subcommands if it is HELP."""
     if arguments[1].upper() == b"HELP":
         name = arguments[0].upper()
         return [Status(b"%b has the subcommands %b." % (name, _SUBCOMMANDS[name]))]
@@ -234,7 +237,7 @@ def select(session: Session, arguments: Arguments) -> object:
 
 
 def auth(session: Session, arguments: Arguments) -> object:
-    """AUTH [user] password. As in a Redis without passwords, there is only the user default, with any password."""
+    """Handle AUTH [user] password in a cluster without users. As in Redis, `default` accepts any password."""
     if len(arguments) > 3:
         return SYNTAX_ERROR
     if len(arguments) == 2:
@@ -253,7 +256,7 @@ def _log_in(session: Session, user: bytes) -> Refused | None:
 
 
 def acl(session: Session, arguments: Arguments) -> object:
-    """ACL WHOAMI. Users are managed by `raftctl user`, since a client must not give itself rights."""
+    """Handle ACL WHOAMI. Users are managed with `raftctl user`, because a client must not grant itself permissions."""
     subcommand = arguments[1].upper()
     if subcommand in (b"CAT", b"DELUSER", b"GETUSER", b"LIST", b"LOAD", b"SAVE", b"SETUSER", b"USERS"):
         return Refused(b"ERR ACL %b is not supported; use `raftctl user`" % subcommand)
@@ -270,7 +273,7 @@ def name_of_user(session: Session) -> bytes:
 
 
 def reset(session: Session, arguments: Arguments) -> object:
-    """RESET: the connection is as at its beginning."""
+    """Handle RESET: return the connection to its initial state."""
     session.name, session.formats, session.block = b"", RESP2, None
     session.transaction, session.watched = None, {}
     session.context.notifier.leave(session)
@@ -283,7 +286,7 @@ def quit_(session: Session, arguments: Arguments) -> object:
 
 
 def hello(session: Session, arguments: Arguments) -> object:
-    """HELLO [2|3 [AUTH user password] [SETNAME name]]: chooses the protocol, also of its own reply."""
+    """Handle HELLO [2|3 [AUTH user password] [SETNAME name]]. The reply already uses the selected protocol."""
     name = session.name
     formats = session.formats
     if len(arguments) > 1:
@@ -335,7 +338,11 @@ def client(session: Session, arguments: Arguments) -> object:
 
 
 def _client_reply(session: Session, arguments: Arguments) -> object:
-    """CLIENT REPLY ON. A client that has turned replies off would take the next ones for others: close it."""
+    """
+    Handle CLIENT REPLY. Only ON is supported.
+
+    OFF and SKIP close the connection, because the client would otherwise match later replies to the wrong requests.
+    """
     mode = arguments[2].upper()
     if mode == b"ON":
         return True
@@ -383,7 +390,7 @@ def _describe(session: Session) -> bytes:
 
 
 def _client_list(session: Session, arguments: Arguments) -> object:
-    """CLIENT LIST [TYPE type | ID id...]. Other servers are no clients, so the types master and replica are empty."""
+    """Handle CLIENT LIST [TYPE type | ID id...]. Peers aren't clients, so the types master and replica are empty."""
     option, kind, ids = b"".join(arguments[2:3]).upper(), b"", None
     if option == b"ID" and len(arguments) > 3:
         ids = dict.fromkeys(map(parse_integer, arguments[3:]))

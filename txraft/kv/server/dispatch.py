@@ -1,4 +1,4 @@
-"""What the port does with a row of the table of commands: local commands, COMMAND, errors, and queueing after MULTI."""
+"""Command dispatch on the Redis port: local command handlers, COMMAND, error replies, and queueing after MULTI."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ SCRIPTS_ARE_OFF = Refused(b"ERR scripts are switched off on this server (kv_scri
 
 
 def wrong_count(session: Session, command: Command, count: int) -> Refused:
-    """Return the error for a number of arguments that isn't in `command.counts`."""
+    """Return the error for a wrong number of arguments. A bad SELECT also blocks the session, and EXEC aborts."""
     if command.name == "select":
         session.block = WRONG_DATABASE
     if command.name == "exec":
@@ -51,7 +51,7 @@ def unknown_command(arguments: Arguments) -> Refused:
 
 
 def queue_command(session: Session, arguments: Arguments) -> object:
-    """Return the reply to a command after MULTI, or None if it must be carried out now, such as EXEC."""
+    """Queue a command received after MULTI, and return its reply. Return None if it must run now, as EXEC must."""
     transaction, command = session.transaction, find_command(arguments[0])
     assert transaction is not None
     if command is None:
@@ -74,7 +74,7 @@ def queue_command(session: Session, arguments: Arguments) -> object:
 
 
 def _queue_local(session: Session, transaction: Transaction, command: Command, arguments: Arguments) -> object:
-    """Queue a command that this server answers alone. Return the error if it aborts the transaction."""
+    """Queue a locally answered command. Return the error if it aborts the transaction, and otherwise None."""
     draft = transaction.draft = transaction.draft or attrs.evolve(session)
     result: Any = LOCAL[command.name](draft, arguments)
     if command.name == "command" and len(arguments) > 1:
@@ -107,7 +107,8 @@ def _queue_request(session: Session, transaction: Transaction, command: Command,
         return None
     if name in ("memory", "object") and _is_about_subcommand(result := _EMPTY_MACHINE.query(request)):
         return result
-    # For a user that may only read, not even SCRIPT LOAD takes the transaction's scripts into the log.
+    # For a read-only user, the transaction stays a query even if it contains SCRIPT LOAD, so that its scripts don't run
+    # in the log.
     if is_script_query(user, name) or (name == "script" and not user.may_write):
         transaction.add_script(request, sources_in(name, arguments))
     else:
@@ -116,7 +117,7 @@ def _queue_request(session: Session, transaction: Transaction, command: Command,
 
 
 def _is_about_subcommand(result: object) -> bool:
-    """Return whether `result` is the error for an unknown subcommand, or for its number of arguments."""
+    """Return whether `result` is the error for an unknown subcommand, or for a subcommand's wrong argument count."""
     return isinstance(result, Refused) and _SUBCOMMAND_ERROR.match(result.text) is not None
 
 
@@ -208,4 +209,4 @@ LOCAL: dict[str, Callable[[Session, Arguments], object]] = {
     "wait": wait,
     "watch": transactions.watch,
 }
-"""The function of each command of `Kind.LOCAL`. It returns the result."""
+"""The handler of each `Kind.LOCAL` command, by name. A handler returns the command's result."""

@@ -1,8 +1,9 @@
 """
-What clients and monitoring ask about this server and its cluster: INFO, CLUSTER, ROLE, CONFIG GET, WAIT and TIME.
+Commands that report on this server and its cluster: INFO, CLUSTER, ROLE, CONFIG GET, WAIT and TIME.
 
-To clients of Redis Cluster, all keys are in one shard. Its master is the leader, and the other servers are replicas.
-INFO still says that cluster mode is off. Otherwise, some clients would refuse commands with keys of different slots.
+Redis Cluster clients see a single shard with all keys. Its master is the leader, and the other servers are replicas.
+INFO still reports that cluster mode is off, because some clients would otherwise refuse commands whose keys are in
+different slots.
 """
 
 from __future__ import annotations
@@ -29,7 +30,7 @@ SLOTS = 1 << 14
 
 @attrs.frozen
 class _Member:
-    """A server that clients can reach. `offset` is how much of the log it has, as far as this server knows."""
+    """A cluster member with a client address. `offset` is the log index that it has reached, as far as we know."""
 
     server_id: str
     host: str
@@ -40,15 +41,16 @@ class _Member:
 
     @property
     def id(self) -> str:
-        """A name such as Redis gives its nodes."""
+        """The member's node id in Redis Cluster's format: 40 hex digits."""
         return hashlib.sha1(self.server_id.encode(), usedforsecurity=False).hexdigest()
 
 
 def _members(context: Context) -> list[_Member]:
     """
-    Return the members, with the master first.
+    Return the members that have a client address, with the master first.
 
-    That is the leader. If none is known, it's this server, which passes requests on as soon as there is one.
+    The master is the leader. If no leader is known, it is this server, which forwards requests as soon as there is a
+    leader.
     """
     status = context.host.status()
     master_id = status.leader_id or status.server_id
@@ -82,7 +84,7 @@ def cluster(session: Session, arguments: Arguments) -> object:
 
 
 def key_slot(key: bytes) -> int:
-    """Return the slot of a key. If it has a part in braces, only the first such part counts."""
+    """Return a key's Redis Cluster hash slot. If the key has a `{hash tag}`, only the first tag is hashed."""
     _, _, rest = key.partition(b"{")
     tag, brace, _ = rest.partition(b"}")
     return binascii.crc_hqx(tag if tag and brace else key, 0) % SLOTS
@@ -151,7 +153,7 @@ _CLUSTER: dict[bytes, Callable[[Context], object]] = {
 
 
 def mode_of_cluster_clients(session: Session, arguments: Arguments) -> object:
-    """READONLY, READWRITE and ASKING change nothing: every server takes every command."""
+    """Handle READONLY, READWRITE and ASKING. They have no effect, because every server accepts every command."""
     return True
 
 
@@ -175,9 +177,9 @@ def _role(context: Context) -> object:
 
 def wait(session: Session, arguments: Arguments) -> object:
     """
-    WAIT replicas timeout: return how many other servers are sure to have the connection's last write on disk.
+    Handle WAIT replicas timeout: reply with how many other servers are sure to have the client's last write on disk.
 
-    A write is acknowledged when a majority has it. So there is nothing to wait for.
+    A write is acknowledged only once a majority has stored it, so there is nothing to wait for.
     """
     wanted, timeout_ms = parse_integer(arguments[1]), parse_integer(arguments[2])
     if wanted is None:
@@ -199,9 +201,10 @@ def time_(session: Session, arguments: Arguments) -> object:
 
 def config(session: Session, arguments: Arguments) -> object:
     """
-    CONFIG GET pattern...: the settings for which clients look.
+    Handle CONFIG GET pattern..., for the few Redis settings that clients commonly check.
 
-    Keyspace notifications are always on. Many clients switch them on before they subscribe, so that is accepted.
+    Keyspace notifications are always on. CONFIG SET notify-keyspace-events is still accepted, because many clients send
+    it before they subscribe.
     """
     subcommand = arguments[1].upper()
     if subcommand == b"SET" and len(arguments) == 4 and arguments[2].lower() == b"notify-keyspace-events":
@@ -298,7 +301,7 @@ def _info_sections(context: Context) -> dict[str, dict[str, object]]:
 
 
 def _replication(context: Context) -> dict[str, object]:
-    """Return the role and the other servers, in the words of Redis, which has only two roles."""
+    """Return the Replication section of INFO, with Raft's roles mapped to Redis's master and slave."""
     members, status = _members(context), context.host.status()
     if status.role == "leader":
         replicas = members[1:]

@@ -1,4 +1,4 @@
-"""Plain lines such as `get key`, which are raftcore's protocol, and their replies."""
+"""Parses raftcore's plain-text requests, such as `get key`, and formats their replies."""
 
 from __future__ import annotations
 
@@ -9,18 +9,18 @@ from txraft.kv.store.resp import Formats, Raw, explained, one_line
 from txraft.kv.store.values import Refused, Status
 
 INVALID = Status(b"INVALID_FOMRAT")
-"""Spelt as in raftcore, whose clients expect it."""
+"""The reply to an invalid line. The misspelling is raftcore's, and its clients expect it."""
 
 PLAIN_WORDS = frozenset((b"get", b"set", b"del"))
 
 
 def parse_plain_line(limits: Limits, line: bytes) -> tuple[Kind, bytes]:
     """
-    Return kind and bytes of `get KEY`, `set KEY VALUE` or `del KEY`.
+    Parse `get KEY`, `set KEY VALUE` or `del KEY`, and return the request's kind and its encoded command or query.
 
     The value is the rest of the line, including spaces.
 
-    :raises WrongRequest: the line is invalid, or key or value is too long.
+    :raises WrongRequest: the line is invalid, or the key or value is too long.
     """
     word, _, rest = line.partition(b" ")
     if word == b"set":
@@ -38,7 +38,7 @@ def parse_plain_line(limits: Limits, line: bytes) -> tuple[Kind, bytes]:
 
 
 def _value_line(value: bytes) -> bytes:
-    """Return one line, whatever the value is. A value with line breaks is quoted, as `split_inline` reads it."""
+    """Format a value as a one-line reply. A value with line breaks is quoted, in the syntax of `split_inline`."""
     if b"\n" not in value and b"\r" not in value:
         return b"OK %b\r\n" % value
     for plain, escaped in ((b"\\", b"\\\\"), (b'"', b'\\"'), (b"\r", b"\\r"), (b"\n", b"\\n")):
@@ -47,7 +47,7 @@ def _value_line(value: bytes) -> bytes:
 
 
 def line_failure(error: Exception) -> bytes:
-    """Return the reply to a plain line that failed."""
+    """Format the reply to a plain-text request that failed with `error`."""
     if isinstance(error, NotLeader):
         return b"NOT_LEADER %b\r\n" % one_line(error.client_address)
     return b"ERROR %b\r\n" % one_line(explained(error) or "this server is stopping")

@@ -1,12 +1,13 @@
 """
-Keyspace notifications: SUBSCRIBE, PSUBSCRIBE, and their opposites.
+Keyspace notifications: SUBSCRIBE, PSUBSCRIBE, UNSUBSCRIBE and PUNSUBSCRIBE.
 
-Each server tells its own subscribers of the changes that it applies, in the order of the log. A change has a message
-on the channel of its key, `__keyspace@0__:KEY`, and one on the channel of its event, `__keyevent@0__:EVENT`.
+Each server notifies its own subscribers of the changes that it applies, in log order. A change produces one message on
+its key's channel, `__keyspace@0__:KEY`, and one on its event's channel, `__keyevent@0__:EVENT`.
 
-A subscription begins with a read. So a server that is still applying old entries, for example after its start, sends no
-messages for them. And what a client reads after the reply to SUBSCRIBE has each change without a message. If a server
-skips changes, because it has got a snapshot, it disconnects its subscribers. They subscribe and read again.
+A subscription starts with a linearizable read. So a server that is still applying old entries, for example after a
+restart, sends no messages for them. It also means that every change for which the client gets no message is visible to
+its reads after the SUBSCRIBE reply. If a server skips changes because it installs a snapshot, it disconnects its
+subscribers, which then subscribe and read again.
 """
 
 from __future__ import annotations
@@ -32,20 +33,20 @@ KEYEVENT = b"__keyevent@0__:"
 
 MAX_CHANNELS = 10_000
 MAX_PATTERNS = 100
-"""To how many channels and patterns a client may subscribe. Each change is compared with all patterns."""
+"""The limits on one client's channel and pattern subscriptions. Every change is matched against every pattern."""
 
 MAX_EVENTS = 1_000_000
-"""How many changes may wait until subscribers are told. Beyond that, the server disconnects them."""
+"""The maximum number of changes queued for notification. Beyond that, the server disconnects all subscribers."""
 
 _Unsent = dict[int, tuple[Session, list[tuple[tuple[bool, bytes], int, Raw]]]]
-"""By id, a session and its messages. Each message comes with its subscription and its version of the protocol."""
+"""Maps a session id to the session and its pending messages, each as (subscription, RESP version, message)."""
 
 
 class Subscriber(Protocol):
-    """A client's connection."""
+    """The interface of a client connection that `Notifier` uses."""
 
     def push(self, messages: Sequence[Raw]) -> None:
-        """Send messages after the replies to all requests up to now."""
+        """Send `messages`, after the replies to all requests received so far."""
 
     def drop(self, reason: str) -> None:
         """Close the connection now."""
@@ -53,11 +54,12 @@ class Subscriber(Protocol):
 
 class Notifier:
     """
-    Sends the messages of one server.
+    Sends keyspace notifications to the subscribers of one server.
 
-    :param turn: limits how long this keeps the reactor.
-    :param clients: the connections, by the ids of their sessions.
-    :param is_quarantined: whether this server's state differs from the others', so that its changes may be wrong.
+    :param turn: limits how long sending may block the reactor.
+    :param clients: the connections, by session id.
+    :param is_quarantined: returns whether this server's state differs from the other servers', so that its changes may
+        be wrong.
     """
 
     def __init__(
@@ -71,7 +73,7 @@ class Notifier:
         self._machine = machine
         self._turn = turn
         self._clients = clients
-        # By name, the sessions that want its messages, by their ids.
+        # For each channel or pattern, the subscribed sessions by id.
         self._channels: dict[bytes, dict[int, Session]] = {}
         self._patterns: dict[bytes, dict[int, Session]] = {}
         self._matchers: dict[bytes, Callable[[bytes], object]] = {}
@@ -82,14 +84,14 @@ class Notifier:
         machine.on_restored = self._skip
 
     def add(self, session: Session, is_pattern: bool, name: bytes) -> None:
-        """Send `session` the messages on a channel, or on all channels that match a pattern."""
+        """Subscribe `session` to a channel, or to all channels that match a pattern."""
         (self._patterns if is_pattern else self._channels).setdefault(name, {})[session.id] = session
         if is_pattern:
             self._matchers[name] = glob_matcher(name)
         self._machine.notify = self._take
 
     def remove(self, session: Session, is_pattern: bool, name: bytes) -> None:
-        """End what `add` began. Do nothing if it hasn't."""
+        """Unsubscribe `session` from a channel or pattern. Do nothing if it isn't subscribed."""
         names = self._patterns if is_pattern else self._channels
         sessions = names.get(name, {})
         sessions.pop(session.id, None)
@@ -107,7 +109,7 @@ class Notifier:
             self.remove(session, is_pattern, name)
 
     def _take(self, event: bytes, key: bytes) -> None:
-        """Take a change. It is sent in the next turn, because the machine is applying entries now."""
+        """Queue a change to a key. Subscribers are notified in a later reactor turn, because `apply` is running now."""
         self._events.append((event, key))
         if not self._is_waiting:
             self._wait()
@@ -122,7 +124,7 @@ class Notifier:
         self._turn.wait(self._send)
 
     def _send(self) -> None:
-        """Send messages for the changes up to now, as long as this turn lasts."""
+        """Send the messages for the queued changes until this turn's time slice is used up, and reschedule the rest."""
         self._is_waiting = False
         if self._has_skipped or self._is_quarantined() or len(self._events) > MAX_EVENTS:
             self._drop_all()
@@ -130,7 +132,7 @@ class Notifier:
             self._make_messages(self._unsent)
         while self._unsent:
             session, messages = self._unsent.popitem()[1]
-            # Since an earlier turn, the client may have unsubscribed or left.
+            # The messages may be from an earlier turn, and the client may since have unsubscribed or disconnected.
             wanted, version = session.subscriptions, session.protocol_version
             if texts := [text for name, made_for, text in messages if name in wanted and made_for == version]:
                 self._clients[session.id].push(texts)
@@ -157,7 +159,7 @@ class Notifier:
         return [session_id for sessions in names.values() for session_id in sessions]
 
     def _publish(self, channel: bytes, text: bytes, messages: _Unsent) -> None:
-        """Add a message on `channel` to those of each session that wants it."""
+        """Add `text` to `messages` for each session that is subscribed to `channel`, directly or by a pattern."""
         if channel in self._channels:
             _add_to_all(self._channels[channel], messages, b"message", channel, text)
         for pattern, matches in self._matchers.items():
@@ -175,7 +177,7 @@ def _add_to_all(sessions: Mapping[int, Session], messages: _Unsent, *parts: byte
 
 
 def _message(formats: Formats, *parts: bytes | int | None) -> bytes:
-    """Return a message. RESP3 has a type for them. In RESP2, they are arrays."""
+    """Encode a pub/sub message: as a push in RESP3, and as an array in RESP2."""
     head = b">%d\r\n" if formats is RESP3 else b"*%d\r\n"
     return head % len(parts) + b"".join(formats[type(part)](part) for part in parts)
 
@@ -184,14 +186,14 @@ def _message(formats: Formats, *parts: bytes | int | None) -> bytes:
 
 
 def _check_channel(session: Session, channel: bytes) -> None:
-    """:raises WrongRequest: there will never be a message on this channel."""
+    """Raise `WrongRequest` unless `channel` is a keyspace or keyevent channel whose name is within the key limit."""
     if not channel.startswith((KEYSPACE, KEYEVENT)):
         raise WrongRequest(_NO_CHANNEL)
     check_key(session.context.limits, channel[len(KEYSPACE) :])
 
 
 def _check_pattern(session: Session, pattern: bytes) -> None:
-    """:raises WrongRequest: the pattern is too long, or can't match a channel of this server."""
+    """Raise `WrongRequest` if `pattern` is too long, or can't match any keyspace or keyevent channel."""
     if len(pattern) > MAX_PATTERN_BYTES:
         raise WrongRequest(Refused(b"ERR pattern is longer than %d bytes" % MAX_PATTERN_BYTES))
     plain = pattern[: next((at for at, byte in enumerate(pattern) if byte in b"*?[\\"), len(pattern))]
@@ -229,13 +231,13 @@ def _subscribing(is_pattern: bool) -> Callable[[Session, Arguments], object]:
 
         def begin(_: object) -> object:
             for name in names:
-                # Unless the client has unsubscribed or left by now.
+                # Skip the name if the client has unsubscribed or disconnected in the meantime.
                 if session.subscriptions.get((is_pattern, name)) is begun:
                     notifier.add(session, is_pattern, name)
             return Raw(replies)
 
         def fail(failure: Failure) -> Failure:
-            """Close the connection after the error. Clients then subscribe again, and perhaps at another server."""
+            """Close the connection after the error reply, so that the client subscribes again, perhaps elsewhere."""
             session.is_closing = True
             return failure
 

@@ -1,12 +1,13 @@
 """
-Parses the requests of clients, without I/O.
+Parses client requests, without I/O.
 
-A client may use the Redis protocol (RESP2 or RESP3) and plain lines such as `get key`, also in turns. A request that
-starts with `*` is a Redis request. Anything else is a line.
+A client may mix the Redis protocol (RESP2 or RESP3) with plain lines such as `get key`. A request that starts with `*`
+is a Redis request. Anything else is a line.
 
-hiredis parses long pipelines. It doesn't tell its position in the stream, and it allocates memory for as many arguments
-as a request announces. `RequestSplitter` solves both by searching all bytes, without a Python loop over the requests.
-For a lone request or a large value, such a loop is quicker. So each read begins with one.
+Long pipelines are parsed by hiredis, which has two drawbacks: it doesn't report its position in the stream, and it
+allocates memory for as many arguments as a request announces. `RequestSplitter` works around both with bulk operations
+on the received bytes, which avoid a Python loop over the requests. For a single request or a large value, however, a
+Python loop is faster, so parsing of each read starts with such a loop.
 """
 
 from __future__ import annotations
@@ -22,12 +23,12 @@ Request = list[bytes] | bytes
 """A Redis request is a list of at least one argument. A line is bytes, without the newline."""
 
 _STAR = 0x2A
-# A header for ten elements or more, for which hiredis allocates a list at once. Or the beginning of such a header,
-# or of one with a negative count.
+# Matches an array header for ten or more elements, for which hiredis allocates a list immediately. Also matches the
+# incomplete start of such a header, and the start of a header with a negative count.
 _LIST_HEADER = re.compile(rb"\*(?:\d{2,10}|(?<![^\n]\*)-|\d?\Z)")
 # hiredis returns these types like bulk strings: simple and verbatim strings, and big numbers.
 _OTHER_STRING = re.compile(rb"\n[+=(]")
-# Also the header of a push message, and the beginning of another string. It takes longer to search for.
+# Like `_LIST_HEADER`, but also matches a push message's header and the start of those other string types. It is slower.
 _ANY_HEADER = re.compile(rb"[*>+=(](?:(?<=[*>])(?:\d{2,10}|\d?\Z)|(?<![^\n].)(?:(?<=\*)-|(?<![*>])))")
 _NEGATIVE_HEADER = re.compile(rb"\*-[1-9]\d{0,17}\r\n")
 _HEADER_BYTES = 11
@@ -35,12 +36,12 @@ _MIN_ARGUMENT_BYTES = 6
 # If Redis requests follow lines within one read, they are parsed in steps of this size. Otherwise, each change from
 # lines to Redis requests would cost as much as the whole read.
 _STEP_BYTES = 512
-# After each kilobyte, hiredis moves all bytes that it hasn't parsed. So it gets only a few at a time.
+# After each kilobyte, hiredis moves all of its unparsed bytes in memory. So feed it small chunks.
 _FEED_BYTES = 8192
 _DIGITS = b"\1" * 10 + b"\2" * 90 + b"\3" * 900 + b"\4" * 9000
-# The header of an argument, with the end of what comes before it.
+# Matches an argument's length header, including the CRLF that precedes it.
 _ARGUMENT = re.compile(rb"\r\n\$(0|[1-9]\d{0,8})\r\n").match
-# The loop in Python takes two requests, and one more for each `_LOOP_BYTES` that it has taken.
+# `_take_few` parses two requests in Python, plus one more for every `_LOOP_BYTES` that it has consumed.
 _LOOP_BYTES = 1024
 
 
@@ -50,27 +51,28 @@ class BrokenStream(Exception):
 
 class RequestSplitter:
     """
-    Splits the stream of one connection into requests.
+    Splits the byte stream of one connection into requests.
 
-    :param max_request_bytes: an incomplete request that is longer than this breaks the stream. So does a request that
-        announces so many arguments that it must become longer.
+    :param max_request_bytes: an incomplete request that exceeds this size raises `BrokenStream`. So does a request that
+        announces too many arguments to fit.
     """
 
     def __init__(self, max_request_bytes: int) -> None:
         self._max_request_bytes = max_request_bytes
         self._reader = hiredis.Reader()
-        # How many bytes of an incomplete Redis request the reader has. If 0, the next byte begins a request.
+        # How many bytes of an incomplete Redis request hiredis has received. If 0, the next byte starts a request.
         self._unfinished = 0
-        # The bytes after those: an incomplete line, a header that must be checked first, or a request for `_take_few`.
+        # Bytes not yet given to hiredis: an incomplete line, a header that must be checked first, or an incomplete
+        # request for `_take_few`.
         self._kept = bytearray()
-        # In the last case: the length at which the incomplete argument ends. Otherwise, 0.
+        # If `_kept` is for `_take_few`, the length that it must reach to complete the current argument. Otherwise 0.
         self._needed = 0
 
     def split(self, data: bytes, requests: list[Request]) -> None:
         """
-        Append all complete requests to `requests`. Keep the rest for the next call.
+        Parse `data`, append all complete requests to `requests`, and buffer the rest for the next call.
 
-        :raises BrokenStream: the stream can't be parsed. `requests` has all requests before that point.
+        :raises BrokenStream: the stream can't be parsed. `requests` contains all requests before that point.
         """
         if len(self._kept) + len(data) < self._needed:
             self._kept += data
@@ -87,9 +89,10 @@ class RequestSplitter:
 
     def _take_few(self, data: bytes, requests: list[Request]) -> int:
         """
-        Take the first Redis requests if they are valid and have 1 to 9 arguments. Return the number of bytes.
+        Fast path: parse the first few Redis requests in Python, and return the number of bytes consumed.
 
-        This doesn't look at the bytes of an argument. If it has to wait for the rest of one, it sets `_needed`.
+        It handles only valid requests with 1 to 9 arguments, and never scans an argument's contents. If an argument is
+        incomplete, it sets `_needed`.
         """
         start, size, allowed_from = 0, len(data), -_LOOP_BYTES
         while allowed_from <= start < size - 1 and data[start] == _STAR and 0 < (count := data[start + 1] - 0x30) < 10:
@@ -111,7 +114,7 @@ class RequestSplitter:
         return start
 
     def _take_any(self, data: bytes, position: int, requests: list[Request]) -> int:
-        """Take all from `position` on. Return where the bytes begin that must wait for more."""
+        """Parse requests of any form, starting at `position`. Return the offset of the incomplete remainder."""
         step = len(data)
         while position < len(data):
             if not self._unfinished and data.startswith(b"*-", position):
@@ -127,7 +130,7 @@ class RequestSplitter:
         return position
 
     def _take_lines(self, data: bytes, start: int, requests: list[Request]) -> int:
-        """Take complete lines, up to one that starts with `*`. Return the number of bytes."""
+        """Parse complete lines, stopping at a line that starts with `*`. Return the number of bytes consumed."""
         position = start
         while position < len(data) and data[position] != _STAR:
             stop = data.find(b"\n", position)
@@ -139,7 +142,7 @@ class RequestSplitter:
 
     def _take_arrays(self, data: bytes, requests: list[Request]) -> int:
         """
-        Take Redis requests from the start of `data`, up to the first line. Return the number of bytes.
+        Parse Redis requests from the start of `data`, up to the first plain line. Return the number of bytes consumed.
 
         :raises BrokenStream: a request starts like a Redis request, but isn't one.
         """
@@ -155,10 +158,10 @@ class RequestSplitter:
 
     def _feed_guarded(self, data: bytes, requests: list[Request]) -> tuple[int, bool]:
         """
-        Give `data` to hiredis, but check each header that could make it allocate a long list.
+        Feed `data` to hiredis, first checking each header that could make hiredis allocate a long list.
 
-        Return the number of bytes, and whether hiredis found anything except Redis requests. An argument may contain
-        bytes that look like a header. In this case, the reader still has unparsed bytes before them.
+        Return the number of bytes consumed, and whether hiredis found anything other than Redis requests. An argument
+        may contain bytes that look like a header; this case is recognized by the reader still having unparsed bytes.
         """
         start = 0
         is_odd = (
@@ -184,7 +187,7 @@ class RequestSplitter:
         return len(data), self._feed(data[start:], requests)
 
     def _feed(self, data: bytes, requests: list[Request]) -> bool:
-        """Give `data` to hiredis and append its requests. Return True if it found anything except Redis requests."""
+        """Feed `data` to hiredis, and append the parsed requests. Return True if it contained anything else."""
         values: list[Any] = []
         is_stray = False
         try:
@@ -204,9 +207,9 @@ class RequestSplitter:
 
 def _skip_negative(data: bytes, start: int) -> int:
     """
-    Return the length of an array with a negative count, which Redis ignores. 0: it is incomplete.
+    Return the length in bytes of an array header with a negative count, which Redis ignores, or 0 if it is incomplete.
 
-    :raises BrokenStream: the count is no number.
+    :raises BrokenStream: the count isn't a number.
     """
     if match := _NEGATIVE_HEADER.match(data, start):
         return len(match[0])

@@ -1,20 +1,20 @@
 """
-The requests of one connection, from their batches to the node, and back to the client. Replies keep their order.
+Submits one connection's requests to the node in batches, and sends the replies to the client in request order.
 
-Consecutive requests of one kind become a batch, with one Deferred: a proposal of many commands, or a read of many
-queries. While a connection has pending writes, its next reads wait, and the other way round. So each request sees the
-effects of those before it.
+Consecutive requests of the same kind form a batch with a single Deferred: a proposal of many commands, or a read of
+many queries. Reads wait for the connection's pending writes, and vice versa, so each request sees the effects of the
+earlier ones.
 
-Most clients wait for each reply. Such a lone request goes to the node and back without a batch and without a Deferred.
-As soon as anything else happens on its connection, it gets a batch after all.
+Most clients wait for each reply. Such a *lone request* takes a fast path, with neither a batch nor a Deferred. It is
+moved into a batch as soon as anything else happens on its connection.
 
-A key expires only at an entry. So a read that meets a key that is due first proposes an entry, which has the present
-time. Reads of other keys don't wait, and no read waits twice. If the entry can't be written, as on a full disk, reads
-go by this server's clock until the next entry.
+Keys expire only when an entry is applied. So a read of a key whose deadline has passed first proposes an empty command,
+whose entry carries the current time. Reads of other keys don't wait, and no read waits twice. If the entry can't be
+written, for example because the disk is full, reads use this server's clock until the next entry.
 
-No request may keep the reactor from sending heartbeats. So long replies are formatted in parts, as fast as the client
-reads them, and reads of collections stop while the client leaves too much unread. Searches such as KEYS run in
-slices. All clients share the time of each turn, see `Turn`.
+No request may prevent the reactor from sending heartbeats. So long replies are formatted in chunks, only as fast as the
+client reads them, and reads of collections pause while the client has too many unread replies. Searches such as KEYS
+run in slices. All clients share one time slice per reactor turn; see `Turn`.
 """
 
 from __future__ import annotations
@@ -42,27 +42,29 @@ from txraft.kv.store.values import Refused
 from txraft.net.tcp import write_now
 
 WRITE_BYTES = 128 * 1024
-"""How much of the replies is formatted at a time. If the client doesn't read them, the rest needs no memory."""
+"""
+How many bytes of replies are formatted per write. The rest stays unformatted, saving memory, until the client reads.
+"""
 
 MAX_SCRIPTS = 8
-"""How many scripts of one client are in the log at a time. A short one may return many MB."""
+"""The limit on one client's scripts in flight in the log, because even a short script may return many megabytes."""
 
 SCRIPT_PREFIX = bytes([Query.SCRIPT])
 
 EXPIRY_WAIT_S = 1.0
-"""How long a read waits for the entry that expires a key."""
+"""The timeout for a read that is waiting for the entry that will expire a key."""
 
 _NOTHING = bytes([Op.DELETE])
 
-# An attribute of an Enum costs each request as much as a call.
+# Cached, because looking up an Enum member costs as much as a function call, on every request.
 _WRITE, _READ, _FIRST_COSTLY = Kind.WRITE, Kind.READ, int(Query.CALL)
 
 
 class Pipeline(PortWaiter):
     """
-    The requests of one connection whose replies aren't sent yet. It keeps the connection's counts up to date.
+    Tracks one connection's requests until their replies are sent, and updates the connection's flow control counters.
 
-    :ivar is_waiting: replies wait for a later turn.
+    :ivar is_waiting: sending of replies has been postponed to a later reactor turn.
     """
 
     _log = Logger()
@@ -75,12 +77,13 @@ class Pipeline(PortWaiter):
         self._machine = session.context.machine
         self._turn = session.context.turn
         self._max_unread_bytes = connection.limits.unread_bytes
-        # All batches with missing replies, in order. The last of them also wait for the node.
+        # All batches with unsent replies, in order. `_waiting` holds those that haven't been submitted to the node yet.
         self._batches: deque[Batch] = deque()
         self._waiting: deque[Batch] = deque()
-        # The last waiting batch, which takes in more requests.
+        # The last batch in `_waiting`, if new requests may still be appended to it.
         self._open: Batch | None = None
-        # The only request, if it has no batch. `_adopted` is the batch that it has got while it was at the node.
+        # The connection's only request, while it has no batch. If it is moved into a batch while it is in flight at the
+        # node, that batch is `_adopted`.
         self._lone: tuple[Kind, Formats, bytes] | None = None
         self._lone_bytes = 0
         self._is_lone_at_node = False
@@ -89,15 +92,15 @@ class Pipeline(PortWaiter):
         self._batches_at_node = 0
         self._scripts_at_node = 0
         self._is_submitting = False
-        # The work that waits until the client has read replies.
+        # The function to call once the client has read enough of its replies.
         self._stalled: Callable[[], None] | None = None
         self.is_waiting = False
-        # The replies that were formatted before the turn was over.
+        # Replies that were formatted but not yet written when the turn's time slice ran out.
         self._formatted: list[bytes] = []
 
     @property
     def is_empty(self) -> bool:
-        """Whether all replies are sent."""
+        """Whether all replies have been sent."""
         return not self._batches and self._lone is None
 
     def clear(self) -> None:
@@ -108,7 +111,7 @@ class Pipeline(PortWaiter):
     # -- new requests
 
     def add(self, kind: Kind, formats: Formats, item: Any) -> None:
-        """Add a request for the node, or the result of a local command."""
+        """Queue `item`: an encoded request for the node or, if `kind` is LOCAL, a local command's result."""
         batch = self._open
         if (
             batch is None
@@ -138,17 +141,17 @@ class Pipeline(PortWaiter):
         return batch
 
     def reply(self, result: object) -> None:
-        """Add the result of a command that this server has answered alone."""
-        # HELLO has changed `formats` by now, and its reply already has the new protocol.
+        """Queue the result of a command that this server has answered locally."""
+        # If the command was HELLO, it has already changed `formats`, so its reply uses the new protocol.
         self.add(Kind.LOCAL, self._session.formats, result)
 
     def end_with(self, error: Exception) -> None:
-        """Send this error as the last reply, then close."""
+        """Queue `error` as the last reply, after which the connection is closed."""
         self.reply(Refused(b"ERR " + str(error).encode()))
         self._session.is_closing = True
 
     def count_script(self) -> None:
-        """The last request is a script."""
+        """Count the request that was just added as a script, for the `MAX_SCRIPTS` limit."""
         self._adopt_lone()
         batch = self._waiting[-1]
         batch.scripts += 1
@@ -156,7 +159,7 @@ class Pipeline(PortWaiter):
             batch.max_requests = 0
 
     def go_on(self, received_bytes: int = 0) -> None:
-        """Execute the requests that were added, and send replies. `received_bytes` is their size on the wire."""
+        """Submit the queued requests, and send the replies that are ready. `received_bytes` is their wire size."""
         if self._lone is not None and not self._is_lone_at_node:
             self._is_lone_at_node, self._lone_bytes = True, received_bytes
             self._connection.pending_bytes += received_bytes
@@ -182,14 +185,14 @@ class Pipeline(PortWaiter):
 
     @property
     def txraft_is_alone(self) -> bool:
-        """See `txraft.node.requests.single_reads`."""
+        """Whether no other connection has data ready in this reactor turn. See `txraft.node.requests.single_reads`."""
         return not self._connection.txraft_others_ready
 
     def callback(self, result: object) -> None:
-        """Take the node's answer to the lone request."""
+        """Receive the node's result for the lone request, and write the reply directly if possible."""
         connection = self._connection
         if self._lone is not None and connection.is_connected and not connection.is_behind:
-            # A result without a format needs a batch, which also deals with any error.
+            # If the result can't be formatted directly, fall back to a batch, which also handles errors.
             try:
                 reply = self._lone[1][type(result)](result)
             except Exception:
@@ -206,7 +209,7 @@ class Pipeline(PortWaiter):
         self._end_adopted([result])
 
     def errback(self, error: Exception) -> None:
-        """The lone request has failed."""
+        """Receive the node's error for the lone request."""
         self._end_adopted(Failure(error))
 
     def _end_adopted(self, outcome: Sequence[object] | Failure) -> None:
@@ -216,7 +219,7 @@ class Pipeline(PortWaiter):
         self._ended(outcome, batch)
 
     def _adopt_lone(self) -> None:
-        """Give the lone request a batch, if there is such a request."""
+        """Move the lone request, if there is one, from the fast path into a batch."""
         if self._lone is None:
             return
         (kind, formats, request), self._lone = self._lone, None
@@ -230,8 +233,8 @@ class Pipeline(PortWaiter):
     # -- to the node and back
 
     def _submit(self) -> None:
-        """Give the node all batches that don't have to wait."""
-        # If the node answers at once, this loop continues with the next batch. Recursion could be too deep.
+        """Submit the waiting batches to the node, in order, up to the first batch that can't start yet."""
+        # If the node answers synchronously, this loop handles the next batch, because recursion could get too deep.
         self._is_submitting = True
         waiting = self._waiting
         while waiting:
@@ -258,7 +261,7 @@ class Pipeline(PortWaiter):
                 else:
                     self._start(batch)
             waiting.popleft()
-        # What comes after a message must also be sent after it.
+        # A batch that is followed by a pushed message is closed, because later replies must be sent after the message.
         is_open = waiting and waiting[-1] is self._batches[-1] and waiting[-1].received_bytes < MERGE_BYTES
         self._open = waiting[-1] if is_open else None
         self._is_submitting = False
@@ -272,7 +275,8 @@ class Pipeline(PortWaiter):
         if batch.kind is Kind.WRITE:
             outcome = self._host.propose_many(batch.requests)
         elif batch.kind is Kind.READ:
-            # The node would evaluate all in one turn. So it only confirms that its state is current, see `_read_on`.
+            # The node would evaluate all of these queries in one reactor turn. So only ask it to confirm that its state
+            # is current, and evaluate them in `_read_on`.
             is_sliced = batch.is_costly and (len(batch.requests) > 1 or batch.requests[0].startswith(SCRIPT_PREFIX))
             outcome = self._host.read_many([] if is_sliced else batch.requests)
         elif batch.kind is Kind.IN_ORDER:
@@ -295,7 +299,7 @@ class Pipeline(PortWaiter):
         return asked.addCallbacks(lambda result: [request.finish(result)], request.fail)
 
     def _query_in_turn(self, query: bytes) -> Deferred[Any]:
-        """Evaluate a query as soon as a turn has time for it. The node has confirmed its state, as for `_read_on`."""
+        """Evaluate a query in the first reactor turn with time left. The node has confirmed that it is up to date."""
         ready: Deferred[Any] = Deferred()
         ready.addCallback(lambda _: self._host.failure or self._query(query))
         if self._turn.is_over():
@@ -308,7 +312,11 @@ class Pipeline(PortWaiter):
         return self._host.read_many(requests) if self._connection.is_connected else succeed([])
 
     def _ended(self, outcome: Sequence[object] | Failure, batch: Batch) -> None:
-        """Take the node's answer. This is one callback, because each costs as much as a tenth of a request."""
+        """
+        Handle the node's results or failure for a batch.
+
+        Both cases share one callback, because each Deferred callback costs about a tenth of a request.
+        """
         try:
             if isinstance(outcome, Failure):
                 self._failed(outcome, batch)
@@ -321,7 +329,7 @@ class Pipeline(PortWaiter):
         if not self._connection.is_connected:
             return
         if batch.kind is Kind.READ and GeneratorType in map(type, results):
-            # These look at large collections.
+            # Some results are generators that process large collections, so run them in slices.
             self._context.searches.run(lambda _: succeed(results), ()).addBoth(self._ended, batch)
             return
         if len(results) < len(batch.requests):
@@ -337,9 +345,10 @@ class Pipeline(PortWaiter):
 
     def _read_on(self, batch: Batch) -> None:
         """
-        Evaluate the reads of a costly batch, while this turn lasts and the client's unread replies are below the limit.
+        Evaluate a costly batch's reads until the turn's time slice ends or the limit on unread replies is reached.
 
-        The node has confirmed its state since the requests came. Every later state is linearizable for them, too.
+        The remaining reads are rescheduled. The node has confirmed that its state was current after the requests
+        arrived, so reading any later state is linearizable too.
         """
         if not self._connection.is_connected:
             return
@@ -371,14 +380,18 @@ class Pipeline(PortWaiter):
             return error
 
     def _settle_first(self, batch: Batch, results: Sequence[object]) -> None:
-        """The replies to the first requests of `batch` can be sent now."""
+        """Split off the first requests of `batch`, for which `results` are available, so that they can be sent."""
         if results:
             first = batch.split_off(len(results))
             self._batches.insert(self._batches.index(batch), first)
             self._settle(first, results, is_counted=True)
 
     def _settle(self, batch: Batch, results: Sequence[object], is_counted: bool = False) -> None:
-        """The replies of `batch` can be sent now. They count as unread if `is_counted`, or if the client is behind."""
+        """
+        Store the results of `batch`, so that its replies can be sent, and update the connection's counters.
+
+        The results count toward the limit on unread replies if `is_counted` is true or the client is behind in reading.
+        """
         self._connection.pending -= len(batch.requests)
         self._context.requests += len(batch.requests)
         self._connection.pending_bytes -= batch.received_bytes
@@ -396,7 +409,7 @@ class Pipeline(PortWaiter):
         self._answered([failure.value] * len(batch.requests), batch)
 
     def _start_one_by_one(self, batch: Batch) -> None:
-        """Try the requests of a batch one by one. The node refuses a whole batch if one command is too large."""
+        """Resubmit a batch's requests separately, because the node refuses a whole batch if one is too large."""
         send = self._host.propose if batch.kind is Kind.WRITE else self._host.read
         outcomes = DeferredList([send(request) for request in batch.requests], consumeErrors=True)
         outcomes.addCallback(lambda pairs: [result if good else result.value for good, result in pairs])
@@ -406,9 +419,9 @@ class Pipeline(PortWaiter):
 
     def push(self, messages: Sequence[Raw]) -> None:
         """
-        Send messages after the replies to all requests up to now. See `Subscriber`.
+        Send pub/sub messages, after the replies to all requests received so far. See `Subscriber`.
 
-        If the client has left too much unread, disconnect it. That it can't send requests doesn't stop the messages.
+        A client with too many unread bytes is disconnected, because pausing its requests wouldn't stop the messages.
         """
         if not self._connection.is_connected or self._session.is_closing:
             return
@@ -426,7 +439,7 @@ class Pipeline(PortWaiter):
         self.deliver()
 
     def deliver(self) -> None:
-        """Send the replies that are ready, in order, as long as the client reads them and this turn lasts."""
+        """Send the replies that are ready, in order, until the client falls behind or the turn's time slice ends."""
         if not self._connection.is_connected or self.is_waiting:
             return
         self._adopt_lone()
@@ -441,11 +454,12 @@ class Pipeline(PortWaiter):
             if batch.is_done:
                 connection.unread_bytes -= batches.popleft().unread_bytes
             if size >= WRITE_BYTES:
-                # This is more than the transport wants to keep. It calls `pauseProducing`, and later `resumeProducing`.
+                # This exceeds the transport's buffer size, so it calls `pauseProducing`, and later `resumeProducing`.
                 connection.transport.write(b"".join(replies))
                 replies, size = [], 0
             if batches and batches[0].is_answered and self._turn.is_over():
-                # Not in pieces: a client that sends a request for each reply would from then on send small batches.
+                # Don't write a partial batch: a client that sends a request for each reply would keep sending small
+                # batches from then on.
                 self._formatted = replies
                 self.is_waiting = True
                 self._turn.wait(self._deliver_later)

@@ -1,7 +1,7 @@
 """
-The connection of one client of the kv machine: it reads requests, and holds them back while the client logs in.
+The Twisted protocol for a client of the kv machine. It reads requests, and holds them back during a login.
 
-Clients may send requests without waiting for replies. `requests` says what each one means, and `pipeline` executes it.
+Clients may send requests without waiting for replies. `requests` interprets each one, and `pipeline` executes it.
 """
 
 from __future__ import annotations
@@ -32,10 +32,14 @@ from txraft.kv.store.commands import Kind
 from txraft.net.tcp import allow_long_reads
 
 LARGE_READ = 4096
-"""Data of this size from one client may have to wait for the next turn of the reactor."""
+"""Parsing of a socket read of at least this many bytes is postponed if the reactor turn's time slice is used up."""
 
 MAX_LINES = 4096
-"""Long reads are for large values. One with more lines would take long, and exceed the limits of pending requests."""
+"""
+The most lines allowed in an extra-long socket read, which is meant for large values.
+
+A read with more lines would take too long to parse, and would exceed the limits on pending requests.
+"""
 
 
 def _has_few_lines(data: bytes) -> bool:
@@ -45,7 +49,7 @@ def _has_few_lines(data: bytes) -> bool:
 
 @implementer(IHalfCloseableProtocol)
 class KeyValueProtocol(Connection):
-    """The connection of one client. Beyond `kv_max_connections`, a client gets an error and is disconnected."""
+    """One client connection on the Redis port. Clients beyond `kv_max_connections` get an error and are dropped."""
 
     _has_log_prefix = False
 
@@ -58,9 +62,9 @@ class KeyValueProtocol(Connection):
         self._splitter = RequestSplitter(self.limits.request_bytes)
         self._pipeline = Pipeline(self, self._session)
         self.push = self._pipeline.push
-        # Data that waits for a later turn, or for a login.
+        # Received data that will be parsed in a later reactor turn, or after a login.
         self._unparsed = b""
-        # What the client has sent after a login that isn't decided yet, or before this server knows the users.
+        # Requests that are held back while a login is being checked, or until this server has loaded the users.
         self._held: list[Request] | None = None
         self._held_problem: BrokenStream | None = None
         self._has_ended = False
@@ -86,7 +90,7 @@ class KeyValueProtocol(Connection):
         super().connectionLost(reason)
 
     def readConnectionLost(self) -> None:
-        """The client has sent its last request, but still reads replies."""
+        """Handle a half-close: the client has stopped sending, so close after the remaining replies."""
         if self._held is not None:
             self._has_ended = True
             return
@@ -94,10 +98,10 @@ class KeyValueProtocol(Connection):
         self._pipeline.deliver()
 
     def writeConnectionLost(self) -> None:
-        """Nothing to do: the server never closes only this direction."""
+        """Do nothing, because the server never closes only its sending direction."""
 
     def finish(self) -> None:
-        """Take no more requests. Close after the last reply, or at once if the client doesn't read replies."""
+        """Stop accepting requests. Close after the last reply, or immediately if the client isn't reading."""
         self._session.is_closing = True
         if self.is_behind:
             super().finish()
@@ -117,7 +121,11 @@ class KeyValueProtocol(Connection):
         self._pipeline.deliver()
 
     def is_busy(self) -> bool:
-        """A client that is behind may go on: some send all their requests before they read the first reply."""
+        """
+        Return whether to stop reading requests for now.
+
+        Unread replies alone aren't a reason, because some clients send all of their requests before reading any reply.
+        """
         return bool(self._unparsed) or self._pipeline.is_waiting or self._session.is_closing
 
     # -- requests
@@ -151,7 +159,7 @@ class KeyValueProtocol(Connection):
         self.dataReceived(data)
 
     def _take_all(self, requests: Sequence[Request], problem: BrokenStream | None) -> None:
-        """Take requests, and end the connection if there is a problem after them."""
+        """Add `requests` to the pipeline. If a parse error, `problem`, followed them, report it and then close."""
         user = self.user
         if user is ANYBODY or (user is not None and not user.is_limited and not any(map(may_change_user, requests))):
             take(self._session, self._pipeline, requests)
@@ -173,7 +181,7 @@ class KeyValueProtocol(Connection):
             self._release()
 
     def _take_checked(self, requests: Sequence[Request]) -> None:
-        """Add requests to the pipeline like `take`, but only those that the client's user may send."""
+        """Add requests to the pipeline like `take`, but handle logins and check the user's permissions first."""
         session, pipeline, logins = self._session, self._pipeline, self.host.logins
         for place, request in enumerate(requests):
             is_line = not isinstance(request, list) and is_plain(session, request)
@@ -213,11 +221,11 @@ class KeyValueProtocol(Connection):
             take(self._session, self._pipeline, (without_login(arguments),))
         else:
             self._pipeline.reply(is_right or WRONG_PASSWORD)
-        # Later, since the client may have sent thousands of logins at once.
+        # Continue in a later reactor turn, because the client may have pipelined thousands of logins.
         self.callLater(0, self._release)
 
     def _release(self) -> None:
-        """Take the requests that have waited, unless they wait for another login by now."""
+        """Process the requests that were held back, unless another login is in progress."""
         if self.is_logging_in:
             return
         (held, problem), self._held, self._held_problem = (self._held or [], self._held_problem), None, None
@@ -225,7 +233,7 @@ class KeyValueProtocol(Connection):
             return
         if not self._session.is_closing:
             self._take_all(held, problem)
-        # Also if `finish` was called meanwhile: the reply to the login is still to be sent.
+        # Do this even if `finish` has been called in the meantime, because the login's reply still has to be sent.
         self._pipeline.go_on()
         if self._held is None and self._unparsed:
             self._parse_later()

@@ -15,12 +15,12 @@ from txraft.kv.store.entries import LAST_OP_OF_VERSION_1
 from txraft.kv.store.scripts import NAMES as SCRIPT_NAMES
 from txraft.kv.store.values import Refused
 
-_LOCAL = Kind.LOCAL  # An attribute of an Enum costs each request as much as a call.
+_LOCAL = Kind.LOCAL  # Cached, because looking up an Enum member costs as much as a function call, on every request.
 
 
 def arguments_of(session: Session, request: Request) -> list[bytes]:
     """
-    Return the arguments of a request, also of a line.
+    Return a request's arguments, splitting it first if it is a line.
 
     :raises BrokenStream: the quotes are unbalanced.
     """
@@ -30,12 +30,12 @@ def arguments_of(session: Session, request: Request) -> list[bytes]:
 
 
 def is_plain(session: Session, line: bytes) -> bool:
-    """Return whether a line is one of raftcore's. All others are Redis commands."""
+    """Return whether a line is a raftcore request (`get`, `set` or `del`), rather than an inline Redis command."""
     return line.partition(b" ")[0] in PLAIN_WORDS and session.transaction is None
 
 
 def take(session: Session, pipeline: Pipeline, requests: Sequence[Request]) -> None:
-    """Add requests to batches, up to one that ends the connection."""
+    """Add `requests` to the pipeline, stopping after a request that closes the connection."""
     for request in requests:
         try:
             if isinstance(request, list):
@@ -97,7 +97,7 @@ def _take_command(session: Session, pipeline: Pipeline, arguments: list[bytes]) 
 def _take_script(
     session: Session, pipeline: Pipeline, command: Command, arguments: list[bytes], request: bytes
 ) -> None:
-    """Add the command of a script. If the script can't write, it becomes a query."""
+    """Add a script request to the pipeline: as a query if the script isn't allowed to write, or else as a command."""
     formats = session.formats
     if not session.context.allows_scripts:
         pipeline.reply(SCRIPTS_ARE_OFF)
@@ -113,7 +113,7 @@ def _take_script(
 
 def _check_versions(session: Session, needed: int = 2) -> None:
     """
-    Check that all servers know the commands of this version of the state machine.
+    Check that the cluster has activated at least version `needed` of the state machine.
 
     :raises WrongRequest: that version isn't active yet.
     """

@@ -1,4 +1,4 @@
-"""Shares the reactor's time among all clients, so that no request keeps it from sending heartbeats."""
+"""Shares the reactor's time among all clients, so that no request prevents heartbeats from being sent."""
 
 from __future__ import annotations
 
@@ -14,15 +14,15 @@ from twisted.internet.task import Cooperator
 from txraft.kv.store.calls import Steps
 
 SEARCHES = 4
-"""How many searches run at the same time. Each may need a list of all keys."""
+"""The limit on concurrent searches, such as KEYS, because each search may need a list of all keys."""
 _SLICE_S = 0.01
 
 
 class Turn:
     """
-    Limits how long all clients together keep the reactor in one turn. What exceeds it waits for the next turns.
+    The time slice that all clients share in each reactor turn. Work that doesn't fit is queued for later turns.
 
-    Small requests with short replies don't ask, as this costs as much as one of them.
+    Small requests with short replies skip the check, because it would cost as much as the request itself.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -31,7 +31,7 @@ class Turn:
         self._waiting: deque[Callable[[], None]] = deque()
 
     def is_over(self) -> bool:
-        """Return whether the clients have had their time in this turn. The first call begins it."""
+        """Return whether this reactor turn's time slice is used up. The first call in a turn starts the slice."""
         now = self._clock.seconds()
         if self._deadline is None:
             self._deadline = now + _SLICE_S
@@ -39,7 +39,7 @@ class Turn:
         return now >= self._deadline
 
     def wait(self, work: Callable[[], None]) -> None:
-        """Call `work` in a later turn."""
+        """Queue `work` to be called in a later reactor turn."""
         self.is_over()
         self._waiting.append(work)
 
@@ -62,7 +62,11 @@ class Searches:
         return lambda: self._clock.seconds() >= deadline
 
     def run(self, ask: Callable[[Sequence[bytes]], Deferred[Any]], requests: Sequence[bytes]) -> Deferred[Any]:
-        """Call `ask(requests)` when it is its turn. Fires with the list of results, after all their steps."""
+        """
+        Call `ask(requests)` once fewer than `SEARCHES` searches are running.
+
+        The Deferred fires with the list of results, after each result that is a generator has been run to completion.
+        """
         return self._places.run(lambda: ask(requests).addCallback(self._finish))
 
     def _finish(self, results: Sequence[object]) -> Sequence[object] | Deferred[Any]:

@@ -1,4 +1,4 @@
-"""Puts the kv machine's port together."""
+"""Sets up the kv machine's Redis port on a host."""
 
 from __future__ import annotations
 
@@ -16,9 +16,9 @@ from txraft.kv.store.machine import KeyValueMachine
 
 def serve(host: Host, machine: KeyValueMachine, options: KeyValueOptions) -> None:
     """
-    Give `host` the port and the upkeep of the machine.
+    Attach the Redis port and the machine's `Upkeep` service to `host`.
 
-    :raises ConfigError: the limits of keys and values don't fit into a command.
+    :raises ConfigError: the longest allowed key and value don't fit into a command.
     """
     options.check_fits(host.settings.max_command_bytes)
     machine.read_elapsed_ms = host.elapsed_ms
@@ -29,7 +29,7 @@ def serve(host: Host, machine: KeyValueMachine, options: KeyValueOptions) -> Non
 
 
 def listen(context: Context, limits: ConnectionLimits, interface: str, address: str = "") -> ConnectionFactory:
-    """Declare the port, and complete `context`. For the arguments, see `Host.listen`."""
+    """Register the Redis port with the host, and fill in the rest of `context`. See `Host.listen` for the arguments."""
     host = context.host
     host.logins.has_keys = True
     context.max_connections = limits.connections

@@ -1,11 +1,11 @@
 """
 Transactions: MULTI, EXEC, DISCARD, WATCH and UNWATCH.
 
-After MULTI, the server keeps the commands of the connection. EXEC makes one entry of the log of them, so that every
-server carries out all of them or none. If they only read, EXEC makes one query instead. `queue_command` in
-`txraft.kv.server.dispatch` takes the commands in between.
+After MULTI, the server queues the connection's commands; see `queue_command` in `txraft.kv.server.dispatch`. EXEC
+combines them into one log entry, so that every server executes all of them or none. If they only read, EXEC combines
+them into one query instead.
 
-WATCH is an entry of the log, too. From then on, all servers note whether the key changes, see `Keyspace`.
+WATCH is a log entry too. From that entry on, all servers track whether the key changes; see `Keyspace`.
 """
 
 from __future__ import annotations
@@ -31,11 +31,12 @@ _AT_NODE = object()
 @attrs.frozen
 class InOrder:
     """
-    A command that needs the results of earlier ones.
+    A request that can't be encoded or sent until the connection's earlier requests have their results, such as EXEC.
 
-    When these are known, `make` returns the bytes for the state machine: a query if `is_read`, or else a command.
-    `finish` gets the result, and returns the client's. `fail` gets and returns the failure if there is no result.
-    `scripts` has the sources of the scripts that a query runs. A query can't store them, so an entry does that first.
+    `make` then returns the bytes for the state machine: a query if `is_read`, and otherwise a command. `finish`
+    converts the machine's result into the client's result. If the request fails, `fail` receives the failure and
+    returns it. `scripts` holds the sources of the scripts that a query runs. A query can't store scripts, so a log
+    entry stores them first.
     """
 
     make: Callable[[], bytes]
@@ -46,21 +47,21 @@ class InOrder:
 
 
 def is_script_query(user: User, name: str) -> bool:
-    """Return whether a request is for a script, and runs outside the log because it can't write."""
+    """Return whether the command `name` runs a script as a query, because it is read-only or `user` is read-only."""
     if name in ("eval", "evalsha"):
         return not user.may_write
     return name in ("eval_ro", "evalsha_ro")
 
 
 def sources_in(name: str, arguments: Arguments) -> Arguments:
-    """Return the source of the script that a request has, or nothing."""
+    """Return the script source in an EVAL, EVAL_RO or SCRIPT LOAD request as a list, which is empty for others."""
     if name == "script":
         return arguments[2:] if arguments[1].upper() == b"LOAD" else ()
     return arguments[1:2] if name in ("eval", "eval_ro") else ()
 
 
 def not_stored(machine: KeyValueMachine, sources: Sequence[bytes]) -> list[bytes]:
-    """Return those of the scripts that the machine doesn't have."""
+    """Return the scripts in `sources` that aren't in the machine's script cache, without duplicates."""
     return [source for source in dict.fromkeys(sources) if sha1_hex(source) not in machine.scripts]
 
 
@@ -73,10 +74,11 @@ def pack_loads(sources: Sequence[bytes]) -> bytes:
 @attrs.define
 class Transaction:
     """
-    The commands after MULTI.
+    The commands that a client has queued since MULTI.
 
-    `max_bytes` limits their size. If `is_broken`, one of them was refused, and EXEC carries out none. `draft` is a copy
-    of the session for commands such as CLIENT SETNAME, which take effect only with EXEC. None: there was none yet.
+    `max_bytes` limits their total size. `is_broken` means that a command was refused, so EXEC will execute none of
+    them. `draft` is a copy of the session for local commands such as CLIENT SETNAME, which take effect only at EXEC. It
+    is None until the first local command.
     """
 
     max_bytes: int
@@ -101,7 +103,7 @@ class Transaction:
 
     def add_script(self, request: bytes, sources: Arguments) -> None:
         """
-        Add the command of a script that can't write. `sources` has its source, if the client has sent that.
+        Add a read-only script's command. `sources` contains the script's source if the client sent it.
 
         :raises WrongRequest: the transaction is too long.
         """
@@ -112,7 +114,7 @@ class Transaction:
 
     def add_result(self, result: object) -> None:
         """
-        Add a command that this server has answered alone.
+        Add the result of a command that this server has answered locally.
 
         :raises WrongRequest: the transaction is too long.
         """
@@ -127,9 +129,9 @@ class Transaction:
             raise WrongRequest(Refused(b"ERR the transaction is longer than max_command_bytes=%d" % self.max_bytes))
 
     def in_order(self, session: Session, watched: dict[bytes, int]) -> InOrder:
-        """Return the command or query that carries out the transaction if no key in `watched` has changed."""
+        """Return the request for EXEC, which executes the transaction unless a key in `watched` has changed."""
         if not watched:
-            # The requests that the client has sent after EXEC rely on this.
+            # Apply the session changes now, because requests that are pipelined after EXEC rely on them.
             self._change(session)
 
         def make() -> bytes:
@@ -146,7 +148,7 @@ class Transaction:
         return InOrder(make, finish, is_read=not self._may_write, scripts=() if self._may_write else self._scripts)
 
     def _change(self, session: Session) -> None:
-        """Give the session what the transaction's commands have changed in its draft."""
+        """Copy the changes that the transaction's local commands made in `draft` to the real session."""
         draft, self.draft = self.draft, None
         if draft is not None:
             session.name, session.formats = draft.name, draft.formats
@@ -177,14 +179,14 @@ def discard(session: Session, arguments: Arguments) -> object:
 
 
 def watch(session: Session, arguments: Arguments) -> object:
-    """The next EXEC does nothing if one of the keys has changed until then."""
+    """Handle WATCH key...: the next EXEC does nothing if any of the keys changes before it."""
     if session.transaction is not None:
         return Refused(b"ERR WATCH inside MULTI is not allowed")
     watched, keys = session.watched, check_keys(session.context.limits, arguments[1:])
     if len(watched) + len(keys) > MAX_WATCHED:
         return Refused(b"ERR a client can watch at most %d keys" % MAX_WATCHED)
     for key in keys:
-        # If this WATCH fails, 0 stays, and EXEC does nothing.
+        # If this WATCH fails, the value remains 0, so that EXEC does nothing.
         watched.setdefault(key, 0)
 
     def finish(index: Any) -> object:
@@ -198,8 +200,8 @@ def watch(session: Session, arguments: Arguments) -> object:
 
 
 def unwatch(session: Session, arguments: Arguments) -> object:
-    """After MULTI, this has no effect: EXEC has checked the keys by then."""
+    """Handle UNWATCH. Inside a transaction it has no effect, because EXEC checks the watched keys first."""
     if session.transaction is None:
-        # A WATCH without an answer still has the old dict.
+        # Replace the dict instead of clearing it, because a pending WATCH still refers to the old one.
         session.watched = {}
     return True

@@ -1,4 +1,4 @@
-"""What the kv machine needs beside its clients' commands: its limits in the log, and time to free memory."""
+"""Background work for the kv machine: replicating its configured limits, and freeing the memory of deleted values."""
 
 from __future__ import annotations
 
@@ -17,9 +17,9 @@ WARNING_PERCENT = 80
 
 class Upkeep(Service):
     """
-    Runs beside the port of the kv machine.
+    A service that frees deleted values, proposes the leader's configured limits, and reports on them in health checks.
 
-    :param max_bytes: `kv_max_state_bytes` of this server. None: the cluster keeps the limit that it has.
+    :param max_bytes: this server's `kv_max_state_bytes`, or None to keep the cluster's current limit.
     :param max_steps: the same for `kv_max_script_steps`.
     """
 
@@ -49,7 +49,7 @@ class Upkeep(Service):
         self._call = self._clock.callLater(0 if self._machine.free_slice() else INTERVAL_S, self._work)
         if (command := self._next_limit()) and self._host.is_leader and not self._is_proposing:
             self._is_proposing = True
-            # After a refusal, the next round tries again.
+            # If the proposal fails, the next call of `_work` retries it.
             proposed = self._host.propose(command, forward=False)
             proposed.addErrback(lambda failure: failure.trap(TxraftError)).addBoth(self._proposed)
 
@@ -58,7 +58,11 @@ class Upkeep(Service):
         return outcome
 
     def _next_limit(self) -> bytes | None:
-        """Return a command that gives the cluster one of this server's limits, or None if it has both."""
+        """
+        Return a command that sets the cluster's size or script limit to this server's configured value.
+
+        Return None if neither limit needs to change.
+        """
         if self._max_bytes is not None and self._bytes_differ():
             return pack_limit(self._max_bytes)
         if self._max_steps is not None and self._steps_differ():
@@ -72,7 +76,11 @@ class Upkeep(Service):
         return self._machine.version >= 4 and self._max_steps not in (None, self._machine.max_steps)
 
     def reasons(self) -> list[Reason]:
-        """Return what an operator should know about the limits. See `Host.add_check`."""
+        """
+        Return health reasons if the state is near its size limit, or if this server's limits aren't the cluster's.
+
+        See `Host.add_check`.
+        """
         used, limit = self._machine.used_bytes, self._machine.max_bytes
         found = []
         if limit and 100 * used >= WARNING_PERCENT * limit:

@@ -1,8 +1,8 @@
 """
-What users may do: the rights of a user against the table of commands.
+Checks Redis commands against a user's permissions.
 
-`refusal` decides it for each request of a client and, within a script, for each call of `redis.call`. There it runs on
-every server, so its answers may only change with the version of the state machine.
+`refusal` is called for each client request, and for each `redis.call` in a script. In a script it runs on every server,
+so its results may change only with a new version of the state machine.
 
 While the cluster has no users, nothing here is called.
 """
@@ -16,14 +16,18 @@ from txraft.kv.store.values import Refused
 from txraft.sessions.users import User
 
 KEYSPACE = b"__keyspace@0__:"
-"""The channel with the changes of a key is this text, then the key."""
+"""The prefix of a key's notification channel. The key's name follows it."""
 
 NO_KEY = Refused(b"NOPERM this user has no permissions to access one of the keys used as arguments")
 NO_CHANNEL = Refused(b"NOPERM this user has no permissions to access one of the channels used as arguments")
 
 
 def refusal(user: User, command: Command, arguments: Sequence[bytes]) -> Refused | None:
-    """Return why `user` may not use a command with these arguments, or None. They have a valid number."""
+    """
+    Return the NOPERM error if `user` may not run `command` with these arguments, and otherwise None.
+
+    The caller must already have checked the number of arguments.
+    """
     if not user.is_limited:
         return None
     if not user.may_run_scripts and command.name in (*EVALS, "script"):
@@ -43,7 +47,7 @@ def refusal(user: User, command: Command, arguments: Sequence[bytes]) -> Refused
         return None if _literal(pattern).startswith(user.prefix) else NO_KEY
     if command.keys[0]:
         return None if _all_begin_with(user.prefix, command.keys_in(arguments)) else NO_KEY
-    # DBSIZE says no more than INFO. Any other command without keys is about all of them.
+    # DBSIZE reveals no more than INFO does. Any other command without key arguments concerns all keys.
     return None if command.kind is Kind.LOCAL or command.name == "dbsize" else _no_command(command)
 
 
@@ -62,7 +66,7 @@ def _pattern_of_scan(arguments: Sequence[bytes]) -> bytes:
 
 
 def _literal(pattern: bytes) -> bytes:
-    """Return the text with which everything begins that matches a pattern."""
+    """Return the literal prefix of a glob pattern: the unescaped text before its first wildcard."""
     text, at = bytearray(), 0
     while at < len(pattern) and pattern[at] not in b"*?[":
         at += pattern[at] == 0x5C and at + 1 < len(pattern)

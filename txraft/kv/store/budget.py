@@ -2,11 +2,11 @@
 The budget of one script or transaction: how much it may compute, store and return.
 
 All servers apply the same entry, so all must stop it at the same point. The budget therefore counts steps and bytes,
-never time. A *step* takes about as long as a simple instruction of Lua. `txraft.kv.store.costs` has the prices of
-commands, and `lua/limits.lua` those within Lua. Limits and prices are part of a version of the machine, and must
-never change. Versions 3 and 4 have the same prices. Version 4 allows more steps, and `Op.MAX_STEPS` can lower that.
+never time. A *step* takes about as long as a simple Lua instruction. `txraft.kv.store.costs` defines the costs of
+commands, and `lua/limits.lua` the costs within Lua. Limits and costs are part of a machine version, and must never
+change. Versions 3 and 4 have the same costs. Version 4 allows more steps, and `Op.MAX_STEPS` can lower that limit.
 
-A single command has no budget, because the size of the request and of the state bound what it costs.
+A single command has no budget, because its cost is bounded by the sizes of the request and the state.
 """
 
 from __future__ import annotations
@@ -21,11 +21,15 @@ if TYPE_CHECKING:
 
 WORK_OF_VERSION_3 = 20_000_000
 MAX_WORK = 130_000_000
-"""Enough for the 60,000 calls that version 2 allowed, even of ZINCRBY or `ZADD INCR`, at about 2,100 steps."""
+"""
+The default and highest step limit.
+
+It is enough for the 60,000 calls that version 2 allowed, even of ZINCRBY or `ZADD INCR`, at about 2,100 steps each.
+"""
 MIN_WORK = 1_000_000
 """The lowest value of `kv_max_script_steps`."""
 MAX_MEMORY = 64 * 1024 * 1024
-"""How many bytes the writes may add to the state. The values of Lua may take as many again."""
+"""How many bytes a script or transaction may add to the state. Lua's own values may use the same amount again."""
 MAX_REPLIES = 256 * 1024 * 1024
 
 MEMORY_LIMIT = b"the limit of %d MiB of memory" % (MAX_MEMORY >> 20)
@@ -33,7 +37,7 @@ REPLIES_LIMIT = b"the limit of %d MiB of replies" % (MAX_REPLIES >> 20)
 
 
 class OverBudget(Exception):
-    """A script has reached a limit. `limit` names it."""
+    """A script has exceeded its budget. `limit` describes the limit that it reached, for the error reply."""
 
     def __init__(self, limit: bytes) -> None:
         super().__init__(limit)
@@ -43,14 +47,15 @@ class OverBudget(Exception):
 @attrs.define
 class Budget:
     """
-    What is left for one entry of the log, or for one query.
+    The remaining steps, memory and reply bytes for the script or transaction in one log entry or query.
 
     :ivar is_query: the request isn't in the log, so it must change nothing.
-    :ivar max_work: how much `work` there was at first.
-    :ivar reached: names the limit that was reached first. Empty: none was.
-    :ivar copied_keys: keys whose values the plain writes of the transaction copy, `copies` times in all. These writes
-        are paid for in advance. So a script that lets such a value grow pays for the larger copies.
-    :ivar has_many_scripts: the transaction has more than one script. Then they share `interpreter`, a state of Lua.
+    :ivar max_work: the initial value of `work`, in steps.
+    :ivar reached: describes the first limit that was reached. Empty if no limit has been reached.
+    :ivar copied_keys: the keys whose values are copied by the transaction's non-script writes, `copies` times in total.
+        These writes are charged in advance, so a script that makes such a value grow is charged for the larger copies.
+    :ivar has_many_scripts: the transaction has more than one script. The scripts then share one Lua state,
+        `interpreter`.
     """
 
     is_query: bool = False
@@ -66,11 +71,11 @@ class Budget:
 
     @property
     def work_limit(self) -> bytes:
-        """Names the limit of work, as `reached` does."""
+        """The description of the step limit, for error replies and for `reached`."""
         return b"the limit of %d steps of work" % self.max_work
 
     def charge(self, work: float, memory: int = 0, replies: int = 0) -> bool:
-        """Subtract these costs. Return False if a limit is reached, now or since an earlier call."""
+        """Subtract these costs from the budget. Return False if a limit has been reached, now or earlier."""
         self.work -= work
         self.memory -= memory
         self.replies -= replies
@@ -80,9 +85,9 @@ class Budget:
 
     def spend(self, work: float, memory: int = 0) -> None:
         """
-        Subtract these costs.
+        Subtract these costs from the budget, like `charge`, but raise instead of returning False.
 
-        :raises OverBudget: a limit is reached.
+        :raises OverBudget: a limit has been reached.
         """
         self.work -= work
         self.memory -= memory

@@ -1,9 +1,9 @@
 """
-The kind of command that most Redis commands are: a function, and a row in the table of its module.
+The general mechanism for Redis commands, `Call`, and helpers for implementing them.
 
-The log has the name and the arguments, as the client sent them. So a new command needs no format of its own. What a
-command does must never change, because servers carry out old logs again. The oldest commands, such as SET, are in
-`txraft.kv.store.entries` instead. They have a shorter format.
+Most commands are a function plus a `Call` row in their module's table. The log stores the name and the arguments as the
+client sent them, so a new command needs no encoding of its own. A command's behavior must never change, because servers
+replay old logs. The oldest commands, such as SET, have a more compact encoding in `txraft.kv.store.entries` instead.
 """
 
 from __future__ import annotations
@@ -23,14 +23,14 @@ from txraft.kv.store.values import NOT_AN_INTEGER, SYNTAX_ERROR, Keyspace, Refus
 
 
 class Access(Enum):
-    """What a command does with the keys."""
+    """Whether a command only reads keys, or may write them."""
 
     READ = "read"
     WRITE = "write"
 
 
 class Given(Enum):
-    """What the server adds to a command as its first argument, so that all servers do the same."""
+    """The extra first argument that the receiving server adds to a command, so that all servers get the same result."""
 
     NOTHING = "nothing"
     SEED = "seed"
@@ -39,14 +39,14 @@ class Given(Enum):
     """`kv_max_value_bytes` as text."""
     CONTEXT = "context"
     """
-    What commands in a script need: `kv_max_key_bytes`, `kv_max_value_bytes` and 8 random bytes, as text.
+    The context for commands in a script: `kv_max_key_bytes`, `kv_max_value_bytes` and 8 random bytes, as text.
 
-    If the client's user may not do everything, it goes on with `r` or `w` and the prefix of the user's keys.
+    If the client's user has restricted permissions, `r` or `w` and the user's key prefix follow.
     """
 
 
 class CallRefused(Exception):
-    """A wrong argument or request. `reply` is the result."""
+    """A command was refused because of an invalid argument or request. `reply` is the reply for the client."""
 
     def __init__(self, reply: Refused | Status) -> None:
         super().__init__(reply)
@@ -54,22 +54,23 @@ class CallRefused(Exception):
 
 
 def counts_of(arity: int, most: int) -> range:
-    """Return the valid numbers of arguments, including the name. As in Redis, -3 means 3 or more."""
+    """Return the range of valid argument counts, including the command name. As in Redis, arity -3 means 3 or more."""
     return range(arity, arity + 1) if arity > 0 else range(-arity, most + 1)
 
 
 NO_KEYS, ONE_KEY, TWO_KEYS, ALL_KEYS = (0, 0, 0), (1, 1, 1), (1, 2, 1), (1, -1, 1)
 COUNTED_KEYS = (2, -1, 1)
-"""For `Call.keys`: the first argument says how many keys follow it."""
+"""A value for `Call.keys`, for commands whose first argument is the number of keys that follow."""
 
 
 @attrs.frozen
 class Call:
     """
-    One command. `function` gets what `given` says, then the arguments without the name. See `Command` for the rest.
+    The definition of one Redis command. See `Command` for the fields that aren't described here.
 
-    The function returns the result, or raises `CallRefused` or `WrongType` before it changes anything. `grows` says
-    that the command may add data, so it is refused while the state is at its limit.
+    `function` receives the extra argument specified by `given`, followed by the client's arguments without the command
+    name. It returns the result, or raises `CallRefused` or `WrongType` before it changes anything. `grows` means that
+    the command may add data, so it is refused while the state is at its size limit.
     """
 
     name: str
@@ -82,22 +83,25 @@ class Call:
     grows: bool = False
 
     def accepts(self, arguments: Sequence[bytes]) -> bool:
-        """Return whether `arguments`, which include what is `given`, have a valid number."""
+        """Return whether the number of `arguments` is valid. They include the extra argument specified by `given`."""
         count = len(arguments) + (self.given is Given.NOTHING)
         return count == self.arity if self.arity > 0 else count >= -self.arity
 
 
 Steps = Generator[None, None, Any]
-"""A query that runs in slices, and returns its result."""
+"""A generator that runs a long query in slices. It yields between slices, and returns the query's result."""
 
 SLICE_MEMBERS = 2000
 
 
 def in_slices(count: int, part: Callable[[slice], Iterable[Any]], make: Callable[[list[Any]], object]) -> object:
     """
-    Return `make` of all parts of a result. If the collection is large, return the `Steps` to that.
+    Run a query over a collection of `count` members, and build its reply with `make`.
 
-    :param part: returns what a query finds among these of `count` members. It must not see later changes.
+    For a large collection, return a generator that processes one slice per step, so that the reactor isn't blocked.
+
+    :param part: returns the query's matches within one slice of the members. It must not see later changes to the
+        collection.
     """
     if count <= SLICE_MEMBERS:
         return make(list(part(slice(0, count))))
@@ -113,14 +117,18 @@ def in_slices(count: int, part: Callable[[slice], Iterable[Any]], make: Callable
 
 
 SLICE_BYTES = 32 * 1024
-"""How much text is compared with a pattern in one step."""
+"""How many bytes of text are matched against a pattern in one step."""
 
 
 Pick = Callable[[int], Iterable[bytes]]
 
 
 def matching(texts: Sequence[bytes], matches: Callable[[bytes], object], pick: Pick | None = None) -> Steps:
-    """Return the texts that match, or all that `pick` makes of their places. A short search has no step."""
+    """
+    Filter `texts` in slices, as a generator that returns the list of matches. A short search never yields.
+
+    If `pick` is given, each match is replaced by the items of `pick(index)`.
+    """
     found: list[bytes] = []
     start = 0
     while start < len(texts):
@@ -137,7 +145,7 @@ def matching(texts: Sequence[bytes], matches: Callable[[bytes], object], pick: P
 
 
 def begun(steps: Steps) -> object:
-    """Take the first step. Return the result if that was all, or else the other steps."""
+    """Run the first step of a sliced query. Return its result if it has finished, and otherwise the generator."""
     try:
         next(steps)
     except StopIteration as end:
@@ -146,7 +154,7 @@ def begun(steps: Steps) -> object:
 
 
 def finish(steps: Steps) -> object:
-    """Run all steps now. Return the result."""
+    """Run a sliced query to completion without pausing, and return its result."""
     while True:
         try:
             next(steps)
@@ -155,7 +163,7 @@ def finish(steps: Steps) -> object:
 
 
 def scanned(texts: Sequence[bytes], matches: Callable[[bytes], object], pick: Pick | None = None) -> object:
-    """Return the result of HSCAN, SSCAN or ZSCAN, or the `Steps` to it. See `matching`."""
+    """Return the result of HSCAN, SSCAN or ZSCAN, or a generator that computes it in slices. See `matching`."""
 
     def steps() -> Steps:
         return [b"0", (yield from matching(texts, matches, pick))]
@@ -164,7 +172,11 @@ def scanned(texts: Sequence[bytes], matches: Callable[[bytes], object], pick: Pi
 
 
 def draw_from(seed: bytes) -> Callable[[], float]:
-    """Return a source of numbers from 0 to below 1. Only `random` gives the same in all versions of Python."""
+    """
+    Return a seeded function that produces random floats in [0, 1).
+
+    Only `Random.random` is used, because no other method gives the same results in all Python versions.
+    """
     return random.Random(int.from_bytes(seed)).random
 
 
@@ -173,11 +185,11 @@ MAX_REPEATED = 100_000
 
 def choose(members: Hash | PlainSet, count: int, seed: bytes) -> list[bytes]:
     """
-    Return `count` different members in a random order, or all members in their own order. All servers choose the same.
+    Return `count` distinct random members, or all members in stored order if there are at most `count`.
 
-    A negative count allows the same member several times.
+    The choice depends on `seed`, so it is the same on all servers. A negative count allows repeated members.
 
-    :raises CallRefused: the count is too far below 0.
+    :raises CallRefused: `count` is below `-MAX_REPEATED`.
     """
     size, draw = len(members), draw_from(seed)
     if count >= size or not size:
@@ -198,9 +210,9 @@ def choose(members: Hash | PlainSet, count: int, seed: bytes) -> list[bytes]:
 
 def integer(text: bytes, error: Refused = NOT_AN_INTEGER) -> int:
     """
-    Return the integer in `text`.
+    Parse an integer argument.
 
-    :raises CallRefused: it isn't one.
+    :raises CallRefused: with `error`, if `text` isn't an integer.
     """
     number = parse_integer(text)
     if number is None:
@@ -213,9 +225,9 @@ _NEGATIVE = Refused(b"ERR value is out of range, must be positive")
 
 def count_of(text: bytes, error: Refused = _NEGATIVE) -> int:
     """
-    Return the integer in `text`, which says how many members to take.
+    Parse a count argument, such as the number of members to pop.
 
-    :raises CallRefused: it is negative, or no integer.
+    :raises CallRefused: with `error`, if `text` is negative or isn't an integer.
     """
     number = parse_integer(text)
     if number is None or number < 0:
@@ -225,11 +237,11 @@ def count_of(text: bytes, error: Refused = _NEGATIVE) -> int:
 
 def scan_filter(arguments: Sequence[bytes]) -> Callable[[bytes], object]:
     """
-    Return the test for members that HSCAN, SSCAN and ZSCAN make of `cursor [MATCH pattern] [COUNT count]`.
+    Parse `cursor [MATCH pattern] [COUNT count]` for HSCAN, SSCAN and ZSCAN, and return a predicate for the pattern.
 
-    These commands return all members at once, so cursor and count are only checked.
+    These commands return all members in one reply, so the cursor and count are only validated.
 
-    :raises CallRefused: an argument is wrong.
+    :raises CallRefused: an argument is invalid.
     """
     check_cursor(arguments[0])
     pattern = b"*"
@@ -245,9 +257,9 @@ def scan_filter(arguments: Sequence[bytes]) -> Callable[[bytes], object]:
 
 def check_pattern(pattern: bytes) -> bytes:
     """
-    Return `pattern`.
+    Check the length of a glob pattern, and return the pattern.
 
-    :raises CallRefused: it is too long.
+    :raises CallRefused: the pattern is too long.
     """
     if len(pattern) > MAX_PATTERN_BYTES:
         raise CallRefused(Refused(b"ERR pattern is longer than %d bytes" % MAX_PATTERN_BYTES))
@@ -256,9 +268,9 @@ def check_pattern(pattern: bytes) -> bytes:
 
 def check_cursor(text: bytes) -> int:
     """
-    Return the cursor in `text`.
+    Parse a SCAN cursor.
 
-    :raises CallRefused: it isn't one.
+    :raises CallRefused: `text` isn't an unsigned 64-bit integer.
     """
     if not text.isdigit() or len(text) > 20 or int(text) >= 2**64:
         raise CallRefused(Refused(b"ERR invalid cursor"))

@@ -1,8 +1,8 @@
 """
-The limit of the state, `kv_max_state_bytes`.
+The limit on the state's size, `kv_max_state_bytes`.
 
-All servers must refuse the same writes. So the limit is part of the replicated state, and the leader puts the value of
-its own raft.conf into the log, see `Upkeep`. The machine compares it with `Keyspace.used_bytes` once,
+All servers must refuse the same writes. So the limit is part of the replicated state, and the leader puts the value
+from its own raft.conf into the log; see `Upkeep`. The machine compares the limit with `Keyspace.used_bytes` once,
 before each entry.
 """
 
@@ -11,7 +11,7 @@ from __future__ import annotations
 from txraft.kv.store.values import Refused
 
 DEFAULT_MAX_BYTES = 2 << 30
-"""The limit of a new cluster. A cluster of an earlier version has none, until an operator sets one."""
+"""The size limit of a new cluster. A cluster created by an earlier version has no limit until an operator sets one."""
 
 OUT_OF_MEMORY = Refused(b"OOM command not allowed when used memory > 'maxmemory'.")
 ABORTED_OUT_OF_MEMORY = Refused(b"EXECABORT Transaction discarded because of: " + OUT_OF_MEMORY.text)
@@ -19,8 +19,9 @@ ABORTED_OUT_OF_MEMORY = Refused(b"EXECABORT Transaction discarded because of: " 
 
 def hard_limit(max_bytes: int) -> int:
     """
-    Return the size from which a script can't add data, even if it has begun with a deletion or has `allow-oom`.
+    Return the state size at which a script can't add data, even if it started with a deletion or has `allow-oom`.
 
-    Below it, such a script runs to its end, as in Redis. But scripts that delete a little and add more must stop, too.
+    Below this size, such a script runs to completion, as in Redis. The hard limit exists to stop scripts that delete a
+    little and then add more.
     """
     return max_bytes + max_bytes // 8 + (1 << 20)

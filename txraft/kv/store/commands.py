@@ -1,11 +1,12 @@
 """
-The table of Redis commands, and the functions that check a request and encode it for the state machine.
+The table of Redis commands, and the functions that validate a request and encode it for the state machine.
 
-Most commands need no row here, because the state machine knows them by name, see `calls`. Those that a server answers
-alone have a row, and their function is in `txraft.kv.server.dispatch`. Errors that Redis has, too, have Redis's text.
+Most commands need no row here, because the state machine knows them by name; see `calls`. Commands that a server
+answers locally do have a row, and their handlers are in `txraft.kv.server.dispatch`. Errors that also exist in Redis
+use Redis's wording.
 
 Scripts use this table on every server. So a new row needs a new version of the state machine as its `since`, even if
-scripts may not call the command: their error for an unknown command is another one.
+scripts may not call the command, because a script gets different errors for unknown and for disallowed commands.
 """
 
 from __future__ import annotations
@@ -64,7 +65,7 @@ EVALS = ("eval", "eval_ro", "evalsha", "evalsha_ro")
 """The commands that run a script."""
 
 MAX_ARGUMENTS = 20_001
-"""The most arguments of a command, including its name. More would take longer than the time between two heartbeats."""
+"""The limit on a command's arguments, including its name. Processing more would exceed the heartbeat interval."""
 
 
 _DRAW_SEED = partial(os.urandom, 8)
@@ -73,9 +74,10 @@ _DRAW_SEED = partial(os.urandom, 8)
 @attrs.frozen
 class Limits:
     """
-    The longest key and the longest value that a client may use, in bytes.
+    The context for validating and encoding a request: the maximum key and value lengths in bytes, and the user.
 
-    `draw_seed` returns 8 random bytes. In a script, they are the same on every server. `user` says what scripts may do.
+    `draw_seed` returns 8 random bytes. Within a script, they are the same on every server. The permissions of `user`
+    determine what scripts may do.
     """
 
     key_bytes: int
@@ -85,14 +87,14 @@ class Limits:
 
 
 WrongRequest = CallRefused
-"""The port's name for it: a request that is wrong whatever the keys are."""
+"""The Redis port's alias for `CallRefused`: a request is invalid regardless of the stored data."""
 
 
 def check_key(limits: Limits, key: bytes) -> bytes:
     """
-    Return `key`.
+    Check a key's length against `limits`, and return the key.
 
-    :raises WrongRequest: it is too long.
+    :raises WrongRequest: the key is too long.
     """
     if len(key) > limits.key_bytes:
         problem = b"ERR the key has %d bytes, but kv_max_key_bytes=%d" % (len(key), limits.key_bytes)
@@ -102,9 +104,9 @@ def check_key(limits: Limits, key: bytes) -> bytes:
 
 def check_keys(limits: Limits, keys: Arguments) -> Arguments:
     """
-    Return `keys`.
+    Check the length of each key against `limits`, and return the keys.
 
-    :raises WrongRequest: one of them is too long.
+    :raises WrongRequest: a key is too long.
     """
     if max(map(len, keys), default=0) > limits.key_bytes:
         check_key(limits, max(keys, key=len))
@@ -113,9 +115,9 @@ def check_keys(limits: Limits, keys: Arguments) -> Arguments:
 
 def check_value(limits: Limits, value: bytes) -> bytes:
     """
-    Return `value`.
+    Check a value's length against `limits`, and return the value.
 
-    :raises WrongRequest: it is too long.
+    :raises WrongRequest: the value is too long.
     """
     if len(value) > limits.value_bytes:
         problem = b"ERR the value has %d bytes, but kv_max_value_bytes=%d" % (len(value), limits.value_bytes)
@@ -124,18 +126,18 @@ def check_value(limits: Limits, value: bytes) -> bytes:
 
 
 class Kind(Enum):
-    """How a request is carried out."""
+    """How a request is executed."""
 
     WRITE = "write"
     """Proposed to the cluster."""
     READ = "read"
     """Answered by the leader's state machine, after the leader has confirmed that it still leads."""
     SEARCH = "search"
-    """A read that looks at many keys. It runs in slices, and each request alone."""
+    """A read that scans many keys. It runs in slices, and is never batched with other requests."""
     LOCAL = "local"
-    """Answered by this server alone, unless the result is an `InOrder`."""
+    """Answered locally by this server, unless the handler returns an `InOrder`."""
     IN_ORDER = "in order"
-    """Proposed when all earlier requests of the connection are answered. See `InOrder`."""
+    """Sent to the node only after all of the connection's earlier requests have been answered. See `InOrder`."""
 
 
 Encode = Callable[[Limits, Arguments], bytes]
@@ -148,12 +150,12 @@ def _not_encoded(limits: Limits, arguments: Arguments) -> bytes:
 @attrs.frozen
 class Command:
     """
-    One Redis command.
+    One row of the table of Redis commands.
 
-    `arity` is the number of arguments, including the name. As in Redis, -3 means 3 or more. `keys` says which arguments
-    are keys, as (first, last, step), like the answer to COMMAND. Unless the command is local,
-    `handler(limits, arguments)` returns the bytes for the state machine, or raises `WrongRequest`. `arguments` always
-    include the name. `counts` has the valid numbers of arguments. `since` is the first version of the machine in which
+    `arity` is the number of arguments, including the name. As in Redis, -3 means 3 or more. `counts` is the resulting
+    range of valid argument counts. `keys` gives the positions of the key arguments as (first, last, step), as in the
+    reply to COMMAND. Unless the command is local, `handler(limits, arguments)` returns the bytes for the state machine,
+    or raises `WrongRequest`; `arguments` always includes the name. `since` is the first version of the machine in which
     scripts know the command.
     """
 
@@ -170,7 +172,7 @@ class Command:
         return counts_of(self.arity, MAX_ARGUMENTS)
 
     def keys_in(self, arguments: Arguments) -> Arguments:
-        """Return the keys of a request with a valid number of arguments."""
+        """Return the keys among a request's arguments. The number of arguments must be valid."""
         first, last, step = self.keys
         if self.keys == COUNTED_KEYS:
             count = parse_integer(arguments[first - 1]) or 0
@@ -179,7 +181,7 @@ class Command:
 
 
 def find_command(name: bytes, version: int = VERSION) -> Command | None:
-    """Return the command with this name, or None if that version lacks it. Upper and lower case are the same."""
+    """Look up a command by name, ignoring case. Return None if it doesn't exist in this `version` of the machine."""
     command = COMMANDS.get(name) or COMMANDS.get(name.upper())
     return command if command is not None and command.since <= version else None
 
@@ -212,7 +214,7 @@ _SCALES = {b"EX": 1000, b"ex": 1000, b"PX": 1, b"px": 1}
 
 
 def _expires_ms(unit: bytes, amount: bytes) -> int:
-    """Return after how many ms a key expires, or 0 if that needs a closer look."""
+    """Return the TTL in ms for a plain `EX seconds` or `PX ms` option, or 0 if the option needs full validation."""
     scale = _SCALES.get(unit, 0)
     return scale * int(amount) if scale and len(amount) < 15 and amount.isdigit() and amount[0] != 0x30 else 0
 
@@ -316,7 +318,7 @@ def _command_of(call: Call) -> Command:
 
 
 def _by_name(name: str, arity: int, kind: Kind, keys: tuple[int, int, int], added: Given, since: int = 2) -> Command:
-    """Return a command that the state machine knows by name. See `Call`."""
+    """Build the table row for a command that is encoded as its name and arguments. See `Call`."""
     op: Op | Query = Op.CALL if kind is Kind.WRITE else Query.CALL
     first, last, step = keys
     places, word = slice(first, last + 1 or None, step or None), name.encode()
@@ -389,7 +391,7 @@ TABLE = (
     Command("wait", 3, Kind.LOCAL),
     Command("watch", -2, Kind.LOCAL, keys=ALL_KEYS),
     *map(_command_of, (*expiry.CALLS, *hashes.CALLS, *objects.CALLS)),
-    # `scripts` uses this table, so the table can't take these rows from there.
+    # `scripts` imports this table, so these rows can't be imported from there.
     *(_by_name(name, -3, Kind.WRITE, NO_KEYS, Given.CONTEXT) for name in EVALS),
     _by_name("script", -2, Kind.WRITE, NO_KEYS, Given.NOTHING),
     *map(_command_of, (*sets.CALLS, *sorted_sets.CALLS, *strings.CALLS)),

@@ -1,12 +1,12 @@
 """
 The collections that a key can hold: `Hash`, `PlainSet` and `SortedSet`.
 
-All servers must keep the same order of members, since results and snapshots show it. So a set is a dict here: a Python
-set has another order in each process.
+All servers must keep the members in the same order, because the order is visible in results and snapshots. So a set is
+stored as a dict, since a Python set has a different order in each process.
 
-Each collection knows its `size`: the bytes of its members, and about what Python needs beside them on a 64-bit machine.
-Servers refuse writes by this number, so the constants below may only change with the version of the machine. Change a
-collection only by the methods below. See `Keyspace` for `image` and `counted`.
+Each collection tracks its `size`: the bytes of its members, plus Python's approximate overhead on a 64-bit host.
+Servers refuse writes based on this number, so the constants below may change only with the version of the machine.
+Modify a collection only through the methods below. See `Keyspace` for `image` and `counted`.
 """
 
 from __future__ import annotations
@@ -30,7 +30,7 @@ class Hash(dict[bytes, bytes]):
 
     def __init__(self) -> None:
         self.image, self.counted, self.size = 0, 0, _EMPTY_BYTES
-        # The fields as a list, from a call of `at` until a field is removed.
+        # A cached list of the field names. `at` builds it, and removing a field discards it.
         self._names: list[bytes] | None = None
 
     def put_all(self, pairs: Iterable[tuple[bytes, bytes]]) -> None:
@@ -43,7 +43,7 @@ class Hash(dict[bytes, bytes]):
                 self._names.append(name)
 
     def remove_all(self, names: Iterable[bytes]) -> int:
-        """Remove these fields. Return how many of them there were."""
+        """Remove these fields, and return how many of them existed."""
         sizes = [len(name) + len(value) for name in names if (value := self.pop(name, None)) is not None]
         if sizes:
             self.size -= sum(sizes) + len(sizes) * self.member_bytes
@@ -51,7 +51,7 @@ class Hash(dict[bytes, bytes]):
         return len(sizes)
 
     def at(self, places: Sequence[int]) -> list[bytes]:
-        """Return the fields at these places. Cost: the first call after a removal lists all fields."""
+        """Return the field names at these positions. The first call after a removal takes linear time."""
         if self._names is None:
             self._names = list(self)
         return list(map(self._names.__getitem__, places))
@@ -72,10 +72,11 @@ _BLOCK = 1024
 
 class PlainSet(dict[bytes, int]):
     """
-    Members in the order in which they were added.
+    A Redis set, with its members in insertion order.
 
-    A dict can't find its n-th member quickly, which SPOP needs. So a large set also has its members in numbered blocks,
-    in the same order. The value of a member is the number of its block. No result depends on where the blocks end.
+    SPOP needs the n-th member, which a dict can't find quickly. So a large set also stores its members in numbered
+    blocks, in the same order, and each member's dict value is its block number. No result depends on the block
+    boundaries.
     """
 
     __slots__ = ("_blocks", "counted", "image", "size")
@@ -103,7 +104,7 @@ class PlainSet(dict[bytes, int]):
         return len(self) - before
 
     def remove_all(self, members: Iterable[bytes]) -> int:
-        """Remove these members. Return how many of them there were."""
+        """Remove these members, and return how many of them existed."""
         before, blocks = len(self), self._blocks
         for member in members:
             number = self.pop(member, None)
@@ -117,7 +118,7 @@ class PlainSet(dict[bytes, int]):
         return before - len(self)
 
     def at(self, places: Sequence[int]) -> list[bytes]:
-        """Return the members at these places. Cost: one step in C for each block, and half a block for each place."""
+        """Return the members at these positions. Cost: one C-level step per block, plus half a block per position."""
         if len(places) * _BLOCK > 2 * len(self):
             return list(map(list(self).__getitem__, places))
         blocks = [self] if self._blocks is None else list(self._blocks.values())
@@ -142,7 +143,7 @@ class PlainSet(dict[bytes, int]):
 
 
 class SortedSet:
-    """Members with scores. `order` has (score, member), sorted."""
+    """A Redis sorted set. `scores` maps members to scores, and `order` is a sorted list of (score, member)."""
 
     __slots__ = ("counted", "image", "order", "scores", "size")
     type_name = b"zset"
@@ -167,7 +168,7 @@ class SortedSet:
         self.order.add((score, member))
 
     def remove_all(self, members: Iterable[bytes]) -> int:
-        """Remove these members. Return how many of them there were."""
+        """Remove these members, and return how many of them existed."""
         before = len(self)
         for member in members:
             score = self.scores.pop(member, None)
@@ -177,7 +178,7 @@ class SortedSet:
         return before - len(self)
 
     def remove_range(self, start: int, stop: int) -> None:
-        """Remove the members at these places of `order`."""
+        """Remove the members in `order[start:stop]`."""
         for _, member in self.order[start:stop]:
             del self.scores[member]
             self.size -= len(member) + self.member_bytes

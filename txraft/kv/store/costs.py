@@ -1,11 +1,12 @@
 """
-What the commands of a script or transaction cost, in the units of `txraft.kv.store.budget`.
+The costs of commands in a script or transaction, in the units of `txraft.kv.store.budget`.
 
-Most commands cost by the length of the request and of the reply. Some copy or search whole values, however short the
-request is. Their cost is known before they run, so a write is either paid for and executed, or not executed.
+The cost of most commands depends on the lengths of the request and the reply. Some commands copy or search whole
+values, however short the request is. Their cost is known before they run, so a write is either charged and executed, or
+not executed at all.
 
-Nothing rolls back. So `Forecast` adds up the plain writes of a transaction before the first one runs. It follows the
-sizes of the values through the transaction, and may estimate too much but never too little.
+There is no rollback. So `Forecast` adds up the costs of a transaction's non-script writes before the first one runs. It
+tracks the sizes of the values through the transaction, and may overestimate but never underestimates.
 """
 
 from __future__ import annotations
@@ -19,11 +20,11 @@ from txraft.kv.store.containers import SortedSet
 from txraft.kv.store.values import Keyspace, PairsResult, parse_integer
 
 _COPIED_BYTES = 64
-"""So many bytes of a string are copied in one step."""
+"""Copying this many bytes of a string costs one step."""
 _MEMBER_WORK, _MEMBER_BYTES = 40, 64
-"""A member that is copied to another collection. Its text is shared."""
+"""The steps and bytes charged for copying a member to another collection. The member's text is shared, not copied."""
 _ELEMENT_WORK, _ELEMENT_BYTES = 8, 64
-"""An element of a reply, beside its text."""
+"""The steps and bytes charged for each element of a reply, in addition to its text."""
 
 _STORES = frozenset((b"sdiffstore", b"sinterstore", b"sunionstore"))
 COPYING = _STORES | {b"append", b"copy", b"setrange"}
@@ -45,20 +46,20 @@ class Size(NamedTuple):
 
     @property
     def work(self) -> int:
-        """The work of copying the value."""
+        """The cost of copying the value, in steps."""
         return self.length // _COPIED_BYTES + self.members * _MEMBER_WORK
 
     @property
     def memory(self) -> int:
-        """The memory of a copy."""
+        """The memory that a copy of the value needs, in bytes."""
         return self.length + self.members * _MEMBER_BYTES
 
 
 class Forecast:
     """
-    The cost of some writes that run in order, from the present state on.
+    An upper bound on the cost of a sequence of writes, starting from the current state.
 
-    :ivar sources: the keys whose values the writes copy or move, `copies` times in all.
+    :ivar sources: the keys whose values the writes copy or move, `copies` times in total.
     """
 
     def __init__(self, keys: Keyspace) -> None:
@@ -68,17 +69,17 @@ class Forecast:
         self.sources: set[bytes] = set()
 
     def size_of(self, key: bytes) -> Size:
-        """Return at least the size that the value has after the writes up to now."""
+        """Return an upper bound on the size of the key's value after the writes added so far."""
         return self._sizes.get(key) or _size_of(self._keys.get(key))
 
     def growth(self, watched: Iterable[bytes]) -> Size:
-        """Return at least how much larger the writes make the values of these keys."""
+        """Return an upper bound on how much the writes enlarge the values of the `watched` keys, in total."""
         pairs = [(self._sizes[key], _size_of(self._keys.get(key))) for key in self._sizes if key in watched]
         length = sum(max(new.length - old.length, 0) for new, old in pairs)
         return Size(length, sum(max(new.members - old.members, 0) for new, old in pairs))
 
     def add(self, fields: Sequence[bytes]) -> None:
-        """Add a write, see `Keyspace.fields_of`."""
+        """Add the cost of one write, given as its name and arguments. See `Keyspace.fields_of`."""
         name = fields[0]
         if len(fields) < 3:
             return
@@ -106,17 +107,21 @@ class Forecast:
         return self.size_of(key)
 
     def _grow_to(self, key: bytes, size: Size) -> None:
-        """A write may fail or be conditional, and then the old value stays."""
+        """Raise the key's estimated size to `size`. Never lower it, because the write may fail or be conditional."""
         old = self.size_of(key)
         self._sizes[key] = Size(max(old.length, size.length), max(old.members, size.members))
 
     def _add_edit(self, fields: Sequence[bytes]) -> None:
-        """APPEND and SETRANGE make a new string. Their fields: the longest length, key, perhaps offset, and text."""
+        """
+        Add the cost of APPEND or SETRANGE, which both build a new string.
+
+        `fields` holds the name, the length limit, the key, the offset (only for SETRANGE) and the text.
+        """
         limit, key, text = parse_integer(fields[1]) or 0, fields[2], fields[-1]
         old = self._read(key).length
         start = old if fields[0] == b"append" else parse_integer(fields[-2]) or 0
         end = start + len(text)
-        # Beyond the limit, SETRANGE fails. So does APPEND, unless `old` is too high.
+        # Beyond the limit, SETRANGE fails. So does APPEND, unless `old` is an overestimate.
         length = max(old, min(end, limit))
         self._grow_to(key, Size(length))
         self.work += length // _COPIED_BYTES
@@ -137,7 +142,7 @@ def _size_of(value: object) -> Size:
 
 
 def _combining_work(name: bytes, counts: Sequence[int]) -> int:
-    """Return the work of looking up members for a union, difference or intersection of sets of these sizes."""
+    """Return the cost in steps of the lookups for a union, difference or intersection of sets of these sizes."""
     if name.startswith(b"sunion"):
         return _MEMBER_WORK * sum(counts)
     first = min(counts) if name in _INTERSECTIONS else counts[0]
@@ -148,7 +153,7 @@ def _combining_work(name: bytes, counts: Sequence[int]) -> int:
 
 
 def search_work(keys: Keyspace, fields: Sequence[bytes]) -> int:
-    """Return the work of a command that may look at more members than it returns. For others, return 0."""
+    """Return the cost in steps of a command that may examine more members than it returns, or 0 for other commands."""
     name, arguments = fields[0], fields[1:]
     if name not in PRICED or name in COPYING or not arguments:
         return 0
@@ -177,13 +182,13 @@ def _matching_work(names: Iterable[bytes], pattern: bytes) -> int:
     lengths = list(map(len, names))
     if pattern == b"*":
         return 30 * len(lengths)
-    # Only what lies between two stars is searched for.
+    # Only the parts of a pattern that follow a star require a search through the text.
     per_byte = min(2 + len(pattern) // 2, 80) if b"*" in pattern[:-1] else 0
     return 500 * len(pattern) + 50 * len(lengths) + per_byte * sum(lengths)
 
 
 def reply_cost(result: object) -> tuple[int, int]:
-    """Return the work of making a result, and its size in bytes."""
+    """Return the cost of building a result in steps, and the result's size in bytes."""
     if type(result) is bytes:
         return len(result) // _COPIED_BYTES, len(result)
     if not isinstance(result, dict | list):

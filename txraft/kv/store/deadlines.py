@@ -1,8 +1,8 @@
 """
-When keys end, and the clock by which they do.
+The expiry times of keys, and the replicated clock that they refer to.
 
-A key ends when a time has passed in the cluster, at the same entry of the log on every server. Nobody's time of day
-matters for this. A key without a deadline costs nothing here.
+A key expires after a certain amount of the cluster's elapsed time, at the same log entry on every server. No host's
+time of day affects this. Keys without a deadline have no overhead here.
 """
 
 from __future__ import annotations
@@ -15,9 +15,10 @@ import attrs
 
 MAX_ENDED = 1000
 """
-How many keys are removed before an entry. A million keys that end together would keep a server busy for a second.
+The maximum number of expired keys that are removed before each entry.
 
-All servers must remove the same ones, so this must never change.
+Removing a million keys at once would block a server for a second. All servers must remove the same keys, so this number
+must never change.
 """
 
 _RUN = 1000
@@ -29,13 +30,14 @@ _first, _last = itemgetter(0), itemgetter(-1)
 @attrs.define
 class Clock:
     """
-    The replicated time. `now_ms` is how much time has passed since the first entry that told the time.
+    The store's replicated clock. `now_ms` is the time elapsed since the first entry that carried a time.
 
-    Until that entry, `now_ms` stays 0. So a key that gets 10 s before it lives for 10 s from that entry on.
+    Until that entry, `now_ms` stays 0. So a key that was given a 10 s TTL earlier expires 10 s after that entry.
 
-    :ivar began_elapsed_ms: the elapsed time of that entry, see `ITimedStateMachine`; 0 if there was none yet.
-    :ivar began_time_ms: the time of day, in ms since 1970, when `now_ms` was 0. This changes when
-        somebody sets the clocks.
+    :ivar began_elapsed_ms: the elapsed time of that first entry (see `ITimedStateMachine`), or 0 if there hasn't been
+        one.
+    :ivar began_time_ms: the time of day at which `now_ms` was 0, in ms since 1970. It changes if the hosts' clocks are
+        adjusted.
     """
 
     now_ms: int = 0
@@ -43,9 +45,9 @@ class Clock:
     began_time_ms: int = 0
 
     def tell(self, time_ms: int, elapsed_ms: int) -> None:
-        """Take the times of an entry."""
+        """Advance the clock to an entry's time of day and elapsed time."""
         if not self.began_elapsed_ms:
-            # What was known of the time of day before isn't in snapshots.
+            # Overwrite any earlier `began_time_ms`, because snapshots didn't store it.
             self.began_elapsed_ms, self.began_time_ms = elapsed_ms, time_ms
         self.now_ms = elapsed_ms - self.began_elapsed_ms
         began_ms = time_ms - self.now_ms
@@ -56,10 +58,10 @@ class Clock:
 
 class Deadlines(dict[bytes, int]):
     """
-    When each key ends, in `Clock.now_ms`. Change it only by the methods below.
+    Maps each key with a TTL to its expiry time, on the scale of `Clock.now_ms`. Modify it only with the methods below.
 
-    `runs` has the same as pairs (time, key), in the order of time. It is cut into short lists, so that a change costs
-    about 2 µs, however many keys there are.
+    `runs` holds the same data as (time, key) pairs, sorted by time. It is split into short lists, so that a change
+    costs about 2 µs regardless of the number of keys.
     """
 
     def __init__(self) -> None:
@@ -67,13 +69,13 @@ class Deadlines(dict[bytes, int]):
         self.runs: list[list[tuple[int, bytes]]] = []
 
     def set(self, key: bytes, end_ms: int) -> None:
-        """Let `key` end at this time, and not when it did before."""
+        """Set the expiry time of `key`, replacing any previous deadline."""
         if key in self:
             self.drop(key)
         self[key] = end_ms
         pair, runs = (end_ms, key), self.runs
         if not runs or pair > runs[-1][-1]:
-            # Most keys get the same time, so each of them ends last.
+            # Most keys get the same TTL, so a new deadline is usually the latest.
             if runs and len(runs[-1]) < _RUN:
                 runs[-1].append(pair)
             else:
@@ -87,7 +89,7 @@ class Deadlines(dict[bytes, int]):
             del run[_RUN:]
 
     def drop(self, key: bytes) -> None:
-        """Let `key` never end."""
+        """Remove the deadline of `key`, if it has one."""
         end_ms = self.pop(key, None)
         if end_ms is None:
             return
@@ -99,11 +101,11 @@ class Deadlines(dict[bytes, int]):
             del self.runs[at]
 
     def has_ended(self, now_ms: int) -> bool:
-        """Return whether a key has ended."""
+        """Return whether any key has expired by `now_ms`."""
         return bool(self.runs) and self.runs[0][0][0] <= now_ms
 
     def count_ended(self, now_ms: int) -> int:
-        """Return how many keys have ended."""
+        """Return how many keys have expired by `now_ms`."""
         count = 0
         for run in self.runs:
             ended = bisect_right(run, now_ms, key=_first)
@@ -113,7 +115,7 @@ class Deadlines(dict[bytes, int]):
         return count
 
     def take_ended(self, now_ms: int) -> list[bytes]:
-        """Drop the first `MAX_ENDED` keys that have ended, and return them."""
+        """Remove the deadlines of up to `MAX_ENDED` expired keys, earliest first, and return those keys."""
         taken: list[tuple[int, bytes]] = []
         while self.runs:
             run = self.runs[0]
@@ -129,5 +131,5 @@ class Deadlines(dict[bytes, int]):
         return [key for _, key in taken]
 
     def pairs(self) -> list[tuple[int, bytes]]:
-        """Return a copy of all pairs (time, key), in the order of time."""
+        """Return a new list of all (expiry time, key) pairs, sorted by time."""
         return list(chain.from_iterable(self.runs))

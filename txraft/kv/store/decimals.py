@@ -1,4 +1,4 @@
-"""Sums of decimal numbers as text, for INCRBYFLOAT and HINCRBYFLOAT."""
+"""Adds decimal numbers that are stored as text, for INCRBYFLOAT and HINCRBYFLOAT."""
 
 from __future__ import annotations
 
@@ -11,7 +11,7 @@ from txraft.kv.store.values import DIGITS, NOT_A_FLOAT, Refused
 _DECIMAL = re.compile(rb"[+-]?%b(?:[eE][+-]?\d{1,4})?" % DIGITS)
 _INFINITE = re.compile(rb"[+-]?inf(?:inity)?", re.IGNORECASE)
 _MAX_BYTES = 5 * 1024
-# So large numbers are exact, too. Redis calculates in binary, and then 0.1 isn't exact.
+# This precision keeps large numbers exact too. Redis calculates in binary, where 0.1 isn't exact.
 _CONTEXT = Context(prec=2 * _MAX_BYTES, rounding=ROUND_HALF_EVEN, traps=[])
 # The range of Redis's `long double` on x86-64. Version 2 has no such limits.
 _SMALLEST, _LARGEST = Decimal("1.8225997659412373e-4951"), Decimal("1.189731495357231765e4932")
@@ -22,12 +22,13 @@ def add_decimals(old: bytes, amount: bytes, error: Refused, version: int) -> byt
     """
     Return the sum of two decimal numbers, with at most 17 digits after the point.
 
-    :raises CallRefused: one of them isn't a number, or the sum is infinite. `error` is the reply if it is `old`.
+    :raises CallRefused: an operand isn't a number, or the sum is infinite. `error` is the reply if `old` is invalid.
     """
     present, added = parse_decimal(old, error, version), parse_decimal(amount, NOT_A_FLOAT, version)
     if added is None or present is None:
         raise CallRefused(_NOT_FINITE)
-    # `format` rounds, too. A program may round in its own way, but all servers must do the same.
+    # `format` also rounds. Use our own context, because the program may have changed the default one, and all servers
+    # must round alike.
     with localcontext(_CONTEXT):
         total = present + added
         if version >= 3 and total.copy_abs() > _LARGEST:

@@ -1,8 +1,8 @@
 """
-A digest of the key-value store, for the comparison of replicas.
+Computes a digest of the key-value store, for comparing replicas.
 
-It has what clients can read: keys, values, deadlines and scripts. Their order in memory doesn't count, since that may
-depend on the release that wrote a snapshot.
+The digest covers what clients can read: keys, values, deadlines and scripts. It ignores their order in memory, which
+may depend on the release that wrote a snapshot.
 """
 
 from __future__ import annotations
@@ -16,12 +16,12 @@ from typing import Any
 import msgspec
 
 METHOD = "kv 1"
-"""Change this whenever a state gets another digest. Otherwise, a rolling upgrade raises a false alarm."""
+"""The digest algorithm's name. Change it whenever a state's digest changes, or rolling upgrades raise false alarms."""
 
 _BATCH = 256
 _RUN = 1 << 17
 _BYTES_PER_VALUE = 200
-"""To hash this many bytes takes as long as to visit one value."""
+"""For progress reports: hashing this many bytes takes about as long as visiting one value."""
 
 Progress = Callable[[int], None]
 
@@ -29,7 +29,11 @@ _encode = msgspec.msgpack.Encoder().encode
 
 
 def _sorted(names: Collection[bytes], progress: Progress) -> Iterable[bytes]:
-    """Like `sorted`, but in steps: to sort millions at once takes so long that a child would be killed as silent."""
+    """
+    Sort `names` in chunks, reporting progress after each chunk.
+
+    Sorting millions of names in one call takes so long that the forked child would be killed as unresponsive.
+    """
     if len(names) <= _RUN:
         return sorted(names)
     runs, remaining = [], iter(names)
@@ -45,7 +49,7 @@ _ITEMS: dict[bytes, Callable[[Any, Progress], Iterable[object]]] = {
     # Adding 0.0 turns -0.0 into 0.0.
     b"zset": lambda value, progress: ((name, value.scores[name] + 0.0) for name in _sorted(value.scores, progress)),
 }
-"""By the name of a type: the items of a collection, in an order that depends only on them."""
+"""For each collection type's name, a function that yields a collection's items in a canonical order."""
 
 
 def digest_of(

@@ -1,12 +1,13 @@
 """
-The format of entries: commands and queries as bytes.
+The binary encoding of the kv machine's commands and queries.
 
-The first byte is the `Op` or the `Query`. Most continue with *fields*, each after its length as a big-endian uint32.
-Others have one field, the key, and a *rest* up to the end. Commands are in the log on disk, so their format must never
-change. Every `unpack_*` function returns a value or raises `CorruptCommand`, for any bytes.
+The first byte is the `Op` or the `Query`. Most encodings continue with *fields*, each prefixed by its length as a
+big-endian uint32. Others have one field, the key, followed by an unprefixed *rest*. Commands are stored in the log on
+disk, so their format must never change. For any input, every `unpack_*` function either returns a value or raises
+`CorruptCommand`.
 
-Most commands are a `CALL`: a name and arguments, see `txraft.kv.store.calls`. Those with a format of their own are
-older or more frequent.
+Most commands are a `CALL`, which consists of a name and arguments; see `txraft.kv.store.calls`. Commands with a
+dedicated encoding are either older or more frequent.
 """
 
 from __future__ import annotations
@@ -47,7 +48,11 @@ class Op(IntEnum):
 
 
 LAST_OP_OF_VERSION_1 = int(Op.FLUSH)
-"""Servers with version 1 of the machine skip later commands. So all do until version 2 is active, see `upgrade`."""
+"""
+The highest opcode of version 1 of the machine.
+
+Servers that run version 1 skip higher opcodes, so all servers skip them until version 2 is active. See `upgrade`.
+"""
 
 
 class SetFlag(IntFlag):
@@ -59,7 +64,7 @@ class SetFlag(IntFlag):
 
 
 class Query(IntEnum):
-    """First byte of a query. Queries are in the log only within a `TRANSACTION`, which has GET to CALL except SCAN."""
+    """First byte of a query. The log has queries only inside a `TRANSACTION`, which allows GET to CALL, except SCAN."""
 
     GET = 1  # the rest is the key
     GET_MANY = 2  # fields: keys
@@ -82,14 +87,14 @@ class CorruptCommand(ValueError):
 
 
 def pack_fields(op: int, fields: Sequence[bytes]) -> bytes:
-    """Return a command or query of any number of fields."""
+    """Encode a command or query as the opcode `op`, followed by length-prefixed fields."""
     parts = [bytes([op])] * (2 * len(fields) + 1)
     parts[1::2], parts[2::2] = map(_LENGTH.pack, map(len, fields)), fields
     return b"".join(parts)
 
 
 def unpack_fields(command: bytes) -> list[bytes]:
-    """Return the fields after the first byte."""
+    """Decode the length-prefixed fields that follow the opcode byte."""
     fields = []
     unpack = _LENGTH.unpack_from
     start, end = 1, len(command)
@@ -105,27 +110,27 @@ def unpack_fields(command: bytes) -> list[bytes]:
 
 
 def pack_keyed(op: Op, key: bytes, rest: bytes, value: bytes = b"") -> bytes:
-    """Return a command of one key and a rest. The rest goes on with `value`, which is copied only once."""
+    """Encode a command as `op`, a length-prefixed key, `rest` and `value`. A separate `value` saves one copy."""
     return _HEAD.pack(op, len(key)) + key + rest + value
 
 
 MAX_OVERHEAD_BYTES = 9
-"""The most that a command adds to the length of one key and one value."""
+"""The maximum encoding overhead of a command with one key and one value."""
 
 
 def pack_set(key: bytes, value: bytes) -> bytes:
-    """Return a SET command. It is the most frequent one, so this is `pack_keyed` without the call."""
+    """Encode a SET command. This is `pack_keyed` inlined, because SET is the most frequent command."""
     return _HEAD.pack(1, len(key)) + key + value
 
 
 def unpack_keyed(command: bytes) -> tuple[bytes, bytes]:
-    """Return (key, rest)."""
+    """Decode a command made by `pack_keyed` into its key and the bytes that follow the key."""
     key, _, rest = _unpack_with(_NOTHING, command)
     return key, rest
 
 
 def _unpack_with(numbers: Struct, command: bytes) -> tuple[bytes, tuple[int, ...], bytes]:
-    """Return the key, the numbers with which the rest begins, and what follows them."""
+    """Decode a keyed command into its key, the fixed-size `numbers` after the key, and the remaining bytes."""
     stop = 5 + int.from_bytes(command[1:5])
     if stop + numbers.size > len(command):
         raise CorruptCommand("too short for its key and numbers")
@@ -138,12 +143,12 @@ def pack_set_with(key: bytes, value: bytes, flags: SetFlag) -> bytes:
 
 
 def pack_set_expiring(key: bytes, value: bytes, expires_ms: int) -> bytes:
-    """Return a SET command for a key that expires after this time, which must be at least 1."""
+    """Encode a SET command with a TTL of `expires_ms`, which must be at least 1."""
     return pack_keyed(Op.SET_EXPIRING, key, _INDEX.pack(expires_ms), value)
 
 
 def unpack_set_expiring(command: bytes) -> tuple[bytes, bytes, int]:
-    """Return (key, value, time in ms)."""
+    """Decode a SET_EXPIRING command into (key, value, TTL in ms)."""
     key, [expires_ms], value = _unpack_with(_INDEX, command)
     if not 0 < expires_ms <= MAX_INTEGER:
         raise CorruptCommand("the time is out of range")
@@ -187,19 +192,19 @@ def unpack_append(command: bytes) -> tuple[bytes, bytes, int]:
 
 
 def pack_limit(max_bytes: int) -> bytes:
-    """Return a command that sets the limit of the state. 0 is no limit."""
+    """Encode a command that sets the state's size limit. 0 means no limit."""
     return bytes([Op.LIMIT]) + _INDEX.pack(max_bytes)
 
 
 def unpack_limit(command: bytes) -> int:
-    """Return the limit of the state, or that of the steps."""
+    """Decode the number in a LIMIT or MAX_STEPS command."""
     if len(command) != 1 + _INDEX.size:
         raise CorruptCommand("a limit has 8 bytes")
     return int.from_bytes(command[1:])
 
 
 def pack_max_steps(steps: int) -> bytes:
-    """Return a command that sets the work of each later script or transaction. `unpack_limit` reads it."""
+    """Encode a command that sets the step limit for later scripts and transactions. `unpack_limit` decodes it."""
     return bytes([Op.MAX_STEPS]) + _INDEX.pack(steps)
 
 
@@ -224,10 +229,10 @@ _WATCHED, _COMMAND, _QUERY = b"!", b"c", b"q"
 
 def pack_transaction(watched: Mapping[bytes, int], requests: Sequence[tuple[bool, bytes]]) -> bytes:
     """
-    Return a command that carries out `requests` if no watched key has changed.
+    Encode a command that executes `requests` unless a watched key has changed.
 
-    :param watched: the keys, and the result of the WATCH command of each.
-    :param requests: pairs of whether it is a command, and the command or query.
+    :param watched: maps each watched key to the result of its WATCH command, which is a log index.
+    :param requests: pairs of (is_command, encoded command or query).
     """
     conditions = [_WATCHED + _INDEX.pack(index) + key for key, index in watched.items()]
     return pack_fields(

@@ -1,8 +1,8 @@
 """
-Commands about the time when a key ends, and the options of SET. Results and errors are those of Redis.
+The commands for key expiry, and the options of SET. Results and errors match Redis.
 
-Times in commands are in s or ms, from now or since 1970. Deadlines are in the cluster's own time, see `Clock`. So a
-time of day is translated once, when the command is carried out.
+Commands give times in seconds or milliseconds, either from now or since 1970. Deadlines are stored in the cluster's own
+time; see `Clock`. So an absolute time is converted once, when the command is executed.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ _UNITS: dict[bytes, tuple[int, bool]] = {
     b"EXAT": (1000, True),
     b"PXAT": (1, True),
 }
-"""How many ms, and whether the time is one of day."""
+"""For each expiry option: the milliseconds per unit, and whether the time is an absolute Unix time."""
 
 
 def _invalid_time(name: str) -> CallRefused:
@@ -29,7 +29,7 @@ def _invalid_time(name: str) -> CallRefused:
 
 def _end_of(keys: Keyspace, amount: int, unit: bytes, name: str) -> int:
     """
-    Return when a key ends, as `Keyspace.set_end` takes it.
+    Convert an expiry argument to a deadline for `Keyspace.set_end`. `name` is the command, for the error reply.
 
     :raises CallRefused: the number is too large.
     """
@@ -42,9 +42,9 @@ def _end_of(keys: Keyspace, amount: int, unit: bytes, name: str) -> int:
 
 def _positive_end_of(keys: Keyspace, text: bytes, unit: bytes, name: str) -> int:
     """
-    Return when a key ends that gets its time with its value.
+    Parse the expiry argument of a command such as SET or SETEX, and convert it to a deadline.
 
-    :raises CallRefused: the time isn't a positive integer, or too large.
+    :raises CallRefused: the time isn't a positive integer, or is too large.
     """
     amount = integer(text)
     if amount <= 0:
@@ -58,11 +58,11 @@ def _positive_end_of(keys: Keyspace, text: bytes, unit: bytes, name: str) -> int
 @attrs.frozen
 class SetOptions:
     """
-    The options of SET or GETEX.
+    The parsed options of SET or GETEX.
 
-    :ivar condition: `NX`, `XX`, `IFEQ`, `IFNE`, or nothing. `other` is the value after IFEQ or IFNE.
-    :ivar unit: `EX`, `PX`, `EXAT`, `PXAT`, `KEEPTTL`, `PERSIST`, or nothing. `amount` is the number after it.
-    :ivar returns_old: whether there is the option GET.
+    :ivar condition: `NX`, `XX`, `IFEQ`, `IFNE`, or empty. `other` is the value after IFEQ or IFNE.
+    :ivar unit: `EX`, `PX`, `EXAT`, `PXAT`, `KEEPTTL`, `PERSIST`, or empty. `amount` is the number after it.
+    :ivar returns_old: whether the GET option was given.
     """
 
     condition: bytes = b""
@@ -78,9 +78,9 @@ _GETEX_WORDS = frozenset((b"PERSIST", *_UNITS))
 
 def parse_options(options: Sequence[bytes], known: frozenset[bytes] = _SET_WORDS) -> SetOptions:
     """
-    Return the options of SET, from the arguments after the value.
+    Parse the options of SET or GETEX. `known` is the set of options that the command accepts.
 
-    :raises CallRefused: one of them is unknown, lacks its argument or contradicts another one.
+    :raises CallRefused: an option is unknown, is missing its argument, or conflicts with another option.
     """
     condition = other = unit = amount = b""
     returns_old = False
@@ -156,11 +156,15 @@ def _getex(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     return value
 
 
-# -- EXPIRE and its kin
+# -- EXPIRE and related commands
 
 
 def _check_conditions(options: Sequence[bytes]) -> set[bytes]:
-    """:raises CallRefused: an option is unknown or contradicts another one."""
+    """
+    Validate the NX, XX, GT and LT options of EXPIRE, and return them in upper case.
+
+    :raises CallRefused: an option is unknown, or conflicts with another option.
+    """
     names = set()
     for option in options:
         if option.upper() not in (b"NX", b"XX", b"GT", b"LT"):
@@ -175,7 +179,7 @@ def _check_conditions(options: Sequence[bytes]) -> set[bytes]:
 
 
 def _expire(name: str, unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], object]:
-    """EXPIRE key time [NX | XX | GT | LT]. A key without a deadline counts as one that ends after all others."""
+    """Build the handler for EXPIRE key time [NX | XX | GT | LT] or a variant. No deadline counts as an infinite TTL."""
 
     def expire(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         key, amount, *options = arguments
@@ -209,7 +213,11 @@ def _persist(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _remaining(unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], object]:
-    """TTL, PTTL, EXPIRETIME and PEXPIRETIME: -2 if there is no key, -1 if it never ends. Seconds are rounded."""
+    """
+    Build the handler for TTL, PTTL, EXPIRETIME or PEXPIRETIME.
+
+    It returns -2 if the key doesn't exist, and -1 if the key never expires. Seconds are rounded.
+    """
     scale, is_time_of_day = _UNITS[unit]
 
     def remaining(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -240,7 +248,7 @@ CALLS = (
 
 SETEX = Call("setex", 4, Access.WRITE, _setex("setex", b"EX"), grows=True)
 PSETEX = Call("psetex", 4, Access.WRITE, _setex("psetex", b"PX"), grows=True)
-"""These two are only for wrong times and very long ones. `Op.SET_EXPIRING` is quicker."""
+"""SETEX and PSETEX use these calls only for invalid or very long TTLs, and otherwise the faster `Op.SET_EXPIRING`."""
 
 SET_WITH_OPTIONS = Call("set if", -4, Access.WRITE, _set_with_options, grows=True)
 """SET with options that `Op.SET_WITH` doesn't have. Clients can't send this name."""

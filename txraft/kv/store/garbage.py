@@ -1,4 +1,4 @@
-"""Frees large values in slices. Freeing a million keys or members at once takes longer than a heartbeat."""
+"""Frees large values in slices, because freeing a million keys or members at once would delay a heartbeat."""
 
 from __future__ import annotations
 
@@ -11,14 +11,18 @@ SLICE_ITEMS = 1000
 """How many keys or members are freed in one step. A smaller collection is freed at once."""
 
 _ITEM_BYTES = 32
-"""Less than a key or member counts, divided by the number of dicts and lists that hold it."""
+"""
+A lower bound on the accounted size of a key or member, divided by the number of dicts and lists that hold it.
+
+It converts the state's growth in bytes into a number of items to free.
+"""
 
 
 class Garbage:
     """
-    Dicts and lists that the state no longer uses. `free` empties them, so nobody else may use them.
+    A queue of dicts and lists that the state no longer uses. `free` empties them, so nothing else may use them.
 
-    :ivar images: the images of snapshots that are being written. They share collections with the state.
+    :ivar images: the images of the snapshots that are being written. They share collections with the state.
     """
 
     def __init__(self) -> None:
@@ -35,22 +39,28 @@ class Garbage:
 
     def add(self, parts: list[Any], before_bytes: int, used_bytes: int) -> None:
         """
-        Take dicts and lists. The state had `before_bytes` with them, and has `used_bytes` now.
+        Queue deleted containers to be freed incrementally.
 
-        This first catches up with the state's growth. One entry may copy and delete a large value again and again.
+        `before_bytes` and `used_bytes` are the state's size before and after the deletion. This first frees enough
+        older garbage to match the state's growth, because a single entry may copy and delete a large value repeatedly.
         """
         self.free(before_bytes, 0)
         self._parts += filter(None, parts)
         self._used_bytes = used_bytes
 
     def parts_of(self, value: object) -> list[Any]:
-        """Return what to `add` for a value that was removed. It is empty if the value is simply forgotten."""
+        """
+        Return the containers to pass to `add` for a removed value.
+
+        The list is empty if the reference should simply be dropped, because the value is small or an image may share
+        it.
+        """
         if isinstance(value, Collection) and len(value) > SLICE_ITEMS and not self.images:
             return value.parts()
         return []
 
     def free(self, used_bytes: int, at_least: int = SLICE_ITEMS) -> None:
-        """Free some items: more than the state has gained since the last call, so that garbage can't pile up."""
+        """Free a slice of items, at least as many as the state gained since the last call, so garbage can't pile up."""
         left = max(at_least, (used_bytes - self._used_bytes) // _ITEM_BYTES)
         self._used_bytes = used_bytes
         while left > 0 and self._parts:
@@ -61,7 +71,8 @@ class Garbage:
                     value = part.popitem()[1]
                     left -= 1
                     if type(value) is not bytes and isinstance(value, Collection):
-                        # A value of a state that was replaced.
+                        # This dict was a whole keyspace that has been replaced, and the value is one of its
+                        # collections.
                         parts = self.parts_of(value)
                         nested += parts
                         left -= 0 if parts else len(value)

@@ -8,14 +8,18 @@ from functools import lru_cache
 from typing import NamedTuple
 
 MAX_PATTERN_BYTES = 1024
-"""The longest pattern."""
+"""The maximum length of a glob pattern."""
 
 _SHORT_BYTES = 64
-"""Up to this length, a regular expression is quicker. Its worst case is the length of the pattern for each byte."""
+"""
+Patterns up to this length use a regular expression, which is faster for them.
+
+Its worst-case cost per byte of the key is proportional to the pattern's length.
+"""
 
 
 class _Class(NamedTuple):
-    """Matches one byte: one in `ranges`, which are pairs of the first and the last, or with `is_negated` any other."""
+    """A character class that matches one byte within the inclusive `ranges`, or outside them if `is_negated`."""
 
     ranges: tuple[tuple[int, int], ...]
     is_negated: bool = False
@@ -41,7 +45,7 @@ def _everything(key: bytes) -> bool:
 
 
 def _expression(segments: list[list[_Class]]) -> Callable[[bytes], object]:
-    """Return a regular expression's test. Its search for the bytes between two stars never goes back."""
+    """Compile a pattern to a regular expression, and return its matcher. Segments between stars never backtrack."""
     first, *others = (b"".join(map(_written, segment)) for segment in segments)
     if not others:
         return re.compile(first, re.DOTALL).fullmatch
@@ -57,7 +61,11 @@ def _written(one: _Class) -> bytes:
 
 
 def _automaton(segments: list[list[_Class]]) -> Callable[[bytes], object]:
-    """Return a test that reads each byte once (shift-and). Bit n of its state says that n classes have matched."""
+    """
+    Compile a pattern to a shift-and matcher, which reads each byte of the key once.
+
+    Bit n of its state means that the first n character classes have matched.
+    """
     masks, negated, stars, bit = [0] * 256, 0, 0, 1
     for number, segment in enumerate(segments):
         stars |= bit if number else 0
@@ -80,7 +88,7 @@ def _automaton(segments: list[list[_Class]]) -> Callable[[bytes], object]:
 
 
 def _segments(pattern: bytes) -> list[list[_Class]]:
-    """Return each part between two stars. There is at least one, and it may be empty."""
+    """Split a pattern at its stars into lists of character classes. There is at least one, possibly empty, list."""
     segments: list[list[_Class]] = [[]]
     position, stop = 0, len(pattern)
     while position < stop:
@@ -102,7 +110,7 @@ def _segments(pattern: bytes) -> list[list[_Class]]:
 
 
 def _byte_class(pattern: bytes, position: int) -> tuple[_Class, int]:
-    """Return the class after a `[`, and the position after the class."""
+    """Parse the character class at `position`, just after a `[`. Return the class and the position after it."""
     is_negated = pattern[position : position + 1] == b"^"
     position += is_negated
     ranges = []

@@ -1,20 +1,20 @@
 """
 Runs the Lua scripts of one entry or query. Every server must get the same result, whatever a script does.
 
-**The same everywhere.** An entry behaves as in a Lua state of its own, so nothing of earlier entries matters, see
-`txraft.kv.store.reuse`. A script sees no clock and no address, and runs in the locale "C". `lua/order.lua` gives tables
-the same order on all servers.
+**Determinism.** Each entry behaves as if it had a fresh Lua state, so earlier entries have no effect on it; see
+`txraft.kv.store.reuse`. A script sees no clock and no memory address, and runs in the "C" locale. `lua/order.lua` gives
+tables the same iteration order on all servers.
 
-**Limits.** Scripts spend the `Budget` of their entry. Lua's hook counts instructions, `txraft.kv.store.metering` shows
-it the operators that take long, and `lua/library.lua` has a price for each C function. Only patterns need more, see
+**Limits.** Scripts spend their entry's `Budget`. Lua's hook counts instructions, `txraft.kv.store.metering` makes slow
+operators visible to it, and `lua/library.lua` assigns a cost to each C function. Only patterns need more than that; see
 `lua/patterns.lua`.
 
-**Isolation.** The script's globals are a table of their own. Python's functions are only upvalues of the library. There
+**Isolation.** A script's globals are a separate table. Python's functions are only upvalues of the library, and there
 is no `debug`, `getfenv` or `coroutine` with which to reach them.
 
-**Known vulnerabilities.** The Lua 5.1 of lupa lacks the fixes that Redis has made to its own:
+**Known vulnerabilities.** The Lua 5.1 in lupa doesn't have the fixes that Redis has made to its own copy:
 
-| advisory or fix of Redis | concerns | here |
+| advisory or Redis fix | concerns | here |
 |---|---|---|
 | CVE-2025-46817 | an overflow in `unpack` | The range is checked first. |
 | CVE-2014-5461 | a stack overflow with many parameters and `...` | Such a function gets nil for missing arguments. |
@@ -64,19 +64,19 @@ from txraft.kv.store.values import (
 )
 
 MAX_QUERY_S = 2
-"""The processor time after which a query is stopped, whatever it has spent. Queries needn't be the same everywhere."""
+"""The CPU time limit for a script that runs as a query, regardless of its budget. Queries needn't be deterministic."""
 
 TIME_LIMIT = b"the limit of %d s for a script that only reads" % MAX_QUERY_S
 _SIMILAR = b", mostly for long strings that differ in only a few bytes, which Lua 5.1 can't tell apart quickly"
 
 _MAX_STATE_BYTES = 3 * MAX_MEMORY
-"""Scripts are stopped before. This is for garbage, and for a single large string."""
+"""Lua's hard allocation limit. Scripts normally stop earlier; this bounds garbage and a single large string."""
 
 _PIECE = 2000
-"""How many tokens cross the border at a time. Lua's stack takes at most 8,000 values from a C function."""
+"""How many tokens pass between Python and Lua per call. Lua's stack takes at most 8,000 values from a C function."""
 
 _FUNCTIONS = ("execute", "meter", "next_piece", "note", "permits", "sha1hex", "take_piece", "get_source")
-"""The methods of `_Host` that `lua/start.lua` takes, in its order."""
+"""The names of the `_Host` methods that are passed to `lua/start.lua`, in the order that it expects."""
 
 _SCRIPT_WORK = 4000
 _CALL_WORK = 100
@@ -85,13 +85,13 @@ _NOTE_WORK = 100
 
 
 class Commands(Protocol):
-    """What a script may ask of the store."""
+    """The interface through which a script calls Redis commands."""
 
     def execute(self, arguments: Sequence[bytes]) -> object:
         """
-        Return the result of a command.
+        Execute a command for `redis.call`, and return its result.
 
-        :raises OverBudget: the budget doesn't suffice.
+        :raises OverBudget: the remaining budget is insufficient.
         """
 
     def permits(self, arguments: Sequence[bytes]) -> object:
@@ -99,7 +99,7 @@ class Commands(Protocol):
 
 
 class Interpreter:
-    """One state of Lua, for the scripts that spend `budget`. They must not run after one has reached a limit."""
+    """A Lua state that runs scripts and charges them to `budget`. No script may run after a limit has been reached."""
 
     def __init__(self, budget: Budget) -> None:
         self._host = host = _Host(budget)
@@ -111,9 +111,9 @@ class Interpreter:
 
     def check(self, name: bytes, source: bytes) -> Refused | None:
         """
-        Return the error if `source` isn't valid Lua. `name` is the script's SHA.
+        Compile a script without running it. Return the error if it isn't valid Lua. `name` is the script's SHA.
 
-        :raises OverBudget: the budget doesn't suffice.
+        :raises OverBudget: the remaining budget is insufficient.
         """
         return self._start(name, source, must_execute=False)
 
@@ -142,13 +142,13 @@ class Interpreter:
                 max_s = MAX_QUERY_S if budget.is_query else None
                 budget.work, problem = self._run(budget.work, max_s, name, must_execute)
         except lupa().LuaError as error:
-            # The script's own errors are results.
+            # Errors raised by the script itself are returned as results, so this means that it has reached a limit.
             budget.reached = self._limit_of(error)
             raise OverBudget(budget.reached) from None
         return Refused(b"ERR Error compiling script (new function): " + printable(problem)) if problem else None
 
     def _limit_of(self, error: Exception) -> bytes:
-        """Return the name of the limit at which Lua has raised `error`."""
+        """Return the description of the limit that made Lua raise `error`. Re-raise any unexpected Python exception."""
         if self._host.failure is not None:
             raise self._host.failure
         reason = str(error).partition("\n")[0]
@@ -167,12 +167,12 @@ def _code_of(name: bytes) -> bytes:
 
 class _Strings:
     """
-    Counts what long strings cost Lua.
+    Computes the cost of interning long strings in Lua.
 
-    Lua 5.1 keeps each string once, in a hash table. But it hashes only up to 32 bytes of a string, at equal distances.
-    So it must compare a new string with all that have the same bytes at these places.
+    Lua 5.1 stores each distinct string once, in a hash table, but hashes only up to 32 evenly spaced bytes of it. So it
+    has to compare a new string with all strings that have the same bytes at those positions.
 
-    :ivar work: the cost of all comparisons up to now.
+    :ivar work: the cost of all comparisons so far, in steps.
     """
 
     def __init__(self) -> None:
@@ -180,7 +180,7 @@ class _Strings:
         self.work = 0
 
     def charge(self, text: bytes) -> int:
-        """Return the cost of giving Lua a string of at least 32 bytes."""
+        """Record a string of at least 32 bytes, and return the cost in steps of passing it to Lua."""
         length = len(text)
         step = (length >> 5) + 1
         similar = self._checksums.setdefault((length, text[: step - 2 : -step]), set())
@@ -192,16 +192,16 @@ class _Strings:
 
 class _Host:
     """
-    The functions that Lua calls. Each returns a tuple of values for Lua.
+    The Python functions that Lua calls. Each returns a tuple of values for Lua.
 
-    :ivar failure: an unexpected exception in one of them. The script is stopped, so that `pcall` can't hide it.
+    :ivar failure: an unexpected exception in one of the functions. It stops the script, so that `pcall` can't hide it.
     """
 
     def __init__(self, budget: Budget) -> None:
         self.begin(budget)
 
     def begin(self, budget: Budget) -> None:
-        """Forget all earlier scripts."""
+        """Discard all state from earlier scripts, and start charging to `budget`."""
         self.budget = budget
         self.commands: Any = None
         self.source = b""
@@ -211,7 +211,7 @@ class _Host:
         self.failure: Exception | None = None
 
     def for_lua(self, function: Callable[..., tuple[object, ...]]) -> Callable[..., object]:
-        """Return `function` as `ask` in `lua/limits.lua` calls it."""
+        """Wrap `function` for `ask` in `lua/limits.lua`, which passes the remaining steps and expects them back."""
 
         def call(work: float, *arguments: Any) -> object:
             budget = self.budget
@@ -252,7 +252,12 @@ class _Host:
         return self._reply(self.commands.permits(arguments or self.take_tokens()), protocol)
 
     def _reply(self, result: object, protocol: int) -> tuple[object, ...]:
-        """Return a simple value; or the text and kind of a status or error; or True, and offer the tokens."""
+        """
+        Convert a command's result to return values for Lua.
+
+        An integer or string is returned directly, and OK as its text and kind. For anything else, return True, and let
+        Lua fetch the result as tokens.
+        """
         if type(result) is int:
             return (float(result),)
         if result is True:
@@ -269,7 +274,7 @@ class _Host:
         self._offered = iter(tokens)
 
     def next_piece(self) -> tuple[object, ...]:
-        """Return the length of the long strings in the next piece, and its tokens."""
+        """Return the next chunk of the offered tokens, preceded by the total length of its long strings."""
         piece = tuple(islice(self._offered, _PIECE))
         return self._pay_for(piece), *piece
 
@@ -295,7 +300,7 @@ class _Host:
 
 
 def _tokens_of(value: object, protocol: int) -> Iterator[object]:
-    """Generate a result as `lua/redis.lua` reads it. `protocol` is that of `redis.setresp`."""
+    """Serialize a result to the tokens that `lua/redis.lua` reads. `protocol` is the version set by `redis.setresp`."""
     if isinstance(value, bytes):
         yield value
     elif value is None:
@@ -320,7 +325,7 @@ def _tokens_of(value: object, protocol: int) -> Iterator[object]:
 
 
 def _elements_of(value: object, protocol: int) -> tuple[bytes, int, Iterator[object]]:
-    """Return the kind of a result that has elements, their number as Lua gets it, and the elements."""
+    """Return an aggregate result's kind (array, map or set), its element count for Lua, and its elements."""
     if isinstance(value, dict):
         flat = chain.from_iterable(value.items())
         return (b"array", 2 * len(value), flat) if protocol == 2 else (b"map", len(value), flat)
@@ -331,14 +336,14 @@ def _elements_of(value: object, protocol: int) -> tuple[bytes, int, Iterator[obj
 
 
 def _result_of(tokens: Iterator[Any]) -> object:
-    """Return the value that begins with the next token."""
+    """Deserialize the next value of a script's result from the tokens that Lua has sent."""
     token = next(tokens)
     if type(token) is bytes:
         return token
     if token is False:
         return None
     if token is not True:
-        # Other numbers have no integer. This is what the processors of Redis's servers make of them.
+        # A number out of range becomes `MIN_INTEGER`, as it does on the CPUs that Redis servers run on.
         return int(token) if MIN_INTEGER <= token <= MAX_INTEGER else MIN_INTEGER
     kind, content = next(tokens), next(tokens)
     if kind == b"verbatim":

@@ -1,4 +1,4 @@
-"""What `interpreter` and `sandbox` share: states of Lua, the files in `lua/`, and the locale."""
+"""Helpers shared by `interpreter` and `sandbox`: creating Lua states, loading `lua/` files, and setting the locale."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from importlib.resources import files
 from typing import Any
 
 NO_MEMORY = "not enough memory"
-"""The text of Lua's error."""
+"""The text of Lua's out-of-memory error."""
 
 
 def sha1_hex(text: bytes) -> bytes:
@@ -19,7 +19,7 @@ def sha1_hex(text: bytes) -> bytes:
 
 
 def lupa() -> Any:
-    """Return the module of Lua. Only servers whose clients use scripts need the memory for it."""
+    """Import and return lupa's Lua 5.1 module. The import is lazy, to save memory on servers that run no scripts."""
     from lupa import lua51
 
     return lua51
@@ -42,13 +42,13 @@ def _no_attributes(target: object, name: object, is_setting: bool) -> object:
 
 
 def load(state: Any, name: str, shown_name: bytes) -> Any:
-    """Return `lua/NAME.lua` as a function of `state`."""
+    """Load `lua/NAME.lua` into the Lua `state`, and return it as a function. Its errors start with `shown_name`."""
     return state.execute(_source("load"), compiled(name, shown_name))
 
 
 @cache
 def compiled(name: str, shown_name: bytes) -> bytes:
-    """Return the bytecode of `lua/NAME.lua`, whose errors begin with `shown_name`. Compiling is slower than loading."""
+    """Return the bytecode of `lua/NAME.lua`, cached because compiling is slow. Its errors start with `shown_name`."""
     lua = new_state(0).globals()
     code: bytes = lua[b"string"][b"dump"](lua[b"loadstring"](_source(name), b"=" + shown_name))
     return code
@@ -61,15 +61,15 @@ def _source(name: str) -> bytes:
 
 def check_machine_memory(state: Any, max_bytes: int) -> None:
     """
-    Check that an allocation of Lua has failed because of `max_bytes`, and so has failed on all servers.
+    Check that a Lua allocation failed because of the `max_bytes` limit, and has therefore failed on all servers.
 
-    :raises MemoryError: this host lacks memory. Other servers may have executed the script.
+    :raises MemoryError: this host is out of memory. Other servers may have executed the script.
     """
     bytearray(max(max_bytes - state.get_memory_used(total=True), 0))
 
 
 class CLocale:
-    """Uses the locale "C" in this thread. Lua would read and write numbers in that of the process, for example."""
+    """A context manager that selects the "C" locale in this thread, so that Lua's number format, for one, is fixed."""
 
     def __enter__(self) -> None:
         self._use, plain = _locales()
@@ -82,9 +82,9 @@ class CLocale:
 @cache
 def _locales() -> tuple[Callable[[Any], Any], Any]:
     """
-    Return C's function `uselocale`, and the locale "C" for it.
+    Return the C function `uselocale`, and a handle for the "C" locale to pass to it.
 
-    `locale.setlocale` would also change the locale of the program's other threads, which run while a script does.
+    `locale.setlocale` would also change the locale of the program's other threads, which keep running during a script.
     """
     import ctypes
 
@@ -93,7 +93,7 @@ def _locales() -> tuple[Callable[[Any], Any], Any]:
     libc.uselocale.argtypes = [ctypes.c_void_p]
     libc.newlocale.restype = libc.uselocale.restype = ctypes.c_void_p
     mask = 1 << locale.LC_CTYPE | 1 << locale.LC_COLLATE | 1 << locale.LC_NUMERIC
-    # On BSD and macOS, LC_ALL is 0, and the bits of the others begin with that of 1.
+    # On BSD and macOS, LC_ALL is 0, and the mask's lowest bit stands for category 1.
     plain = libc.newlocale(mask if locale.LC_ALL else mask >> 1, b"C", None)
     assert plain, "every system has the locale C"
     return libc.uselocale, plain

@@ -1,7 +1,7 @@
 """
-The key-value state machine: it applies the commands and answers the queries that `entries` describes.
+The key-value state machine. It applies the commands and answers the queries that `entries` encodes.
 
-**Results.** The type of a result says what the client gets:
+**Results.** The type of a result determines the client's reply:
 
 | result | reply |
 |---|---|
@@ -9,14 +9,14 @@ The key-value state machine: it applies the commands and answers the queries tha
 | None | null: there is no such key, or the condition of SET wasn't met |
 | int, float, bytes | the value |
 | list, dict, `SetResult`, `PairsResult` | several values |
-| `Status` | a word, such as the type of a key |
+| `Status` | a simple string, such as the type of a key |
 | `Refused` | an error |
 | `Aborted` | null: a watched key has changed |
 | generator | runs in slices, and returns the result |
 
-A query that has to look at many keys or members returns a generator instead of its result. Each step takes about a
-millisecond, so that heartbeats can be sent between two steps. The result belongs to the moment of the query, whatever
-is written meanwhile.
+A query that has to examine many keys or members returns a generator instead of its result. Each step takes about a
+millisecond, so that heartbeats can be sent between steps. The result reflects the state at the time of the query,
+regardless of writes between the steps.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ _LAST_OPS = {1: LAST_OP_OF_VERSION_1, 2: Op.SET_EXPIRING, 3: Op.LIMIT, 4: max(Op
 
 
 def _matching(keys: Sequence[bytes], pattern: bytes, deadlines: Mapping[bytes, int], now_ms: int) -> Steps:
-    """Return the keys that match `pattern` and haven't ended."""
+    """Find the unexpired keys that match `pattern`, as a generator that works in slices and returns the list."""
     found = yield from matching(keys, glob_matcher(pattern))
     return [key for key in found if deadlines.get(key, now_ms + 1) > now_ms] if deadlines else found
 
@@ -118,14 +118,14 @@ CALLS: dict[bytes, Call] = {
 
 _SHORT_BYTES = 4096
 _SETS_FROM, _SETS_BELOW = bytes([Op.SET, 0, 0, 0]), bytes([Op.SET, 0, 0, 1])
-"""Between these are the SETs whose key has at most 255 bytes. To compare is quicker than to unpack."""
+"""SET commands with a key of at most 255 bytes sort between these two values. Comparing is faster than unpacking."""
 _NO_LIMIT = 2**64
 
 _GROWING = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_MANY, Op.INCREMENT, Op.APPEND, Op.SET_EXPIRING))
 
 
 def _grows(command: bytes) -> bool:
-    """Return whether a command may add data, or a transaction has one that may. A script is judged as it runs."""
+    """Return whether a command, or any command in a transaction, may add data. Scripts are checked as they run."""
     if command[:1] != bytes([Op.TRANSACTION]):
         return _is_growing(command)
     return any(_is_growing(data) for is_command, data in unpack_transaction(command)[1] if is_command)
@@ -136,7 +136,7 @@ def _is_growing(command: bytes) -> bool:
 
 
 def _name_of(request: bytes) -> bytes:
-    """Return the name of a `CALL`, or of the command APPEND. For other requests, it is empty. Cost: constant."""
+    """Return the command name of an encoded `CALL` or APPEND in constant time, or b"" for other requests."""
     kind = request[0] if request else None
     if kind == Op.CALL:
         return request[5 : 5 + int.from_bytes(request[1:5])]
@@ -144,7 +144,7 @@ def _name_of(request: bytes) -> bytes:
 
 
 def _keys_in(query: bytes) -> Iterable[bytes | None]:
-    """Return the keys that a query names, and perhaps other arguments. None stands for all keys."""
+    """Return the keys that an encoded query may read, possibly mixed with other arguments. None means all keys."""
     match query[0]:
         case Query.GET | Query.LENGTH | Query.TYPE:
             return [query[1:]]
@@ -161,20 +161,29 @@ _SETS = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_EXPIRING))
 
 _QUICK = _SETS | {Op.DELETE, Op.INCREMENT}
 _QUICK_COMMANDS, _QUICK_STATE_BYTES = 16, 32 << 20
-"""A larger batch hides the cost of the notice of its commit. A state of this size has at most 220,000 keys."""
+"""
+The largest batch and state for which `are_quick` can be true.
+
+In a larger batch, the cost of the commit notice is insignificant. A state of this size has at most 220,000 keys.
+"""
 
 _FEW_KEYS, _LARGE_BYTES, _STEP_BYTES = 20_000, 16 << 10, 1 << 20
-"""A snapshot needs no fork with at most so many strings, of at least this size on average, and of at most this size."""
+"""
+The thresholds for taking a snapshot without a fork.
+
+The state must have at most `_FEW_KEYS` strings, with an average size of at least `_LARGE_BYTES`, and none larger than
+`_STEP_BYTES`.
+"""
 
 
 @implementer(IStateMachine, ITimedStateMachine, ILeveledMachine, ISnapshotImage, IPreparedRestore, IComparedMachine)
 class KeyValueMachine(Keyspace, MachineExtras):
     """
-    All keys and values, and the commands and queries on them.
+    The key-value state machine: all keys and values, and the commands and queries on them.
 
-    :ivar applied_index: the index of the last entry with a command, or at which a key has ended; 0 before the first.
-    :ivar lacks_entry: set this if no entry can be written. Until the next one, queries go by this server's clock.
-    :ivar on_restored: called when a snapshot has replaced the state. `notify` isn't told of the changes in it.
+    :ivar applied_index: the index of the last entry with a command, or at which a key expired; 0 before the first.
+    :ivar lacks_entry: set this if no entry can be written. Queries then use this server's clock until the next entry.
+    :ivar on_restored: called after a snapshot has replaced the state. `notify` isn't called for those changes.
     """
 
     _chosen_way: SnapshotWay | None = None
@@ -183,14 +192,14 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     def __init__(self) -> None:
         super().__init__()
-        # The server must go on calling `apply` if a subclass has its own.
+        # If a subclass overrides `apply`, the server must keep calling that instead of `apply_until`.
         if type(self).apply is KeyValueMachine.apply:
             alsoProvides(self, ISlicedMachine)
         self.applied_index = 0
-        # The commands of the active version.
+        # The command handlers of the active version, by opcode.
         self._appliers: dict[int, Callable[[KeyValueMachine, bytes], object]] = {}
         self._use_version(1)
-        # The first index of the present batch, and its results up to now. They tell the index of the present command.
+        # The current batch's first index and its results so far, from which the current command's index is computed.
         self._batch: tuple[int, list[object]] = (0, [])
         self._order = ScanOrder()
         self.lacks_entry = False
@@ -206,12 +215,16 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     @property
     def version_in_force(self) -> int:
-        """See `IVersionedMachine`. Logs of earlier txraft have commands of version 1, and no upgrade."""
+        """
+        The active version, or 0 until something has been applied. See `IVersionedMachine`.
+
+        Logs from earlier releases have version 1 commands, and no upgrade entry.
+        """
         return self.version if self.applied_index else 0
 
     @property
     def txraft_level(self) -> int:
-        """The level that all members have shown by activating the newest version; 0 before that."""
+        """The feature level that all members must have if the newest version is active, or 0 until it is active."""
         return LEVEL if self.version == VERSION else 0
 
     @property
@@ -219,14 +232,19 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return None if self.version == VERSION else bytes([Op.UPGRADE, VERSION])
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
-        """See `ILeveledMachine`. A new cluster doesn't wait, so it begins with version 3 if a member may run 0.3."""
+        """
+        Return the next upgrade command to propose, or None. See `ILeveledMachine`.
+
+        A new cluster doesn't wait for its members' levels, so it starts with version 3 if a member might run release
+        0.3.
+        """
         if not with_version:
             return None
         return self.upgrade if self.version_in_force or level >= LEVEL else bytes([Op.UPGRADE, 3])
 
     def _upgrade(self, command: bytes) -> object:
         """
-        Activate a version.
+        Apply an UPGRADE command, which activates a version of the machine.
 
         :raises WrongVersion: this server doesn't know that version.
         """
@@ -253,7 +271,12 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return self.notify is None
 
     def are_quick(self, commands: Sequence[bytes]) -> bool:
-        """See `MachineExtras`. A subclass may do anything, and a large dict pauses the server when it doubles."""
+        """
+        Return whether these commands are sure to be applied quickly. See `MachineExtras`.
+
+        This is false for a subclass, which may do anything, and for a large state, whose dict pauses the server when it
+        doubles in size.
+        """
         if len(commands) > _QUICK_COMMANDS or self.used_bytes > _QUICK_STATE_BYTES or type(self) is not KeyValueMachine:
             return False
         return all(0 < len(command) <= _SHORT_BYTES and command[0] in _QUICK for command in commands)
@@ -268,7 +291,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         }
 
     def _use_version(self, version: int) -> None:
-        """Carry out the commands of this version, and skip later ones, as servers that don't know them do."""
+        """Enable the commands of `version`. Newer commands are skipped, as they are by servers that don't know them."""
         self.version = version
         last = _LAST_OPS[version]
         self._appliers = {op: apply for op, apply in self._COMMANDS.items() if op <= last or op == Op.UPGRADE}
@@ -284,7 +307,11 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return clock.began_elapsed_ms + clock.now_ms + max(wait_ms, 1)
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
-        """See `ITimedStateMachine`. Version 1 doesn't know the time, and its snapshots don't have it."""
+        """
+        Advance the clock, and remove expired keys. See `ITimedStateMachine`.
+
+        This does nothing in version 1, which has no clock, and whose snapshots don't store one.
+        """
         if self.version == 1:
             return
         self._clock.tell(time_ms, elapsed_ms)
@@ -294,21 +321,25 @@ class KeyValueMachine(Keyspace, MachineExtras):
                 self.notify(b"expired", key)
             if self._watched:
                 self._watched.pop(key, None)
-            # Else SCAN would use an old list of keys, and its pages would differ between servers.
+            # Otherwise SCAN would use a stale list of keys, and its pages would differ between servers.
             self.applied_index = index
         self._see_time()
 
     def _see_time(self, by_own_clock: bool = False) -> None:
-        """Set `now_ms`. A command must see the time of the log, which is the same on every server."""
+        """
+        Update `now_ms` from the log's clock or, for queries, from this server's own clock.
+
+        Commands must see the log's time, because it is the same on every server.
+        """
         self.lacks_entry = by_own_clock
         self.now_ms = self.present_ms() if by_own_clock else self._clock.now_ms
         self._has_ended = bool(self.deadlines) and self.deadlines.has_ended(self.now_ms)
 
     def meets_due_key(self, queries: Iterable[bytes]) -> bool:
         """
-        Return whether one of the queries may see a key that is due by this server's clock, but not yet by the log.
+        Return whether a query may read a key that has expired by this server's clock, but not yet by the log's.
 
-        Its caller should have an entry applied first. A script, and a query such as KEYS, may see any key.
+        If so, the caller should get an entry applied first. Scripts and queries such as KEYS may read any key.
         """
         present_ms, deadlines = self.present_ms(), self.deadlines
         if self.lacks_entry or not deadlines.has_ended(present_ms):
@@ -322,7 +353,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return False
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> list[object]:
-        """See `IStateMachine`. Bytes that aren't a command give `CORRUPT`, so that they can't stop the cluster."""
+        """See `IStateMachine`. An invalid command's result is `CORRUPT`, so that it can't stop the cluster."""
         return self.apply_until(first_index, commands, time_ms, bool)
 
     def apply_until(
@@ -355,9 +386,9 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     def _apply_sets(self, commands: Iterator[bytes], results: list[object]) -> bytes | None:
         """
-        Apply the next commands as long as they are short SETs of strings. Return the first other one, or None.
+        Fast path: apply consecutive short SETs of strings. Return the first other command, or None if none is left.
 
-        Each server applies each SET, so this is `_set` without the calls and without the clock.
+        Every server applies every SET, so this inlines `_set`, and skips the clock.
         """
         if self.notify is not None:
             return next(commands, None)
@@ -391,7 +422,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return command
 
     def _apply_when_full(self, command: bytes) -> object:
-        """Apply an entry while the state is above its limit. For the commands of a script, see `carry_out`."""
+        """Apply an entry while the state is above its size limit. For a script's commands, see `carry_out`."""
         if _grows(command):
             return ABORTED_OUT_OF_MEMORY if command[0] == Op.TRANSACTION else OUT_OF_MEMORY
         self.is_full = True
@@ -401,7 +432,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
             self.is_full = False
 
     def query(self, request: bytes) -> object:
-        """See `IStateMachine`. Bytes that aren't a query give `CORRUPT`."""
+        """See `IStateMachine`. An invalid query's result is `CORRUPT`."""
         self._is_in_entry = False
         if self.lacks_entry:
             self._see_time(by_own_clock=True)
@@ -501,7 +532,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return self._call(request, Access.READ)
 
     def _watch(self, command: bytes) -> object:
-        """Return the index of this entry. `pack_transaction` needs it."""
+        """Start watching the command's keys, and return this entry's index, which `pack_transaction` needs."""
         index = self._batch[0] + len(self._batch[1])
         for key in unpack_fields(command):
             self._bury(key)
@@ -512,7 +543,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return index
 
     def _bury(self, key: bytes) -> None:
-        """Remove `key` if it has ended. This is a change for clients that have watched it before."""
+        """Remove `key` if it has expired. This counts as a change for clients that were already watching it."""
         if self._has_ended and self._is_over(key):
             if self.notify is not None:
                 self.notify(b"expired", key)
@@ -546,10 +577,10 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     def _execute_all(self, requests: Sequence[tuple[bool, bytes]], budget: Budget) -> object:
         """
-        Return the results of the requests of a transaction.
+        Execute a transaction's requests within `budget`, and return their results.
 
-        The plain writes are paid for first, so all of them are executed or none. Reads and scripts share the rest of
-        the budget. Once that is spent, each gets an error instead.
+        The non-script writes are charged first, so that all of them are executed or none. Reads and scripts share the
+        rest of the budget. Once it is exhausted, each of them gets an error instead.
         """
         writes = [data for is_command, data in requests if is_command and _name_of(data) not in _SCRIPTS]
         if writes and budget.is_query:
@@ -571,7 +602,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
                 self.budget = None
 
     def _execute_within(self, budget: Budget, is_command: bool, request: bytes) -> object:
-        """Return the result of a request of a transaction. A read or script gets an error if the budget is spent."""
+        """Execute one request of a transaction. A read or script gets an error if the budget is exhausted."""
         name = _name_of(request)
         if is_command and name not in _SCRIPTS:
             return self.carry_out(True, request)
@@ -585,7 +616,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return result
 
     def fields_of(self, is_command: bool, request: bytes) -> list[bytes]:
-        """See `Keyspace`. An unreadable request fails later, and costs nothing."""
+        """See `Keyspace.fields_of`. An undecodable request gives `[b""]`, so it costs nothing here, and fails later."""
         with suppress(CorruptCommand, LookupError):
             if request[0] == Op.CALL:
                 return unpack_fields(request) or [b""]
@@ -601,7 +632,11 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return [b""]
 
     def carry_out(self, is_command: bool, request: bytes) -> object:
-        """See `Keyspace`. This is one request of a transaction or script. In Redis, too, the others are carried out."""
+        """
+        Execute one request within a transaction or script, and return its result or error.
+
+        As in Redis, an error doesn't prevent the other requests from being executed.
+        """
         try:
             if request[0] in _NOT_IN_OTHERS[is_command]:
                 return CORRUPT
@@ -647,7 +682,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return begun(self._scan_steps(*unpack_scan(request)))
 
     def _scan_steps(self, cursor: int, count: int, pattern: bytes, kind: bytes) -> Steps:
-        """Return [next cursor, keys]."""
+        """Compute one page of SCAN, as a generator that works in slices and returns [next cursor, keys]."""
         cursor = checked_cursor(cursor, self.applied_index)
         while (page := self._order.page(cursor, count)) is None:
             self._order.sort_slice(self._state, self.applied_index)
@@ -668,10 +703,11 @@ class KeyValueMachine(Keyspace, MachineExtras):
     @property
     def snapshot_way(self) -> SnapshotWay:
         """
-        See `ISnapshotImage`. Unless you set it, it is `FORK`, or `INCREMENTAL` for a state of few large strings.
+        How snapshots are written; see `ISnapshotImage`. The default is `FORK`, or `INCREMENTAL` for a few large
+        strings.
 
-        After a fork, the first write to each page of memory is a page fault. With such a state, these faults cost more
-        than the whole snapshot, and each step of `image` is short.
+        After a fork, the first write to each memory page causes a page fault. With a few large strings, these faults
+        cost more than the whole snapshot, and each step of `image` is short.
         """
         if self._chosen_way is not None:
             return self._chosen_way
@@ -686,7 +722,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         self._chosen_way = way
 
     def image(self) -> Iterator[bytes]:
-        """See `ISnapshotImage`. Cost: a copy of the dict. Collections are copied later, before they change."""
+        """See `ISnapshotImage`. This copies the dict of keys. Collections are shared, and copied on write."""
         self._images += 1
         chunks = self._chunks(self._state.copy(), self._watched.copy())
         self._garbage.images.add(chunks)
@@ -713,7 +749,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         self.max_bytes, self.max_steps = restored.max_bytes, restored.max_steps
         self._clock, self._watched = restored.clock, OrderedDict(restored.watched)
         self.scripts = restored.scripts
-        # No image has the new collections.
+        # The restored collections aren't shared with any snapshot image.
         self._images = 0
         self._order = ScanOrder()
         self._see_time()

@@ -1,19 +1,20 @@
 """
-Rewrites a script so that Lua reports the work and the keys that its count hook can't see.
+Rewrites a script so that it reports the work and the table keys that Lua's instruction count hook can't see.
 
-Some instructions of Lua take as long as a string is long. The rewritten script does the same as the original, and has
-the same line numbers. But it passes some values through the functions of `lua/limits.lua`, which return them unchanged:
+Some Lua instructions take time proportional to a string's length. The rewritten script behaves like the original, and
+has the same line numbers. But it passes some values through the functions of `lua/limits.lua`, which return them
+unchanged:
 
 | original | rewritten | reason |
 |---|---|---|
-| `a .. b` | `JOINED.. a .. b` | Joining costs by the length of the result. |
-| `a < b` | `a < COMPARED.. b` | Comparing strings costs by their length. |
+| `a .. b` | `JOINED.. a .. b` | The cost of concatenation depends on the result's length. |
+| `a < b` | `a < COMPARED.. b` | The cost of comparing strings depends on their length. |
 | `t[k] = v` | `t[KEY(k)] = v` | A key that is a table or function is hashed by its address. |
 | `function(a, b, c, d, ...)` | gets nil for each missing argument | Lua 5.1 would write beyond its stack. |
-| `return f()`, outside functions | `return PAD(0, f())` | After a tail call, an error would have no line. |
+| `return f()`, outside functions | `return PAD(0, f())` | After a tail call, an error would have no line number. |
 
-`JOINED` and `COMPARED` have the metamethod `__concat`. That operator binds just tighter than comparisons, and to the
-right. So tokens and nesting suffice to find the operands, and no parser is needed.
+`JOINED` and `COMPARED` have the metamethod `__concat`. That operator is right-associative, and binds just tighter than
+comparisons. So tokens and nesting are enough to find the operands, and no parser is needed.
 """
 
 from __future__ import annotations
@@ -49,26 +50,26 @@ _AFTER_RETURN = frozenset((b"", b";", b"else", b"elseif", b"end", b"until"))
 _JUMPS = frozenset(b"and break elseif or".split())
 
 _LIBRARIES = frozenset(b"math redis string table".split())
-"""`cjson` is missing, because each script that uses it gets a new one."""
+"""The Lua libraries that scripts in a reused state share. `cjson` isn't one, because each script gets a new copy."""
 _BACK_DOORS = frozenset(b"_G getmetatable loadstring".split())
 
 _SAFE_PARAMETERS = 3
-"""Lua's stack always has space for so many missing arguments."""
+"""Lua's stack always has space for this many missing arguments."""
 
 CACHED_BYTES = 64 * 1024
-"""Up to this length, `metered` remembers the last scripts."""
+"""`metered` caches its results for recent scripts of up to this length."""
 
 
 class Metered(NamedTuple):
     """
-    A rewritten script. `work` is the cost of rewriting and compiling it.
+    A rewritten script. `work` is the cost of rewriting and compiling it, in steps.
 
-    `source` takes JOINED, COMPARED, KEY and PAD, and returns the script as a function. It is valid only if the original
-    is, and if `work` is within the budget.
+    `source` is a Lua chunk that takes JOINED, COMPARED, KEY and PAD, and returns the script as a function. It is valid
+    only if the original is valid and `work` is within the budget.
 
-    `spares_libraries` is true only if the script can neither change a library nor look into the table of its globals.
-    A script can reach these tables only by a library's name or by one of `_BACK_DOORS`. So it suffices that each name
-    of a library begins an expression such as `redis.call`, and that this isn't assigned to.
+    `spares_libraries` is true only if the script can neither modify a library nor inspect its table of globals. A
+    script can reach those tables only through a library's name or one of `_BACK_DOORS`. So it is enough to check that a
+    library's name occurs only in expressions such as `redis.call`, and that these aren't assigned to.
     """
 
     source: bytes
@@ -78,9 +79,10 @@ class Metered(NamedTuple):
 
 def metered(source: bytes, max_work: int = MAX_WORK) -> Metered:
     """
-    Return the rewritten script, for any bytes. Cost: linear.
+    Rewrite a script so that its work is metered. This accepts any bytes, and takes linear time.
 
-    A long script is given up at about `max_work`. Then the result has no source, and more work than that.
+    Rewriting stops once its cost reaches about `max_work`. The result then has an empty `source`, and its `work`
+    exceeds `max_work`.
     """
     return _cached(source) if len(source) <= CACHED_BYTES else _metered(source, max_work)
 
@@ -104,11 +106,12 @@ _cached = lru_cache(maxsize=256)(_metered)
 @attrs.define
 class _Level:
     """
-    A bracket or block that is open. Numbers are places in the list of tokens.
+    An open bracket or block, while a script is being rewritten. Positions are indexes into the list of tokens.
 
-    :ivar operand: the token before the present operand of a comparison. None if that operand is metered already.
-    :ivar lacks_parameters: this is a function whose list of parameters hasn't ended yet.
-    :ivar padding: for a function, how many arguments it must get; 0 if any number is safe.
+    :ivar operand: the position of the token before the current comparison operand. None if that operand is already
+        metered.
+    :ivar lacks_parameters: this is a function whose parameter list hasn't been closed yet.
+    :ivar padding: for a function, the number of arguments that it must receive; 0 if any number is safe.
     """
 
     opened: int
@@ -120,7 +123,7 @@ class _Level:
 
 
 class _Rewriter:
-    """Inserts text after the tokens of one script."""
+    """Rewrites one script by inserting metering code after some of its tokens."""
 
     def __init__(self, source: bytes, matches: list[re.Match[bytes]]) -> None:
         self._source = source
@@ -129,7 +132,7 @@ class _Rewriter:
         self._after: dict[int, bytes] = {}
         self._levels = [_Level(-1)]
         self.spares_libraries = True
-        # A script can't contain its own hash, so it can't hide or change these variables.
+        # A script can't contain its own hash, so it can't shadow or assign these variables.
         name = sha1_hex(source)[:20]
         self._names = [b"%c_%b" % (letter, name) for letter in b"jckp"]
         self._joined, self._compared, self._key, self._pad = self._names
@@ -185,7 +188,9 @@ class _Rewriter:
                 level.padding = parameters
 
     def _may_store(self, opened: int, closed: int) -> bool:
-        """Return whether the index between these brackets may be assigned to, and may be a table or function."""
+        """
+        Return whether the `t[k]` with these brackets may be an assignment target whose key is a table or function.
+        """
         first, length = self.tokens[opened + 1], closed - opened - 1
         if not self._may_be_assigned(closed):
             return False
@@ -194,7 +199,7 @@ class _Rewriter:
         return not (is_literal or is_append)
 
     def _reads_field(self, at: int) -> bool:
-        """Return whether the name at this place is only used to read one of its fields."""
+        """Return whether the name at token `at` is used only to read one of its fields, as in `redis.call`."""
         has_field = at + 3 < len(self.tokens) and self.tokens[at + 1] == b"."
         return has_field and self.tokens[at - 1] != b"function" and not self._may_be_assigned(at + 2)
 

@@ -25,7 +25,7 @@ from txraft.kv.store.values import (
 _SAMPLES = 5
 _MOST_SAMPLES = 1000
 
-# Up to these limits, Redis 7.0 stores values in a shorter way.
+# Up to these limits, Redis 7.0 uses a compact encoding.
 _FEW_MEMBERS, _SHORT_MEMBER, _FEW_INTEGERS, _SHORT_STRING = 128, 64, 512, 44
 
 
@@ -49,14 +49,14 @@ def _memory(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         return None
     if isinstance(value, bytes):
         return KEY_BYTES + len(key) + len(value)
-    # 0 means all. The limit keeps this quick.
+    # SAMPLES 0 means all members. The cap keeps this fast.
     sampled = list(islice(_lengths(value), min(samples or _MOST_SAMPLES, _MOST_SAMPLES)))
     average = sum(sampled) // len(sampled)
     return KEY_BYTES + len(key) + len(value) * (int(value.member_bytes) + average)
 
 
 def _lengths(value: Hash | PlainSet | SortedSet) -> Iterable[int]:
-    """Generate the length of each member. For a hash, its value counts, too."""
+    """Yield the length of each member. For a hash, this is the length of the field plus that of its value."""
     if isinstance(value, Hash):
         return (len(field) + len(text) for field, text in value.items())
     # Not `value.scores`, as a snapshot doesn't keep the order in which members were added.
@@ -98,7 +98,8 @@ _NOT_TRACKED = Refused(
 _ANSWERS: dict[bytes, Callable[[object], object]] = {
     b"ENCODING": _encoding,
     b"FREQ": lambda value: _NOT_TRACKED,
-    # Reads aren't in the log, so nobody knows when a key was last read. A key that seems in use isn't deleted.
+    # Reads aren't in the log, so a key's last access is unknown. 0 is safe, because clients don't delete a key that
+    # seems to be in use.
     b"IDLETIME": lambda value: 0,
     b"REFCOUNT": lambda value: 1,
 }

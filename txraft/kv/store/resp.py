@@ -1,4 +1,4 @@
-"""Results as replies of the Redis protocol, RESP2 and RESP3. Scripts of version 2 get theirs in RESP2, too."""
+"""Formats results as RESP2 or RESP3 replies. Version 2 scripts also receive their commands' results in RESP2."""
 
 from __future__ import annotations
 
@@ -21,10 +21,10 @@ from txraft.kv.store.values import (
 
 Formats = dict[type, Callable[[Any], bytes]]
 """
-A protocol: for each type of result, the function that makes a reply of it.
+A reply protocol, as a map from each result type to the function that formats it.
 
-Under `Sequence`, `Set` and `Mapping`, it has the functions for the headers of arrays, sets and maps. Their elements
-follow. So a long array can be sent in parts. Under `Exception`, it has the function for all requests that failed.
+The keys `Sequence`, `Set` and `Mapping` give the functions for the headers of arrays, sets and maps. The elements are
+formatted separately, so a long array can be sent in chunks. The key `Exception` gives the function for failed requests.
 """
 
 
@@ -48,7 +48,7 @@ def resp_failure(error: Exception) -> bytes:
 
 
 def explained(error: Exception) -> str:
-    """Return what a client may know about an error."""
+    """Return the text of an error that may be shown to a client. Unexpected errors become "internal error"."""
     if isinstance(error, OutcomeUnknown):
         return f"{error}; the write may still be carried out"
     return str(error) if isinstance(error, Refusal | FatalError) else "internal error"
@@ -100,7 +100,7 @@ def _raw(value: Raw) -> bytes:
 
 
 class Verbatim(bytes):
-    """A text for people, such as the reply to INFO. RESP3 has a type for it."""
+    """Human-readable text, such as the reply to INFO. RESP3 sends it as a verbatim string."""
 
 
 RESP2: Formats = {
@@ -133,19 +133,19 @@ RESP3: Formats = {
 
 def format_results(formats: Formats, results: Sequence[object]) -> list[bytes]:
     """
-    Return a reply for each result.
+    Format each result as a reply.
 
-    :raises KeyError: a result needs `simple_results`.
+    :raises KeyError: a result's type isn't in `formats`, so the results must be flattened with `simple_results` first.
     """
     return [formats[type(result)](result) for result in results]
 
 
 def simple_results(formats: Formats, results: Iterable[object]) -> Iterator[object]:
     """
-    Generate results for `format_results` that have the same replies as `results`.
+    Flatten `results` into values that `format_results` can format, and that produce the same bytes on the wire.
 
-    An array becomes its header and its elements. An exception is a request that failed, and becomes its error. A
-    function is called when its reply is to be sent.
+    An array becomes its header followed by its elements. An exception, which stands for a failed request, becomes its
+    error reply. A function is called lazily, when its reply is about to be sent.
     """
     for result in results:
         if type(result) in formats:

@@ -1,18 +1,19 @@
 """
-Runs most scripts in a used state of Lua, because a new state costs ten times as much as a short script.
+Runs most scripts in a reused Lua state, because creating a state costs ten times as much as a short script.
 
-A script must do exactly what it does in a new state, and at the same price: servers have run other scripts before,
-and some have just started. A used state could differ in three ways:
+A script must behave exactly as it would in a new state, and have the same cost, because some servers have run other
+scripts before, and others have just started. A reused state could differ in three ways:
 
-| what | why no script can tell |
+| what | why no script can detect it |
 |---|---|
-| the libraries | A script that might change one gets a new state, see `Metered.spares_libraries`. |
+| the libraries | A script that might modify one gets a new state; see `Metered.spares_libraries`. |
 | the variables of the files in `lua/` | `lua/reuse.lua` resets them after each script. |
-| the heap, with its old strings | It only counts from 16 MiB on. In a used state, a script is stopped long before. |
+| the heap, with its old strings | It matters only from 16 MiB on. In a reused state, a script stops much earlier. |
 
-So the run in a used state is a *trial*, which is the beginning of the run in a new state, or all of it. If the trial is
-stopped, the script runs again in a new state. There it gets the recorded results of the commands that it has executed.
-A trial is also stopped before it uses a table or function as a key, so that no address can matter in it.
+So a run in a reused state is a *trial*: it is identical to the run in a new state, or to a prefix of that run. If the
+trial is stopped, the script runs again in a new state, where the commands that it has already executed return their
+recorded results. A trial is also stopped before it uses a table or function as a key, so that memory addresses can't
+affect it.
 """
 
 from __future__ import annotations
@@ -26,23 +27,23 @@ from txraft.kv.store.lua_states import CLocale, load
 from txraft.kv.store.metering import CACHED_BYTES, metered
 
 TRIAL_WORK = 1_000_000
-"""The most work that is done twice. Beside more, the time for a new state hardly matters."""
+"""The step limit of a trial, and so the most work that is done twice. Longer scripts gain little from reuse."""
 
 TRIAL_BYTES = 4 * 1024 * 1024
-"""The largest heap in a trial. A new state may need up to three times as much, for its stack and strings."""
+"""The heap limit of a trial. The same script may need three times as much in a new state, for its stack and strings."""
 
 _RETIRE_BYTES = 512 * 1024
 """
-A state whose heap has grown so much is dropped, instead of collecting its garbage.
+A Lua state whose heap has grown by this much is discarded instead of garbage-collected.
 
-That includes each state whose stack has overflowed. Lua would allow deeper calls in it than in a new state.
+That includes every state whose stack has overflowed, in which Lua would allow deeper calls than in a new state.
 """
 
 _NO_BUDGET = Budget()
 
 
 class _Reusable(Interpreter):
-    """A state of Lua for one trial after another."""
+    """A Lua state that is reused for the trial runs of successive scripts."""
 
     def __init__(self) -> None:
         super().__init__(_NO_BUDGET)
@@ -50,7 +51,7 @@ class _Reusable(Interpreter):
         self._prepared: set[bytes] = set()
 
     def begin(self, budget: Budget, source: bytes) -> bool:
-        """Get ready for a script. Return False if it isn't valid Lua."""
+        """Prepare the state for running `source` with `budget`. Return False if the script isn't valid Lua."""
         if source not in self._prepared:
             with CLocale():
                 if not self._prepare(source, metered(source).source):
@@ -60,31 +61,37 @@ class _Reusable(Interpreter):
         return True
 
     def reset(self) -> bool:
-        """Forget the script, which has run to its end. Return whether the state can be used again."""
+        """Clean up after a script has finished. Return whether the state can be used again."""
         self._host.begin(_NO_BUDGET)
         return bool(self._reset())
 
 
 _idle: list[_Reusable] = []
-"""A state is missing here while it runs. So servers in several threads never share one, and a failed one is lost."""
+"""
+The pool of idle Lua states.
+
+A state is taken out while it runs, so servers in different threads never share one, and a state that fails isn't
+reused.
+"""
 
 _heavy: deque[bytes] = deque(maxlen=64)
-"""The names of the last scripts whose trial has failed. They get a new state at once, which only saves time."""
+"""The SHAs of recent scripts whose trial failed. They skip the trial next time, which affects only speed."""
 
 
 class _Recording:
     """
-    `Commands` that are executed once, even if the script runs twice.
+    Wraps `Commands` to record a trial's results and replay them in the second run, so that each command runs once.
 
-    :ivar withheld: the work that the budget lacks during the trial. Commands get all of it, so that none ends half-way.
-    :ivar is_stopped: a command has reached a limit of the whole budget.
+    :ivar withheld: the steps that are held back from the budget during the trial. They are restored while a command
+        runs, so that no command is stopped halfway.
+    :ivar is_stopped: a command has reached a limit of the full budget.
     """
 
     def __init__(self, commands: Commands, budget: Budget) -> None:
         self._commands, self._budget = commands, budget
         self.withheld = max(budget.work - TRIAL_WORK, 0)
         self.is_trial, self.is_stopped = True, False
-        # For each command: the work that was left before it and after it, and its result.
+        # For each command: the remaining steps before and after it, and its result.
         self._records: deque[tuple[float, float, object]] = deque()
 
     def execute(self, arguments: Sequence[bytes]) -> object:
@@ -113,7 +120,11 @@ class _Recording:
 
 
 def _suits_trial(source: bytes) -> bool:
-    """Only a short script does, because it is metered and compiled before the budget has paid for that."""
+    """
+    Return whether a script may be tried in a reused state: it must be short, and unable to modify the libraries.
+
+    It has to be short because it is metered and compiled before that work is charged to the budget.
+    """
     if len(source) > CACHED_BYTES:
         return False
     rewritten = metered(source)
@@ -123,7 +134,7 @@ def _suits_trial(source: bytes) -> bool:
 def run_alone(
     budget: Budget, name: bytes, source: bytes, given: list[list[bytes]], commands: Commands
 ) -> tuple[bool, object]:
-    """Execute the only script that spends `budget`, as `Interpreter.run` does in a new state."""
+    """Run a script that has `budget` to itself, reusing a Lua state if possible. Behaves like `Interpreter.run`."""
     if name in _heavy or not _suits_trial(source):
         return Interpreter(budget).run(name, source, given, commands)
     work, recording = budget.work, _Recording(commands, budget)

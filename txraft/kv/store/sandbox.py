@@ -1,12 +1,12 @@
 """
-Runs the scripts in entries of version 2 of the machine. `txraft.kv.store.interpreter` runs all others.
+Runs the scripts in entries from version 2 of the machine. `txraft.kv.store.interpreter` runs all other scripts.
 
-Servers replay such entries, and a cluster writes them until its last member is upgraded. So a script must do exactly
-what it did in txraft 0.2, and must be stopped at the same instruction. Only two things differ: `unpack` no longer
-crashes, and `redis.sha1hex` no longer hashes an address.
+Servers replay such entries, and a cluster keeps writing them until its last member is upgraded. So a script must do
+exactly what it did in txraft 0.2, and must be stopped at the same instruction. There are only two differences: `unpack`
+no longer crashes, and `redis.sha1hex` no longer hashes a memory address.
 
-Each script has a Lua state of its own. Lua calls a hook after each 1,000 instructions, and after the limit before each
-one. Garbage is never collected: `MAX_MEMORY` limits all that a script has ever allocated.
+Each script has its own Lua state. Lua calls a hook every 1,000 instructions, and before every instruction once the
+limit has been reached. Garbage is never collected, so `MAX_MEMORY` limits a script's total allocations.
 """
 
 from __future__ import annotations
@@ -32,26 +32,26 @@ STOPPED = Refused(
 NOT_A_SCRIPT = b"ERR Error compiling script"
 
 _MAY_OVERFLOW = re.compile(rb"_G|loadstring|unpack(?!\s*+\(\s*+\w++(?:\.\w++)*+\s*+(?:\)|,\s*+[1-9]\d{0,8}\s*+[,)]))")
-"""Finds what may call `unpack` with a first index below 1. Only such a call can crash."""
+"""Matches source that might call `unpack` with a first index below 1, the only kind of call that can crash."""
 _GUARD_BYTES = 1024 * 1024
 _ADDRESS = re.compile(rb"(?:table|function|userdata): 0x[0-9a-f]{7,16}")
 
 
 class TooMuch(Exception):
-    """The commands of a script have done more than one script may."""
+    """The commands called by a version 2 script have exceeded the work limit for one script."""
 
 
 def run(
     source: bytes, keys: list[bytes], arguments: list[bytes], request: Callable[[Sequence[bytes]], bytes]
 ) -> object:
     """
-    Run a script. Return its result, as the state machine would.
+    Run a version 2 script, and return its result in the state machine's result types.
 
-    :param request: carries out a command and returns its reply, see `as_reply`, or raises `TooMuch`.
+    :param request: executes a command, and returns its encoded reply (see `as_reply`) or raises `TooMuch`.
     """
     failures: list[Exception] = []
     is_guarded = _MAY_OVERFLOW.search(source) is not None
-    # The replies that a guarded run has got, and those of them that the second run hasn't asked for yet.
+    # The replies received by the run with the `unpack` guard. If there is a second run, it consumes them.
     recorded: deque[bytes] = deque()
 
     def call(free_bytes: int, *parts: bytes | float) -> bytes | None:
@@ -63,13 +63,14 @@ def run(
             if is_guarded:
                 recorded.append(reply)
         except Exception as error:
-            # The script would get it as an object.
+            # Don't let the exception reach Lua, where the script would get it as a Python object.
             failures.append(error)
             return None
         return reply if len(reply) < free_bytes else None
 
     def sha1hex(text: bytes) -> bytes:
-        # Lua has made this text of an object, and it differs between servers. Redis takes an empty one.
+        # The text of a Lua object contains its address, which differs between servers. Hash the empty string instead,
+        # as Redis does.
         return sha1_hex(b"" if _ADDRESS.fullmatch(text) and text not in given and text not in source else text)
 
     given = as_reply([keys, arguments])
@@ -78,7 +79,7 @@ def run(
         return STOPPED
     fields, has_overflowed = _start(source, is_guarded, call, sha1hex, given)
     if fields is None and is_guarded and not has_overflowed and not failures:
-        # The guard takes a little memory, so it had a lower limit. Find the exact end without it.
+        # The guard uses some memory, so that run had a lower limit. Run again without it, to stop at the exact point.
         is_guarded = False
         fields, _ = _start(source, is_guarded, call, sha1hex, given)
     if failures and not isinstance(failures[0], TooMuch):
@@ -87,24 +88,29 @@ def run(
 
 
 def check(source: bytes) -> Refused | None:
-    """Return the error if `source` isn't a Lua script."""
+    """Compile a script without running it. Return the error if it isn't valid Lua, and otherwise None."""
     fields = _start(source, False)[0] if len(source) < MAX_MEMORY // 4 else None
     result = STOPPED if fields is None else _decode(fields)
     return result if isinstance(result, Refused) else None
 
 
 def as_reply(result: object) -> bytes:
-    """Return a result as a client gets it. The script's side parses this."""
+    """Encode a result as a RESP2 reply, which the sandbox's Lua code parses."""
     return b"".join(format_results(RESP2, list(simple_results(RESP2, [result]))))
 
 
 def _start(source: bytes, is_guarded: bool, *arguments: Any) -> tuple[bytes | None, bool]:
-    """Return the encoded result of the script, or None at a limit; and whether the guard has prevented a crash."""
+    """
+    Run a script in a new Lua state, and return (result, has_overflowed).
+
+    The result is encoded, or None if the script reached a limit. `has_overflowed` says whether the `unpack` guard
+    prevented a crash.
+    """
     name = sha1_hex(source)
     if source.startswith(b"#!lua"):
         source = source[source.find(b"\n") :] if b"\n" in source else b""
     with CLocale():
-        # The script is stopped before. This is for a single large string.
+        # Scripts normally stop at `MAX_MEMORY`. This hard limit catches a single large string.
         state = new_state(2 * MAX_MEMORY)
         chunk = load(state, "version2", b"sandbox")
         start = chunk(MAX_INSTRUCTIONS, MAX_MEMORY - is_guarded * _GUARD_BYTES, MAX_DEPTH)
@@ -114,7 +120,7 @@ def _start(source: bytes, is_guarded: bool, *arguments: Any) -> tuple[bytes | No
         try:
             fields = start(source, name, *arguments)
         except lupa().LuaError as error:
-            # The script's own errors are results.
+            # Errors raised by the script itself are returned as results, so this means that it has reached a limit.
             if NO_MEMORY in str(error):
                 check_machine_memory(state, 2 * MAX_MEMORY)
             fields = None
@@ -126,7 +132,11 @@ def _decode(fields: bytes) -> object:
 
 
 def _decode_at(fields: bytes, at: int) -> tuple[object, int]:
-    """Return the value at `at`, and where the next one starts: a letter, a number, and the text if it has one."""
+    """
+    Decode the value at offset `at` of a script's encoded result. Return it and the offset of the next value.
+
+    A value consists of a type character, a number and, for some types, a text.
+    """
     stop = fields.index(b"\n", at)
     kind, number = fields[at : at + 1], fields[at + 1 : stop]
     at = stop + 1

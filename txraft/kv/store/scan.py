@@ -1,8 +1,8 @@
 """
-The order of SCAN. A scan returns each key at least once if the key exists during the whole scan.
+The key order for SCAN. A scan returns each key at least once if the key exists during the whole scan.
 
-Keys are sorted by CRC. A cursor consists of the next CRC and the index at which the scan began. So a new leader can
-continue a scan: it needs a sorted list that is at least as new as that index. Keys with the same CRC are always
+Keys are sorted by CRC. A cursor consists of the next CRC and the log index at which the scan started. So a new leader
+can continue a scan, using a sorted list that is at least as new as that index. Keys with the same CRC are always
 returned together.
 
 Cost: the first call sorts all keys in slices if anything was applied since the last sort (0.5 µs per key). Every other
@@ -20,9 +20,9 @@ from txraft.kv.store.calls import Steps
 
 SLICE_KEYS = 1000
 """
-How many keys a query looks at in one step. A smaller state is searched at once.
+How many keys a query processes per step. A state with fewer keys is searched in one step.
 
-One SCAN never looks at more keys, whatever its COUNT. In Redis, too, COUNT is only a hint.
+One SCAN call never examines more keys than this, whatever its COUNT. In Redis, too, COUNT is only a hint.
 """
 
 _HASH_BITS = 32
@@ -30,21 +30,21 @@ _INDEX_MASK = 2**31 - 1
 
 
 class Page(NamedTuple):
-    """Some keys, which may have been removed since. `cursor` leads to the next ones; 0: there are none."""
+    """One page of SCAN, whose keys may since have been removed. `cursor` is for the next page, or 0 at the end."""
 
     keys: list[bytes]
     cursor: int
 
 
 class ScanOrder:
-    """All keys at some index of the log, sorted by CRC. And those that are being sorted, for a later index."""
+    """A cached list of all keys as of some log index, sorted by CRC, plus any newer list that is being sorted."""
 
     def __init__(self) -> None:
         self._sorted: tuple[int, list[bytes]] | None = None
         self._sorting: tuple[int, Steps] | None = None
 
     def page(self, cursor: int, count: int) -> Page | None:
-        """Return about `count` keys from a `checked_cursor` on, or None if the keys must be sorted first."""
+        """Return about `count` keys from `cursor` on, or None if they must be sorted first. See `checked_cursor`."""
         began, position = divmod(cursor, 1 << _HASH_BITS)
         if self._sorted is None or _is_before(self._sorted[0], began):
             return None
@@ -57,9 +57,9 @@ class ScanOrder:
 
     def sort_slice(self, keys: Iterable[bytes], applied_index: int) -> None:
         """
-        Take one more step towards a newer sorted list.
+        Do one slice of the work of building a newer sorted list.
 
-        All scans share the work. A list that is begun is always completed, so that no scan waits forever.
+        All scans share this work. A sort that has started is always completed, so that no scan waits forever.
         """
         if self._sorting is None:
             self._sorting = (applied_index & _INDEX_MASK, _sorted_by_crc(list(keys)))
@@ -76,14 +76,14 @@ class ScanOrder:
 
 
 def checked_cursor(cursor: int, applied_index: int) -> int:
-    """Return `cursor`. If it is 0 or not a cursor of this store, its scan begins at `applied_index`."""
+    """Return `cursor` if it is valid. If it is 0 or not from this store, stamp it with `applied_index` as its start."""
     began, position = divmod(cursor, 1 << _HASH_BITS)
     now = applied_index & _INDEX_MASK
     return cursor if cursor and not _is_before(now, began) else now << _HASH_BITS | position
 
 
 def _sorted_by_crc(keys: Sequence[bytes]) -> Steps:
-    """Return the keys sorted by CRC. They go into buckets first, as sorting all of them is one long step."""
+    """Sort the keys by CRC in slices, and return the list. Buckets are used because one big sort would block."""
     bits = max(len(keys) // 256, 1).bit_length()
     buckets: list[list[bytes]] = [[] for _ in range(1 << bits)]
     shift = _HASH_BITS - bits
@@ -99,5 +99,5 @@ def _sorted_by_crc(keys: Sequence[bytes]) -> Steps:
 
 
 def _is_before(index: int, other: int) -> bool:
-    """Compare two indexes that are modulo 2**31."""
+    """Return whether `index` comes before `other`, where both are log indexes modulo 2**31."""
     return (index - other) & _INDEX_MASK > _INDEX_MASK // 2

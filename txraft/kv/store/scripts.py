@@ -1,12 +1,13 @@
 """
 Lua scripts: EVAL, EVALSHA, their read-only forms, and SCRIPT. `txraft.kv.store.interpreter` runs them.
 
-A script that may write is one command of the log, and runs on every server. One that only reads is a query. The scripts
-that clients have sent are part of the replicated state. So EVALSHA works on every server, and needs only the SHA in the
-log. If there are too many, those that entries haven't used for longest are dropped.
+A script that may write is a single command in the log, and runs on every server. A read-only script is a query. The
+script cache is part of the replicated state, so EVALSHA works on every server, and needs only the SHA in the log. When
+the cache is full, the scripts that were least recently used by a log entry are evicted.
 
-`redis.call` uses the table of clients' commands. So the log depends on all of `txraft.kv.store.commands`: what a script
-gets from a command, also the error for an unknown one, may only change with the version of the state machine.
+`redis.call` uses the same command table as clients do. So the meaning of the log depends on all of
+`txraft.kv.store.commands`: what a script gets from a command, including the error for an unknown command, may change
+only with the version of the state machine.
 """
 
 from __future__ import annotations
@@ -39,10 +40,10 @@ from txraft.sessions.users import ANYBODY, User
 
 MAX_SCRIPTS = 1000
 MAX_SCRIPT_BYTES = 4 * 1024 * 1024
-"""How many scripts the state holds, and how long they may be together."""
+"""The limits of the script cache: the number of scripts, and their total size."""
 
 MAX_WORK = 64 * 1024 * 1024
-"""In version 2: how many bytes the commands of one script may take and return. Each command counts as 1000 more."""
+"""In version 2, the limit on the bytes of all requests and replies of a script's commands, plus 1000 per command."""
 
 _COMMAND_WORK = 600
 _ARGUMENT_WORK = 60
@@ -62,7 +63,7 @@ _READ_ONLY = Refused(b"ERR Write commands are not allowed from read-only scripts
 
 
 def keep_script(keys: Keyspace, source: bytes, name: bytes = b"") -> bytes:
-    """Add a script to the state, or mark it as used. Return its SHA, which is `name` if the caller knows it."""
+    """Add a script to the cache, or mark it as recently used, and return its SHA. Pass the SHA as `name` if known."""
     name, scripts = name or sha1_hex(source), keys.scripts
     if name in scripts:
         scripts.move_to_end(name)
@@ -76,9 +77,9 @@ def keep_script(keys: Keyspace, source: bytes, name: bytes = b"") -> bytes:
 
 def _user_of(rights: Sequence[bytes]) -> User:
     """
-    Return a user with the rights in the context of a script. See `Given.CONTEXT`.
+    Return a user with the permissions that are encoded in a script's context. See `Given.CONTEXT`.
 
-    :raises ValueError: these aren't rights.
+    :raises ValueError: the encoding is invalid.
     """
     if not rights:
         return ANYBODY
@@ -89,14 +90,14 @@ def _user_of(rights: Sequence[bytes]) -> User:
 
 
 def _seeds(seed: int) -> Iterator[bytes]:
-    """Generate the seeds for the commands of a script. Few scripts need one, and `Random` takes long to make."""
+    """Yield seeds for a script's commands, lazily, because few scripts need one and creating a `Random` is slow."""
     draw = random.Random(seed).randbytes
     while True:
         yield draw(8)
 
 
 class _Commands:
-    """The commands of one script, with the rights of its user."""
+    """Executes the commands that one script calls, with the permissions of the script's user."""
 
     def __init__(self, keys: Keyspace, context: bytes, is_read_only: bool) -> None:
         try:
@@ -109,7 +110,7 @@ class _Commands:
 
     def _find(self, name: bytes) -> Command | None:
         command = find_command(name, max(self._keys.version, 2))
-        # ACL came later, and scripts must do the same on servers of all versions.
+        # ACL was added later. Treat it as unknown, because scripts must behave the same on servers of all releases.
         return None if command is None or command.name == "acl" else command
 
     def _result_of(self, arguments: Sequence[bytes]) -> object:
@@ -141,15 +142,15 @@ class _Commands:
 
 
 class _CommandsOfVersion2(_Commands):
-    """What `redis.call` does in `txraft.kv.store.sandbox`."""
+    """Implements `redis.call` for the version 2 scripts that `txraft.kv.store.sandbox` runs."""
 
     _work = 0
 
     def ask(self, arguments: Sequence[bytes]) -> bytes:
         """
-        Return the reply to a command.
+        Execute a command, and return its reply in RESP2.
 
-        :raises TooMuch: the script has done more than it may.
+        :raises TooMuch: the script has exceeded `MAX_WORK`.
         """
         self._count(1000 + sum(map(len, arguments)))
         reply = sandbox.as_reply(self._result_of(arguments))
@@ -168,7 +169,7 @@ class _CommandsOfVersion2(_Commands):
 
 
 class _BudgetedCommands(_Commands):
-    """See `txraft.kv.store.interpreter.Commands`."""
+    """Executes a script's commands, and charges them to a budget. See `txraft.kv.store.interpreter.Commands`."""
 
     def __init__(self, keys: Keyspace, context: bytes, is_read_only: bool, budget: Budget) -> None:
         super().__init__(keys, context, is_read_only)
@@ -217,7 +218,7 @@ def _ping(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _time(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    """Return the time of the script's entry. A query gets this server's time, since the last entry may be old."""
+    """Handle TIME in a script: return its entry's time. A query uses this server's clock, as the log may be idle."""
     is_query = keys.budget is not None and keys.budget.is_query
     time_us = time.time_ns() // 1000 if is_query else keys.time_ms * 1000
     return [b"%d" % part for part in divmod(time_us, 10**6)]
@@ -233,14 +234,14 @@ _LOCAL: dict[str, Callable[[Keyspace, Sequence[bytes]], object]] = {
     "select": _select,
     "time": _time,
 }
-"""Commands without keys that a script may call. For clients, the server answers these alone."""
+"""The handlers for keyless commands that scripts may call. When a client sends one, the server answers it locally."""
 
 
 def _parse_shebang(script: bytes) -> tuple[frozenset[bytes] | None, bytes]:
     """
-    Return the flags of a first line such as `#!lua flags=no-writes`, or None if there is no such line; and the Lua.
+    Split off a first line such as `#!lua flags=no-writes`. Return its flags (None without one) and the Lua source.
 
-    :raises CallRefused: the line is wrong.
+    :raises CallRefused: the shebang line is invalid.
     """
     if not script.startswith(b"#!"):
         return None, script
@@ -264,12 +265,12 @@ def _parse_shebang(script: bytes) -> tuple[frozenset[bytes] | None, bytes]:
 
 
 def _has_old_rules(keys: Keyspace) -> bool:
-    """Return whether this is an entry of version 2. A query always has a budget."""
+    """Return whether a script must run under version 2's rules. Queries never do, since they always have a budget."""
     return keys.version < 3 and keys.budget is None
 
 
 def _budget_of(keys: Keyspace) -> AbstractContextManager[Budget]:
-    """Return the budget of the present transaction or query, or a new one for a script that is an entry."""
+    """Return the budget of the running transaction or query, or a new budget for a script that is its own entry."""
     return keys.new_budget() if keys.budget is None else nullcontext(keys.budget)
 
 
@@ -279,7 +280,7 @@ def _interpreter_of(budget: Budget) -> Interpreter:
 
 
 def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]], is_read_only: bool) -> object:
-    """Return the result of a script. Unless this is a query, keep the script if it is valid."""
+    """Run a script, and return its result. Unless this is a query, add the script to the cache if it is valid."""
     flags, source = _parse_shebang(script)
     has_no_writes = flags is not None and b"no-writes" in flags
     if flags is not None and is_read_only and not has_no_writes:
@@ -318,7 +319,7 @@ def _run_with_old_rules(
 
 
 def _eval(is_by_name: bool, is_read_only: bool) -> Callable[[Keyspace, Sequence[bytes]], object]:
-    """EVAL script numkeys [key...] [argument...]"""
+    """Build the handler for EVAL script numkeys [key...] [argument...], or for EVALSHA or a read-only variant."""
 
     def evaluate(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         context, script, number, *rest = arguments
@@ -339,7 +340,7 @@ def _eval(is_by_name: bool, is_read_only: bool) -> Callable[[Keyspace, Sequence[
 
 
 def _load(keys: Keyspace, script: bytes) -> object:
-    """Keep a script without running it, and return its SHA. A query only checks the script."""
+    """Handle SCRIPT LOAD: cache a script without running it, and return its SHA. A query only compiles it."""
     if _has_old_rules(keys):
         return sandbox.check(script) or keep_script(keys, script)
     name, source = sha1_hex(script), _parse_shebang(script)[1]
@@ -352,7 +353,11 @@ def _load(keys: Keyspace, script: bytes) -> object:
 
 
 def wrong_subcommand(arguments: Sequence[bytes]) -> Refused | None:
-    """Return the error if SCRIPT has no such subcommand, or not with so many arguments. They lack the name SCRIPT."""
+    """
+    Return the error for an unknown SCRIPT subcommand or a wrong argument count, and otherwise None.
+
+    `arguments` starts with the subcommand.
+    """
     name, count = arguments[0].upper(), len(arguments) - 1
     if name not in (b"LOAD", b"EXISTS", b"FLUSH", b"KILL"):
         return Refused(b"ERR unknown subcommand '%b'. Try SCRIPT HELP." % printable(arguments[0][:128]))

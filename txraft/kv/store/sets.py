@@ -63,7 +63,7 @@ def _scard(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 def _smove(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     source, destination, member = arguments
     is_member = member in keys.collection(source, PlainSet)
-    # Redis looks at the destination only if there is a source.
+    # Redis checks the destination's type only if the source exists.
     if keys.holds(source):
         keys.collection(destination, PlainSet)
     if not is_member:
@@ -102,12 +102,18 @@ def _srandmember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _distinct(keys: Keyspace, names: Sequence[bytes]) -> list[PlainSet]:
-    """Return the sets of these keys, each once. A request may name a large set thousands of times."""
+    """
+    Return the sets stored at `names`, without duplicates, since a request may name a large set thousands of times.
+    """
     return [keys.collection(name, PlainSet) for name in dict.fromkeys(names)]
 
 
 def _of_intersection(keys: Keyspace, names: Sequence[bytes]) -> tuple[PlainSet, list[PlainSet]]:
-    """Return the set whose members to go through, and the others. Version 2 has the order of the first set."""
+    """
+    Return the operands of an intersection: the set to iterate over, and the other sets.
+
+    The smallest set is iterated over, except in version 2, whose results have the order of the first set.
+    """
     sets = _distinct(keys, names)
     first, *others = sorted(sets, key=len) if keys.version >= 3 else sets
     return first, sorted(others, key=len)
@@ -124,7 +130,7 @@ def _intersection(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]
 
 
 def _difference(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]]) -> Iterable[bytes]:
-    """Cost for each other set: its size, or that of `members` if that is less."""
+    """Return the `members` that are in none of `others`. Each set costs its size or that of `members`, if smaller."""
     left = dict.fromkeys(members)
     for other in others:
         for member in left.keys() & other.keys():
@@ -154,7 +160,7 @@ def _filtered(
     def find(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         first, others = operands(keys, arguments)
         members = list(first)
-        # They may change between two slices.
+        # Copy the other sets, because they may change between slices.
         fixed = [dict.copy(other) if len(members) > SLICE_MEMBERS else other for other in others]
         return in_slices(len(members), lambda part: combine(members[part], fixed), make)
 

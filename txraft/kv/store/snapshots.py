@@ -1,7 +1,7 @@
 """
-Snapshots of the key-value machine: a header, then pairs of a key and its value.
+The snapshot format of the key-value machine: a header, followed by key-value pairs.
 
-What isn't a string is a *part*, in a format of its own, see `_Part`.
+Everything other than a string value is encoded as one or more *parts*; see `_Part`.
 """
 
 from __future__ import annotations
@@ -36,23 +36,23 @@ SNAPSHOT_CHUNK_BYTES = 128 * 1024
 
 
 _TYPED = 2**31
-"""Added to the length of a value that isn't a string. Earlier versions refuse such a snapshot as incomplete."""
+"""A flag that is added to the length of a non-string value. Earlier versions reject such a snapshot as incomplete."""
 
 
 class _Part(IntEnum):
     """
-    First byte of a value that isn't a string. Fields follow. These numbers are in snapshots on disk.
+    The type tag of a non-string value in a snapshot, which is followed by fields. These numbers are stored on disk.
 
-    A large collection has several pairs with the same key, so that no step takes long.
+    A large collection is split into several pairs with the same key, so that each step stays short.
     """
 
     HASH = 1  # field, value, field, value...
     SET = 2  # members
     SORTED_SET = 3  # each field: a double, then the member
-    # These aren't values.
+    # The remaining parts hold metadata, not the values of keys.
     WATCHED = 4  # a watched key: one field, the index as uint64
-    CLOCK = 5  # one field, see `_CLOCK`. The key is empty, also in the next one
-    DEADLINES = 6  # each field: when a key ends as uint64, then the key
+    CLOCK = 5  # one field, see `_CLOCK`. The key is empty, as it is for DEADLINES
+    DEADLINES = 6  # each field: the expiry time as uint64, then the key
     SCRIPTS = 7  # the source of each script. The key is empty
     LIMIT = 8  # one field, `kv_max_state_bytes` as uint64. The key is empty
     MAX_STEPS = 9  # the same for `kv_max_script_steps`, if it is below `MAX_WORK`
@@ -75,7 +75,7 @@ def _parts_of(value: Collection) -> Iterator[bytes]:
 
 
 def _packed(kind: _Part, items: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
-    """Generate parts with the fields of all items. Each is short, so that writing and reading it is, too."""
+    """Encode the fields of `items` as parts of type `kind`. Each part is small, so it is quick to write and read."""
     fields: list[bytes] = []
     size = 0
     for item in items:
@@ -91,7 +91,11 @@ def _packed(kind: _Part, items: Iterable[tuple[bytes, ...]]) -> Iterator[bytes]:
 def other_parts(
     clock: Clock, deadlines: list[tuple[int, bytes]], scripts: list[bytes], limit: int, max_steps: int
 ) -> Iterator[bytes]:
-    """Generate the parts without a key. Version 1 has none, version 2 has no limits, and version 3 none of steps."""
+    """
+    Yield the encoded snapshot parts that have no key: the clock, the deadlines, the scripts and the limits.
+
+    Version 1 has none of these, version 2 has no limits, and version 3 has no step limit.
+    """
     if clock.began_elapsed_ms:
         yield pack_fields(_Part.CLOCK, [_CLOCK.pack(*attrs.astuple(clock))])
     yield from _packed(_Part.DEADLINES, ((_NUMBER.pack(end_ms) + key,) for end_ms, key in deadlines))
@@ -109,7 +113,7 @@ def chunks_of(
     watched: Mapping[bytes, int],
     others: Iterable[bytes],
 ) -> Iterator[bytes]:
-    """Generate a snapshot: a header, each key with its value, and more parts. No chunk ends inside a pair."""
+    """Yield a snapshot's chunks: a header, each key with its value, then metadata. No chunk ends inside a pair."""
     pack = _PAIR.pack
     parts = [b"txraft kv %d\n" % version, _SNAPSHOT_HEAD.pack(applied_index, len(state))]
     size = 0
@@ -140,9 +144,9 @@ def chunks_of(
 @implementer(IRestoring)
 class Restoring:
     """
-    See `IRestoring`. A chunk may end anywhere, but the beginning of an incomplete pair is copied for each new chunk.
+    Decodes a snapshot chunk by chunk into its own attributes. See `IRestoring`.
 
-    The attributes have what was restored.
+    A chunk may end anywhere, but the start of an incomplete pair is copied again for each new chunk.
 
     :param restored: called with this object when it is complete.
     :ivar version: the active version.
@@ -225,7 +229,7 @@ class Restoring:
 
     @contextmanager
     def _collection(self, key: bytes, kind: type[Container]) -> Iterator[Container]:
-        """Yield the collection of `key`, and count what is added to it."""
+        """Yield the collection at `key`, creating it if necessary, and afterwards add its growth to `used_bytes`."""
         value = self.state.get(key)
         if value is None:
             value = self.state[key] = kind()

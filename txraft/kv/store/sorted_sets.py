@@ -25,7 +25,7 @@ _NOT_A_NUMBER = Refused(b"ERR resulting score is not a number (NaN)")
 
 def _score(text: bytes, version: int) -> float:
     score = parse_score(text)
-    # Redis refuses a number that is too small to tell from 0.
+    # Redis refuses a nonzero number that underflows to 0.
     if score is None or (score == 0 and version >= 3 and text.lower().partition(b"e")[0].strip(b"+-.0")):
         raise CallRefused(NOT_A_FLOAT)
     return score
@@ -117,7 +117,7 @@ def _zrevrank(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 Slice = Callable[[SortedSet], tuple[int, int]]
-"""Finds the members that a command means, as (start, stop) in `SortedSet.order`."""
+"""A function that resolves a command's range to (start, stop) positions in `SortedSet.order`."""
 
 
 def _by_rank(first: bytes, last: bytes, is_reversed: bool = False) -> Slice:
@@ -153,7 +153,7 @@ def _count_below(members: SortedSet, score: float, or_equal: bool) -> int:
 
 
 def _by_member(minimum: bytes, maximum: bytes) -> Slice:
-    """All members must have the same score. Otherwise the result makes no sense, as in Redis."""
+    """Parse a lexicographical range (BYLEX). As in Redis, it is meaningful only if all members have the same score."""
     for bound in (minimum, maximum):
         if bound not in (b"-", b"+") and bound[:1] not in (b"[", b"("):
             raise CallRefused(Refused(b"ERR min or max not valid string range item"))
@@ -190,7 +190,8 @@ def _parse_options(arguments: Sequence[bytes], by: bytes | None, is_reversed: bo
     """
     Parse `[BYSCORE|BYLEX] [REV] [LIMIT offset count] [WITHSCORES]`.
 
-    :param by: what the command's name says. Then the options BYSCORE, BYLEX and REV aren't allowed. None for ZRANGE.
+    :param by: the range type implied by a command name such as ZRANGEBYSCORE, in which case the options BYSCORE, BYLEX
+        and REV aren't allowed. None for ZRANGE.
     """
     options = _Options(by or b"", is_reversed)
     rest = list(arguments)
@@ -215,7 +216,7 @@ def _parse_options(arguments: Sequence[bytes], by: bytes | None, is_reversed: bo
 
 
 def _range(by: bytes | None = None, is_reversed: bool = False) -> Callable[[Keyspace, Sequence[bytes]], object]:
-    """Return the function of ZRANGE, or of one of the older commands that do a part of it. See `_parse_options`."""
+    """Build the handler for ZRANGE, or for an older variant such as ZRANGEBYSCORE. See `_parse_options`."""
 
     def zrange(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         key, first, last = arguments[:3]
@@ -289,7 +290,7 @@ def _popped(is_highest: bool) -> Callable[[Keyspace, Sequence[bytes]], object]:
         found = members.order[start:stop]
         _remove_range(keys, key, members, start, stop, b"zpopmax" if is_highest else b"zpopmin")
         pairs = PairsResult((member, score) for score, member in (reversed(found) if is_highest else found))
-        # Without a count, RESP3 has no array for the pair either.
+        # Without a count, the pair isn't nested in an array, even in RESP3.
         return pairs if counts else [part for pair in pairs for part in pair]
 
     return pop

@@ -1,4 +1,4 @@
-"""The commands in the log as a client would type them, for `raftctl log`."""
+"""Renders the commands in the log as a client would type them, for `raftctl log`."""
 
 from __future__ import annotations
 
@@ -20,9 +20,11 @@ _PLAIN = re.compile(rb"[!#-&(-\[\]-~]+")
 
 def spell(command: bytes) -> list[str]:
     """
-    Return a command, or each write of a transaction. The texts may have control characters.
+    Render an encoded command as a list of texts: one, or for a transaction, MULTI, each write, and EXEC.
 
-    :raises ValueError: these bytes are no command.
+    The texts may contain control characters.
+
+    :raises ValueError: the bytes aren't a valid command.
     """
     if command[:1] != _TRANSACTION:
         return [_spell_one(command)]
@@ -54,7 +56,7 @@ def _words(op: Op, command: bytes) -> tuple[str, Sequence[bytes | int]]:
         case Op.APPEND:
             return "APPEND", entries.unpack_append(command)[:2]
         case Op.FLUSH:
-            # The log doesn't say which, and a search for either must find it.
+            # The log doesn't record which of the two was sent, and a search for either must find it.
             return "FLUSHALL (or FLUSHDB)", []
         case Op.UPGRADE:
             return "activate version", [*command[1:]]

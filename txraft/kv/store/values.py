@@ -1,7 +1,7 @@
 """
-What a key can hold, and the types of results that aren't Python's own.
+The keyspace, and the result types that have no built-in Python equivalent.
 
-A key holds bytes (a string), or one of `txraft.kv.store.containers`. `Keyspace` finds and changes them.
+A key holds bytes (a string), or a collection from `txraft.kv.store.containers`. `Keyspace` looks up and modifies them.
 """
 
 from __future__ import annotations
@@ -20,23 +20,23 @@ from txraft.kv.store.garbage import Garbage
 
 
 class Status(NamedTuple):
-    """A result that is a word instead of a value, such as the answer to TYPE."""
+    """A result that is sent as a Redis simple string, such as the reply to TYPE."""
 
     text: bytes
 
 
 class Refused(NamedTuple):
     """
-    An error for the client. The text starts with an error code of Redis, such as ERR.
+    An error reply for the client. The text starts with a Redis error code, such as ERR.
 
-    Nothing was changed, except by a script that failed later.
+    The command has changed nothing, unless it is a script that made writes before it failed.
     """
 
     text: bytes
 
 
 class SetResult(list[bytes]):
-    """A result that RESP3 has a type for: a set."""
+    """A result that is sent as a set in RESP3, and as an array in RESP2."""
 
 
 class PairsResult(list[tuple[bytes, object]]):
@@ -60,18 +60,18 @@ class BigNumber(NamedTuple):
 
 
 class MarkedText(NamedTuple):
-    """RESP3's verbatim string, which a script returns. `format` has three bytes, such as `txt`."""
+    """A RESP3 verbatim string returned by a script. `format` is three bytes long, such as `txt`."""
 
     text: bytes
     format: bytes
 
 
 class Aborted(NamedTuple):
-    """The result of a transaction that wasn't carried out, because a watched key has changed."""
+    """The result of a transaction that wasn't executed, because a watched key has changed."""
 
 
 class WrongType(Exception):
-    """The key holds another type of value than the command needs."""
+    """The key holds a different type of value than the command requires."""
 
 
 WRONG_TYPE = Refused(b"WRONGTYPE Operation against a key holding the wrong kind of value")
@@ -103,13 +103,13 @@ def parse_integer(text: bytes) -> int | None:
 
 
 DIGITS = rb"(?:\d++(?:\.\d*+)?|\.\d++)"
-"""Matches digits with an optional point. It never goes back, so a long text that is no number is refused quickly."""
+"""Matches digits with an optional decimal point. It never backtracks, so long non-numeric text is rejected quickly."""
 
 _SCORE = re.compile(rb"[+-]?(?:%b(?:e[+-]?\d++)?|(inf|infinity))" % DIGITS, re.IGNORECASE)
 
 
 def parse_score(text: bytes) -> float | None:
-    """Return the number in `text`, or None. It may be infinite, but never NaN."""
+    """Parse a floating-point score, or return None if it is invalid. The score may be infinite, but never NaN."""
     match = _SCORE.fullmatch(text)
     if match is None:
         return None
@@ -121,18 +121,18 @@ Kind = TypeVar("Kind", bytes, Hash, PlainSet, SortedSet)
 
 
 def type_name(value: object) -> bytes:
-    """Return Redis's name for the type of a value. None is no value."""
+    """Return Redis's name for the type of a value, which is `none` for None."""
     if value is None:
         return b"none"
     return b"string" if isinstance(value, bytes) else value.type_name  # type: ignore[attr-defined]
 
 
 KEY_BYTES = 150
-"""What a key and its value count beside their text. See `txraft.kv.store.containers`."""
+"""The accounted overhead per key, beyond the bytes of the key and its value. See `txraft.kv.store.containers`."""
 
 
 def size_of(key: bytes, value: bytes | Collection) -> int:
-    """Return what a key with its value counts in `Keyspace.used_bytes`."""
+    """Return how many bytes a key and its value contribute to `Keyspace.used_bytes`."""
     return KEY_BYTES + len(key) + (len(value) if isinstance(value, bytes) else value.counted)
 
 
@@ -140,40 +140,40 @@ _FEW_KEYS = 1000
 _EMPTY: dict[type, Any] = {kind: kind() for kind in (Hash, PlainSet, SortedSet)}
 
 MAX_WATCHED = 10_000
-"""How many keys can be watched at a time. All servers must forget the same ones, so this must never change."""
+"""The limit on watched keys. All servers must evict the same watches, so this number must never change."""
 
 
 class Keyspace:
     """
-    All keys with their values, when they end, and the keys that clients watch.
+    All keys with their values and expiry times, and the keys that clients are watching.
 
-    **Watching.** `_watched` has the index of the log at which a key was watched first since its last change. A change
-    removes the key. So a client may rely on what it has read if the key is still there, with an index that isn't above
-    that of the client's own WATCH. Only WATCH adds keys, so other clients pay nothing for this.
+    **Watching.** `_watched` maps a key to the log index of its first WATCH since its last change. Any change removes
+    the key from `_watched`. So a client's reads are still valid if the key is still there, with an index no higher than
+    that of the client's own WATCH. Only WATCH adds keys, so other clients have no overhead.
 
-    **Images.** The image of a snapshot shares the collections with the machine. `_images` counts the images, and each
-    collection has the count from when it was made. An older collection may be part of an image, so a command copies it
-    before the first change.
+    **Images.** A snapshot's image shares collections with the machine. `_images` counts the images, and each
+    collection's `image` is the count at the time that it was created. An older collection may be part of an image, so a
+    command copies it before the first change.
 
-    **Size.** `used_bytes` is the sum of `size_of` for all keys, and the same on every server. A collection changes in
-    place, so its `counted` is the `size` that it had when it was last stored.
+    **Size.** `used_bytes` is the sum of `size_of` over all keys, and is the same on every server. A collection changes
+    in place, so its `counted` records the `size` that it had when it was last stored.
 
-    **Ends.** A key whose deadline isn't after `now_ms` has ended: for commands and queries, there is no such key. It is
-    removed from `_state` a little later. `_has_ended` is false only if no key in `_state` has ended.
+    **Expiry.** A key whose deadline is at or before `now_ms` has expired, and doesn't exist for commands and queries.
+    It is removed from `_state` a little later. `_has_ended` is false only if no key in `_state` has expired.
 
-    **Events.** Each change has the name that Redis gives it in its keyspace notifications, such as `hset`. Some changes
-    have none.
+    **Events.** An `event` argument is the name of the change in Redis's keyspace notifications, such as `hset`. Some
+    changes have no event.
 
-    :ivar version: the version whose rules apply at this point of the log, see `txraft.kv.store.versions`.
-    :ivar max_bytes: the limit for `used_bytes`, see `txraft.kv.store.capacity`. 0: there is none.
-    :ivar max_steps: the work that the budget of an entry has from version 4 on, see `txraft.kv.store.budget`.
-    :ivar is_full: whether the present entry may add no more data.
-    :ivar budget: that of the transaction or script query that is running. None at other times, and in version 2.
-    :ivar scripts: the Lua scripts that clients have sent, by SHA. The last one was used last.
-    :ivar now_ms: the time of the last entry, see `Clock`. While no entry can be written, a query may see a later one.
-    :ivar read_elapsed_ms: returns the cluster's elapsed time now, as far as this server knows it. A restart or a new
-        leader may set that time back, so no key expires by it.
-    :ivar notify: called with the event and the key of each change. None if nobody wants to know.
+    :ivar version: the version whose rules apply at this point of the log; see `txraft.kv.store.versions`.
+    :ivar max_bytes: the limit for `used_bytes`, or 0 for no limit; see `txraft.kv.store.capacity`.
+    :ivar max_steps: the step limit of an entry's budget, from version 4 on; see `txraft.kv.store.budget`.
+    :ivar is_full: whether the current entry isn't allowed to add any more data.
+    :ivar budget: the budget of the running transaction or script query. None at other times, and in version 2.
+    :ivar scripts: the cache of Lua scripts, by SHA, with the most recently used script last.
+    :ivar now_ms: the time of the last entry; see `Clock`. While no entry can be written, a query may see a later time.
+    :ivar read_elapsed_ms: returns this server's estimate of the cluster's current elapsed time. A restart or a new
+        leader may set that time back, so it is never used to remove expired keys.
+    :ivar notify: called with the event and the key of each change. None if there are no subscribers.
     """
 
     def __init__(self) -> None:
@@ -205,37 +205,37 @@ class Keyspace:
 
     @property
     def count(self) -> int:
-        """How many keys there are."""
+        """The number of keys, excluding expired keys."""
         return len(self._state) - (self.deadlines.count_ended(self.now_ms) if self._has_ended else 0)
 
     @property
     def time_ms(self) -> int:
-        """The time of day, in ms since 1970."""
+        """The time of day that corresponds to `now_ms`, in ms since 1970."""
         return self._clock.began_time_ms + self.now_ms
 
     def present_ms(self) -> int:
-        """Return `now_ms` by this server's own clock, which may be ahead of the log. It differs between servers."""
+        """Return this server's own estimate of `now_ms`, which may be ahead of the log and differs between servers."""
         began_ms = self._clock.began_elapsed_ms
         return max(self.now_ms, began_ms and self.read_elapsed_ms() - began_ms)
 
     def left_ms(self, end_ms: int) -> int:
-        """Return the time until the deadline of a key that hasn't expired. A query uses this server's clock."""
+        """Return the time left until the deadline `end_ms` of an unexpired key. A query uses this server's clock."""
         return end_ms - self.now_ms if self._is_in_entry else max(end_ms - self.present_ms(), 1)
 
     def carry_out(self, is_command: bool, request: bytes) -> object:
-        """Return the result of a command or query that is part of another command. If it fails, that is its result."""
+        """Execute a command or query within a transaction or script. Errors are returned as the result."""
         raise NotImplementedError
 
     def fields_of(self, is_command: bool, request: bytes) -> list[bytes]:
-        """Return the name and the arguments of a command or query, as far as `txraft.kv.store.costs` needs them."""
+        """Decode a request into its name and arguments, in as much detail as `txraft.kv.store.costs` needs."""
         raise NotImplementedError
 
     def names(self) -> Iterable[bytes]:
-        """Return all keys, also those that have expired but aren't removed yet."""
+        """Return all keys, including those that have expired but haven't been removed yet."""
         return self._state.keys()
 
     def _is_over(self, key: bytes) -> bool:
-        """Return whether `key` has ended. Ask only if `_has_ended`, to save time."""
+        """Return whether `key` has expired. For speed, callers check `_has_ended` first."""
         end_ms = self.deadlines.get(key)
         return end_ms is not None and end_ms <= self.now_ms
 
@@ -255,20 +255,20 @@ class Keyspace:
         return value
 
     def collection(self, key: bytes, kind: type[Container]) -> Container:
-        """Return what `find` does, but an empty collection instead of None."""
+        """Like `find`, but return a shared empty collection if the key doesn't exist."""
         found = self.find(key, kind)
         return _EMPTY[kind] if found is None else found
 
     def holds(self, key: bytes) -> bool:
-        """Return whether there is a value, of any type."""
+        """Return whether `key` exists and hasn't expired."""
         return key in self._state and not (self._has_ended and self._is_over(key))
 
     def random_key(self, draw: Callable[[], float]) -> bytes | None:
         """
-        Return a random key, or None if there is none. `draw` returns numbers from 0 to below 1.
+        Return a random key, or None if there are no keys. `draw` returns random floats in [0, 1).
 
-        A dict can't find its n-th key quickly. So queries share a list of the keys, which may lack the newest ones. An
-        entry must get the same key on every server, and goes through the dict.
+        A dict can't find its n-th key quickly, so queries share a cached list of the keys, which may be missing the
+        newest ones. A log entry must get the same key on every server, so it iterates over the dict.
         """
         size = len(self._state)
         if not self._is_in_entry and size > _FEW_KEYS:
@@ -283,7 +283,9 @@ class Keyspace:
 
     def to_change(self, key: bytes, kind: type[Container]) -> Container:
         """
-        Return the collection of `key`, or a new one. Call `changed` after a change.
+        Return the collection at `key` for modification, or a new one. Call `changed` after modifying it.
+
+        A collection that a snapshot image may share is copied first.
 
         :raises WrongType: the value isn't of this kind.
         """
@@ -296,14 +298,14 @@ class Keyspace:
         return value
 
     def _announce(self, event: bytes, key: bytes) -> None:
-        """Tell of a new value, before `key` gets it. Call this only if there is `notify`."""
+        """Send the notification for a new value, before `key` is overwritten. `notify` must be set."""
         assert self.notify is not None
         if self._has_ended and self._is_over(key):
             self.notify(b"expired", key)
         self.notify(event, key)
 
     def changed(self, key: bytes, value: Collection, event: bytes) -> None:
-        """Store a collection that was made or changed. If it is empty, remove the key, as Redis does."""
+        """Store a new or modified collection at `key`. If it is empty, remove the key, as Redis does."""
         if value:
             value.image = self._images
             self.update(key, value, event)
@@ -313,7 +315,7 @@ class Keyspace:
             self.remove(key)
 
     def put(self, key: bytes, value: bytes | Collection, event: bytes) -> None:
-        """Give `key` a value, whatever it had. It no longer ends."""
+        """Set `key` to `value`, replacing a value of any type, and clear the key's deadline."""
         if self.notify is not None:
             self._announce(event, key)
         self._store(key, value)
@@ -323,7 +325,7 @@ class Keyspace:
             self.deadlines.drop(key)
 
     def update(self, key: bytes, value: bytes | Collection, event: bytes) -> None:
-        """Change the value of `key`. It ends when it did before."""
+        """Set `key` to `value`, keeping the key's deadline."""
         if self.notify is not None:
             self._announce(event, key)
         if self._has_ended and self._is_over(key):
@@ -355,7 +357,7 @@ class Keyspace:
             self._garbage.add(parts, self.used_bytes + value.counted, self.used_bytes)
 
     def _replace(self, state: dict[bytes, Any], deadlines: Deadlines, used_bytes: int, order: list[bytes]) -> None:
-        """Replace all keys. The old ones are freed in slices, and so is SCAN's `order` of them."""
+        """Replace the whole keyspace. The old keys, and SCAN's sorted list `order`, are freed in slices."""
         parts = [self._state, self.deadlines, *self.deadlines.runs, order, self._listed]
         self._garbage.add(parts, self.used_bytes, used_bytes)
         self._state, self.deadlines, self.used_bytes, self._listed = state, deadlines, used_bytes, []
@@ -366,13 +368,13 @@ class Keyspace:
         return bool(self._garbage)
 
     def remove(self, key: bytes, event: bytes | None = b"del") -> bool:
-        """Remove `key`. Return False if there is none."""
+        """Remove `key`, and return whether it existed."""
         value = self.take(key, event)
         self._discard(value)
         return value is not None
 
     def take(self, key: bytes, event: bytes | None) -> Any:
-        """Remove `key`. Return its value for another key, or None if there is none."""
+        """Remove `key`, and return its value, or None. The value isn't freed, so it can be stored under another key."""
         if self._has_ended and self._is_over(key):
             return None
         if self.notify is not None and event and key in self._state:
@@ -384,7 +386,7 @@ class Keyspace:
         return self._pop(key)
 
     def copy_of(self, key: bytes) -> bytes | Collection | None:
-        """Return a value that changes independently of that of `key`, or None if there is none."""
+        """Return an independent copy of the value at `key`, or None if the key doesn't exist."""
         value = self.get(key)
         if value is None or type(value) is bytes:
             return value
@@ -393,11 +395,11 @@ class Keyspace:
         return copied
 
     def end_of(self, key: bytes) -> int | None:
-        """Return when `key`, which exists, ends. None: never."""
+        """Return the deadline of the existing `key`, or None if it never expires."""
         return self.deadlines.get(key)
 
     def set_end(self, key: bytes, end_ms: int | None, event: bytes | None) -> None:
-        """Let `key`, which exists, end at this time. If that has come, remove it now. None: it never ends."""
+        """Set the deadline of the existing `key`, or clear it if `end_ms` is None. A past deadline removes the key."""
         if end_ms is not None and end_ms <= self.now_ms:
             self.remove(key)
             return

@@ -1,11 +1,11 @@
 """
 The versions of the key-value machine.
 
-Servers replay old logs, and a cluster is upgraded server by server. So what an entry does must never change. A new
-command, limit or result begins with a new version. One entry, `Op.UPGRADE`, activates it when all members have it.
-Earlier entries keep the earlier rules: code that differs asks `Keyspace.version`.
+Servers replay old logs, and a cluster is upgraded one server at a time. So the effect of an entry must never change,
+and a new command, limit or result requires a new version. One entry, `Op.UPGRADE`, activates a version once all members
+support it. Earlier entries keep the earlier rules, so code whose behavior differs checks `Keyspace.version`.
 
-| version | txraft | what began with it |
+| version | txraft | what it introduced |
 |---|---|---|
 | 1 | 0.1 | strings |
 | 2 | 0.2 | hashes, sets, sorted sets, keys that expire, transactions, scripts |
@@ -21,11 +21,11 @@ VERSION = 4
 """The newest version that this server knows."""
 
 LEVEL = 4
-"""The `txraft.core.levels.Level` of the first release with that version."""
+"""The `txraft.core.levels.Level` of the first release that supports `VERSION`."""
 
 
 def check_version(version: int) -> None:
-    """:raises WrongVersion: this server doesn't know that version."""
+    """Raise `WrongVersion` if `version` is newer than the newest version that this server supports."""
     if version > VERSION:
         raise WrongVersion(
             f"the cluster uses version {version} of the key-value store, and this server has version {VERSION}. "
