@@ -1,4 +1,4 @@
-"""Run many seeds in parallel processes, and keep a ledger of the totals."""
+"""Runs simulations with many seeds in parallel processes, and records the totals in a ledger file."""
 
 from __future__ import annotations
 
@@ -21,7 +21,7 @@ from txraft.testing.world.cluster import Cluster
 
 @attrs.frozen
 class Failure:
-    """A failed run, and the error."""
+    """A failed simulation run: its options, and the error as text."""
 
     options: Options
     why: str
@@ -29,7 +29,7 @@ class Failure:
 
 @attrs.define
 class Totals:
-    """The totals of several runs. Times are in seconds."""
+    """The summed statistics of several simulation runs. Times are in seconds."""
 
     commit: str = attrs.field(factory=commit)
     seeds: int = 0
@@ -71,7 +71,7 @@ def _run(options: Options) -> _Outcome:
     try:
         return run_options(options), time.process_time() - began
     except Exception as error:
-        # A server takes Ctrl-C for an error of its state machine.
+        # A simulated server treats Ctrl-C as an error in its state machine.
         if "raised KeyboardInterrupt" in str(error):
             raise KeyboardInterrupt from error
         return Failure(options, f"{type(error).__name__}: {error}")
@@ -115,7 +115,7 @@ def be_quiet() -> None:
 
 def _begin_child(make_observer: Callable[[Cluster], Observer] | None) -> None:
     Simulation.make_observer = make_observer
-    # Ctrl-C also reaches this process. Its parent ends it.
+    # Ctrl-C also reaches this child process. Ignore it, because the parent terminates the child.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     be_quiet()
 

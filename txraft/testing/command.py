@@ -22,7 +22,9 @@ PROGRESS_EVERY_S = 0.5
 BAR_WIDTH = 30
 SEEDS = 200
 MACHINE_S = 30
-"""A user's machine may be slow. So by default, its simulation ends with the first run that ends after this time."""
+"""
+The default time limit with `--machine`, in seconds, as a user's machine may be slow. It is checked after each run.
+"""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -99,7 +101,7 @@ def run(
     machine_options = tuple(options.option)
     if options.machine:
         plugin = find_simulated(options.machine, dict(machine_options))
-        # The script of a failed seed has the options, so leave out those of the service.
+        # A failed seed's script includes the options, so leave out those that only the machine's service uses.
         machine_options = tuple(build_options(plugin, dict(machine_options)).items())
         for mistake in tolerated_mistakes(plugin):
             print_line(f"warning: {mistake}")
@@ -195,7 +197,7 @@ class _Progress:
 
 
 def _table(totals: Totals, more_rows: Sequence[tuple[str, str]]) -> Sequence[str]:
-    """Return the lines of the results."""
+    """Format the totals as the lines of a two-column table."""
     rows = [
         ("commit", totals.commit),
         ("seeds", f"{totals.seeds:,} ({totals.liveness_endings:,} tested liveness)"),

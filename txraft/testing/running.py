@@ -78,7 +78,7 @@ def simulate(
 
 
 def _warn(report: Report, warned: set[str]) -> None:
-    """Show the warnings of a run to the caller of `simulate` or `replay`, unless their methods are in `warned`."""
+    """Issue a run's warnings to the caller of `simulate` or `replay`, skipping methods that are in `warned`."""
     for method, message in report.warnings.items():
         if method not in warned:
             warned.add(method)
@@ -106,7 +106,7 @@ def write_regression(options: Options, why: str, directory: pathlib.Path) -> tup
     schedule = Simulation(options).schedule
     # Each attempt to shorten the run would wait for the endless call again.
     text = script(options, schedule if ENDLESS_CALL in why else shrink(options, schedule), why)
-    # Part of a function's name, too.
+    # The name is also used in the test function's name, so it must be an identifier.
     name = re.sub(r"\W", "_", "_".join(filter(None, (options.machine, options.profile, str(options.seed)))))
     script_path, test_path = directory / f"{name}.txt", directory / f"test_{name}.py"
     script_path.write_text(text, "utf-8")

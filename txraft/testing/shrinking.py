@@ -39,9 +39,9 @@ def kind_of(why: str) -> str:
 
 def shrink(options: Options, schedule: Sequence[Action]) -> list[Action]:
     """
-    Return a shorter schedule that fails in the same way, and needs each of its actions.
+    Return a shorter schedule that fails in the same way, and from which no single action can be removed.
 
-    This takes some hundreds of runs.
+    This takes a few hundred runs.
 
     :raises ValueError: the schedule doesn't fail.
     """
@@ -64,7 +64,7 @@ def shrink(options: Options, schedule: Sequence[Action]) -> list[Action]:
 
 
 def script(options: Options, schedule: Sequence[Action], why: str) -> str:
-    """Return a script with the failure and the options as comments, and the schedule."""
+    """Format a failing run as a replayable script: the error and the options as comments, then the schedule."""
     lines = [f"# {line}" for line in [*why.splitlines(), f"Found at commit {commit()}."]]
     facts = [f"{name}={getattr(options, name)}" for name in (*_NUMBERS, *_WORDS)]
     facts += [f"option:{key}={value}" for key, value in options.machine_options]

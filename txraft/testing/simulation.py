@@ -48,7 +48,9 @@ from txraft.testing.workloads.workload import Workload
 from txraft.testing.world.cluster import Cluster
 
 TIMINGS = ((150, 300, 80), (50, 100, 20), (1000, 2000, 400))
-"""Shortest election timeout, longest election timeout and heartbeat, in ms: default, short and long."""
+"""
+The timings of a run, as (minimum election timeout, maximum election timeout, heartbeat) in ms: default, short, long.
+"""
 
 LIMITS: tuple[dict[str, Any], ...] = (
     {},
@@ -69,7 +71,7 @@ LIMITS: tuple[dict[str, Any], ...] = (
 
 
 STUMBLING = 0.2
-"""Share of servers that crash once during their first start, in one of the first `FIRST_CALLS` system calls."""
+"""The fraction of servers that crash once during their first start, within the first `FIRST_CALLS` system calls."""
 
 FIRST_CALLS = 40
 
@@ -82,7 +84,7 @@ LAST_REQUESTS = 3
 """Number of requests to each server just before the cluster stops."""
 
 MAX_CALLS = 10_000
-"""A server spins if it makes more calls at one moment."""
+"""A server that makes more calls than this without simulated time passing is considered to be spinning."""
 
 
 @attrs.frozen
@@ -138,11 +140,11 @@ class Report:
     The results of a run.
 
     :ivar seconds: simulated time.
-    :ivar reached: the situations that occurred, by their rows in docs/pitfalls.md, and the counters of an `Observer`.
+    :ivar reached: the situations that occurred, by their rows in tests/pitfalls.md, and the counters of an `Observer`.
     :ivar digest: hash of all messages and faults. The same options and schedule always give the same digest.
     :ivar is_undecided: whether the linearizability check gave up on the clients' history.
-    :ivar warnings: a message for each command that has changed the state and then raised, by its method's name. A
-        plugin's results that can't travel get one, too, which never fails a run.
+    :ivar warnings: a message for each command that has changed the state and then raised, by its method's name. There
+        is also a warning for plugin results that can't be sent between servers, but that never fails a run.
     """
 
     options: Options
@@ -175,7 +177,7 @@ def _without_log() -> Iterator[None]:
 
 @contextlib.contextmanager
 def _with_rare_collections() -> Iterator[None]:
-    """Let Python look for reference cycles less often. A run makes few, and each search goes through its objects."""
+    """Run Python's cycle collector less often. A run creates few cycles, and each collection scans its objects."""
     before = gc.get_threshold()
     gc.set_threshold(1_000_000, *before[1:])
     try:
@@ -185,13 +187,16 @@ def _with_rare_collections() -> Iterator[None]:
 
 
 class _UnaidedCluster(Cluster):
-    """Its `elect` starts no server. So a new cluster waits for all listed servers, as a real one does."""
+    """
+    A cluster whose `elect` never starts a server, so it waits for all listed servers to bootstrap, like a real one.
+    """
 
     def _late_founders(self) -> list[str]:
         return []
 
     def _call_counter(self, server_id: str) -> CallCounter:
-        # The requests of a schedule come in no bursts. A low limit makes a spin quick to find and to shorten.
+        # A schedule has no large bursts of requests, so a low limit is enough. It makes a spin quick to find and
+        # shrink.
         return CallCounter(self, server_id, MAX_CALLS, excuses_clients=False)
 
 
@@ -204,9 +209,9 @@ class Observer(Protocol):
 
 class Simulation:
     """
-    One run.
+    One simulated run: a cluster, its workload, and a schedule of faults and requests.
 
-    :param schedule: the faults and requests. None draws them from the seed.
+    :param schedule: the faults and requests. None generates them from the seed.
     :ivar cluster: the simulated cluster, for inspection.
     :cvar make_observer: txraft's own tests set this, to learn which parts of the algorithm their seeds reach.
     """
@@ -234,7 +239,7 @@ class Simulation:
         for server in self.cluster.servers.values():
             server.apply_seconds = profile.apply_ms / 1000
         if options.seed % 8 == 0:
-            # Its data directory and its snapshots don't name the state machine, as those of earlier versions.
+            # Like those of earlier releases, this server's data directory and snapshots don't name the state machine.
             self.cluster.servers[self.cluster.ids[-1]].machine_id = ""
         self.cluster.servers[self.cluster.ids[0]].is_old = options.seed % 8 == 1 and not profile.has_rollbacks
         self.cluster.record.compares = True
@@ -242,7 +247,7 @@ class Simulation:
         rng = random.Random(f"schedule {options.seed} {options.profile}")
         drawn = draw(rng, profile, self.cluster.ids, self.workload.draw)
         self.schedule = list(schedule) if schedule is not None else drawn
-        # A new generator, so that a saved schedule runs the same even if the drawing of schedules changes.
+        # Use a separate generator, so that a saved schedule runs the same even if schedule generation changes.
         rng = random.Random(f"run {options.seed}")
         self.faults = Faults(self.cluster, rng)
         self.operators = Operators()
@@ -305,7 +310,7 @@ class Simulation:
         touched: tuple[str, ...] | None = None
         for action in self.schedule:
             cluster.run(max(0.0, action.at_ms / 1000 - cluster.clock.now), touched)
-            # Clients call only methods that leave the work to a later event.
+            # Client methods only queue work for a later event, so they don't change any server's core.
             touched = () if action.kind == "client" else None
             self.faults.restart_failed()
             self._open.check()
@@ -325,7 +330,7 @@ class Simulation:
             self.faults.require_noticed(self._election_s)
             return
         if self.options.ending == "agreement" or any(action.kind in KINDS for action in self.schedule):
-            # A cluster refuses an earlier release once it has been without one.
+            # A cluster refuses servers of an earlier release once it has run without any.
             self.faults.upgrade()
         if profile.has_auto_join:
             self.faults.upgrade()
@@ -359,7 +364,7 @@ class Simulation:
                 self.cluster.start(server_id)
 
     def _late_founder(self) -> str | None:
-        """Return the id of a founder that starts late, or None. The others may even remove it meanwhile."""
+        """Return the id of an initial member that starts late, or None. The others may even remove it before then."""
         founders, share = self.cluster.founders, PROFILES[self.options.profile].late_founders
         is_one_late = len(founders) > 2 and share > 0 and self._rng.random() < share
         return self._rng.choice(founders) if is_one_late else None
@@ -389,7 +394,7 @@ class Simulation:
         )
 
     def _do_operator(self, kind: str, where: str, *words: str) -> None:
-        """Send an operator's request. It counts as a fault, because it comes at any time."""
+        """Send an operator's request. It is counted as a fault, because it can come at any time."""
         # A server with a foreign disk must not be added.
         self.faults.end_damage()
         self.faults.counts[kind] += 1
@@ -453,10 +458,10 @@ class Simulation:
         return nodes[int(number) % len(nodes)] if nodes else None
 
     def _ask(self, node: RaftNode, words: tuple[str, ...], then: Callable[[bool], None]) -> None:
-        # A command of a session may be forwarded once more just before its time is over. Ticks notice the time's end.
+        # A session's command may be forwarded again just before it times out, and timeouts are only noticed on ticks.
         patience_s = 2 * (node.settings.forward_timeout + node.settings.heartbeat_rate) / 1000
         if isinstance(self.workload, SessionClients):
-            # It may have to open its session first, which is another request.
+            # The client may have to open its session first, which is another request.
             patience_s *= 2
         if type(self.workload) in (RegisterClients, LeaseClients) and not may_forward(*words):
             patience_s = 0.0
@@ -470,9 +475,7 @@ class Simulation:
         patience_s: float,
         then: Callable[[bool], None],
     ) -> None:
-        """
-        Send a request to a server, which gets it once it isn't paused. `then` is called with whether it was answered.
-        """
+        """Send a request to a server as soon as it isn't paused, and then call `then` with whether it was answered."""
         clock = self.cluster.servers[node.settings.server_id].clock
         assert clock is not None
 

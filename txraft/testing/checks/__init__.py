@@ -1,1 +1,1 @@
-"""What must hold in a simulated run. A module `…_truth` compares the servers with what has really happened."""
+"""Correctness checks for simulations. The `…_truth` modules compare the servers with what really happened."""

@@ -1,7 +1,8 @@
 """
-Judges every bootstrap in a simulated run, by what the disks and configurations really are. See `docs/identity.md`.
+Checks every bootstrap in a simulated run against the servers' real disks and settings. See `docs/identity.md`.
 
-If all servers of a list are empty, they may bootstrap a second cluster. Raft can't prevent that, and the run ends.
+If all servers in a server list are empty, they may bootstrap a second cluster. Raft can't prevent that, and the run
+ends.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ if TYPE_CHECKING:
 
 
 class SecondCluster(InvariantBroken):
-    """Empty servers have bootstrapped another cluster, as their list allows. `membership` is its entry 1."""
+    """Empty servers have bootstrapped a second cluster, as their server list allows. `membership` is its entry 1."""
 
     def __init__(self, membership: Membership) -> None:
         super().__init__(f"a second cluster was bootstrapped: {membership}")
@@ -29,9 +30,9 @@ class SecondCluster(InvariantBroken):
 
 def check_bootstrap(cluster: Cluster, server_id: str, first: Membership) -> None:
     """
-    Check an entry 1 that a server is about to write by itself.
+    Check the initial membership `first`, which a bootstrapping server is about to write as entry 1.
 
-    :raises InvariantBroken: it doesn't name all listed servers, or one of them has data or another list.
+    :raises InvariantBroken: it doesn't name all listed servers, or one of them has data or a different server list.
     """
     listed = sorted(cluster.node(server_id).settings.bootstrap)
     require(listed == [*first.voters], "a cluster was bootstrapped without a listed server", listed, first)
@@ -50,13 +51,13 @@ def check_bootstrap(cluster: Cluster, server_id: str, first: Membership) -> None
 
 def require_noticed(cluster: Cluster, second: Membership) -> bool:
     """
-    Let each server that still misses the old disk of a lone founder dial it. The lone founder must stop then.
+    Check that a server that bootstrapped a second cluster alone stops when the original cluster connects to it.
 
-    Only a leader speaks for its cluster, or a member that has long had no sign of one and knows of no longer log.
+    The connection is made from a server whose membership still names the lone server's old data directory. That server
+    must be entitled to speak for its cluster: it is the leader, or a member that hasn't heard from a leader for a long
+    time and knows of no longer log. Return whether there is such a server.
 
-    Return whether there is such a server.
-
-    :raises InvariantBroken: it goes on.
+    :raises InvariantBroken: the lone server keeps running.
     """
     if len(second.voters) > 1:
         return False

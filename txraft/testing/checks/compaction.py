@@ -16,19 +16,19 @@ from txraft.testing.world.server import Server
 from txraft.testing.world.transfers import SimulatedTransfer
 
 SOON = 20
-"""Number of timers after which a process must have compacted its log."""
+"""A process must compact its log before it has run this many more timers."""
 
 PATIENCE = 50
-"""Number of election timeouts without progress after which a leader may give up a follower."""
+"""After this many election timeouts without progress, a leader may stop keeping entries for a follower."""
 
 
 @attrs.define
 class _Sent:
     """
-    A snapshot that a leader has begun to send.
+    A snapshot transfer that a leader has started.
 
-    :ivar goal_index: the last index of the log at that time.
-    :ivar is_there: whether the receiver has got the snapshot. None while it is being sent.
+    :ivar goal_index: the leader's last log index when the transfer started.
+    :ivar is_there: whether the receiver got the snapshot. None while it is being sent.
     :ivar is_given_up: whether the leader has dropped entries that the receiver needed, because there were too many.
     """
 
@@ -41,10 +41,10 @@ class _Sent:
 
 class Forgetting:
     """
-    Checks the log compaction of one process.
+    Checks the log compaction of one server process.
 
     :param sizes: the lengths of the commands that this process has written, by index.
-    :param rows: gets the rows of docs/pitfalls.md whose situation was reached.
+    :param rows: collects the rows of tests/pitfalls.md whose situation was reached.
     """
 
     def __init__(self, server: Server, sizes: Mapping[int, int], rows: set[str]) -> None:
@@ -71,12 +71,12 @@ class Forgetting:
         self._base_index = raft.log.base_index
 
     def _check_bound(self, raft: Raft, leader: Leader | None, newest_index: int) -> None:
-        """Entries in a snapshot may only be kept for followers that are receiving one, and up to a size limit."""
+        """Check that entries covered by a snapshot are kept only by a leader, for followers, and up to a size limit."""
         node, clock, log = self._server.node, self._server.clock, raft.log
-        # No entry need be dropped for a timed snapshot.
+        # A timed snapshot doesn't require any entries to be dropped.
         regular_index = node.snapshots.timed.regular_index if node is not None else newest_index
         stop_index = regular_index - raft.settings.log_keep_entries + 1
-        # Nor is any dropped while a start may still skip such a snapshot.
+        # Nor are entries dropped while the server might still skip a timed snapshot on startup.
         may_skip = node is not None and not raft.is_restored and node.replicas.timed.is_found
         if log.first_index >= stop_index or newest_index > raft.applied_index or may_skip:
             self._overdue_from = None
@@ -115,16 +115,16 @@ class Forgetting:
         return node is not None and transfer.receiver_id in node.replicas.status().rebuilding
 
     def _check_new(self, raft: Raft, transfer: SimulatedTransfer, progress: Progress) -> None:
-        """A leader must not send a snapshot to a follower that already has it."""
+        """Check that a new transfer doesn't send a follower a snapshot that it already has."""
         for other, sent in self._sent.items():
             is_news = other.snapshot.meta.last_index < transfer.snapshot.meta.last_index
             is_again = sent.progress is progress and other.has_arrived and not is_news
             require(not is_again, "a snapshot was sent twice", raft.server_id, transfer.receiver_id, transfer.snapshot)
 
     def _check_kept(self, raft: Raft, leader: Leader, newest_index: int) -> None:
-        """The log must keep the entries after a snapshot until its receiver has caught up."""
+        """Check that the log keeps the entries after a transferred snapshot until the receiver has caught up."""
         settings, base_index = raft.settings, raft.log.base_index
-        # Another receiver may still need the end of what the leader couldn't keep for this one.
+        # The leader may have given up on this receiver, but still hold some of the same entries for another receiver.
         unkept_index = max(base_index, self._last_unkept(settings, newest_index))
         for transfer, sent in self._sent.items():
             progress = sent.progress
@@ -142,7 +142,7 @@ class Forgetting:
             self._rows.add("S10")
 
     def _last_unkept(self, settings: RaftSettings, newest_index: int) -> int:
-        """Return the last entry before those that are kept for followers that are a little behind."""
+        """Return the index of the last entry before the tail that is kept for slightly lagging followers."""
         index, room = newest_index, settings.max_kept_bytes
         while index > newest_index - settings.log_keep_entries and self._size(index) <= room:
             room -= self._size(index)
@@ -150,5 +150,5 @@ class Forgetting:
         return index
 
     def _size(self, index: int) -> int:
-        """Return what an entry takes in the log, in bytes. One that wasn't written is too large to keep."""
+        """Return an entry's size in the log, in bytes. An entry that this process didn't write counts as too large."""
         return self._sizes[index] + ENTRY_OVERHEAD_BYTES if index in self._sizes else sys.maxsize

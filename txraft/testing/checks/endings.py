@@ -1,4 +1,4 @@
-"""The endings of a simulated run: what the cluster must achieve after all faults, or most of them, have ended."""
+"""The final phases of a simulated run, which check what the cluster must achieve once all or most faults have ended."""
 
 from __future__ import annotations
 
@@ -37,13 +37,17 @@ COMMIT_WITHIN = 20
 STABLE_FOR = 5
 REPAIR_WITHIN = 40
 PATIENCE = 2
-"""These five are in units of the longest election timeout."""
+"""The five time limits from `LEADER_WITHIN` to `PATIENCE` are in units of the maximum election timeout."""
 
 ADDED_WITHIN = snapshot.MAX_RESTORE_TIMEOUTS + 6 * MAX_IDLE_TIMEOUTS
-"""In longest election timeouts. An earlier change may have to fail first, because its snapshot makes no progress."""
+"""
+The time limit for adding a server, in maximum election timeouts.
+
+It allows for an earlier membership change that must fail first, because its snapshot transfer makes no progress.
+"""
 
 SLOW_SNAPSHOTS = 3
-"""How many times a check waits for its deadline while a snapshot makes progress, because a disk is slow."""
+"""How many times a check waits for its full time limit while a snapshot transfer is progressing on a slow disk."""
 
 ASK_AGAIN_S = 0.05
 QUICK_WRITE_S = 0.01
@@ -56,9 +60,9 @@ Ask = Callable[[RaftNode, tuple[str, ...], Callable[[bool], None]], None]
 @attrs.define(eq=False)
 class Endings:
     """
-    The public methods are the endings: `safety`, `liveness` and `agreement`.
+    Runs the final phase of a simulation. There is one method for each ending: `safety`, `liveness` and `agreement`.
 
-    :param election_s: the longest election timeout.
+    :param election_s: the maximum election timeout.
     :param ask: sends a client's request to a server, and calls back with whether it was answered.
     :param restart_failed: restarts servers that stopped because their disk failed.
     """
@@ -80,23 +84,24 @@ class Endings:
         return leader.raft if leader is not None else None
 
     def _wait_for(self, asked: Deferred[Any], limit_s: float) -> list[Any]:
-        """Run until a Deferred fires. Return a list with its result or failure, or an empty one after `limit_s`."""
+        """Run the cluster until `asked` fires. Return a list with its result or failure, or [] after `limit_s`."""
         outcome: list[Any] = []
         asked.addBoth(outcome.append)
         self._cluster.run_until(lambda: bool(outcome), limit_s)
         return outcome
 
     def _supervise(self) -> None:
-        """Restart failed servers regularly. An earlier disk failure may stop a server only now."""
+        """Periodically restart failed servers, because an earlier disk failure may stop a server only later."""
         if self._is_supervised:
             self._restart_failed()
             self._cluster.clock.callLater(SUPERVISE_S, self._supervise)
 
     def repair(self) -> bool:
         """
-        Remove the members that have lost their disks, as an operator does. That ends all faults, if there are any such.
+        Remove the members that have lost their disks, as an operator would. If there are any, first end all faults.
 
-        Return False if the cluster has lost its majority for good, or has yet to be bootstrapped by lists that differ.
+        Return False if the cluster has permanently lost its majority, or if it hasn't been bootstrapped yet and the
+        server lists differ.
         """
         cluster = self._cluster
         if not cluster.has_committed and len({cluster.listed(server_id) for server_id in cluster.founders}) > 1:
@@ -121,7 +126,7 @@ class Endings:
         )
 
     def join(self, joins: Joins) -> bool:
-        """End all faults, and let `auto_join` repair the cluster. Return False if its majority is lost for good."""
+        """End all faults, and let `auto_join` repair the cluster. Return False if its majority is permanently lost."""
         self._leave_connected(self._cluster.ids)
         self._cluster.run(self._leader_within_s)
         if is_intact := self._cluster.has_committed and self._has_intact_quorum():
@@ -130,10 +135,12 @@ class Endings:
         return is_intact
 
     def safety(self) -> None:
-        """Check nothing more: the faults continue to the end."""
+        """The ending that adds no checks: the faults continue until the run is over."""
 
     def agreement(self) -> None:
-        """End all faults. All members must soon have applied the same entries, with every acknowledged write."""
+        """
+        End all faults, and check that all members soon apply the same entries, including every acknowledged write.
+        """
         cluster = self._cluster
         self._leave_connected(cluster.ids)
         delayed_until = cluster.network.last_arrival
@@ -141,10 +148,12 @@ class Endings:
         self._require_agreement()
         self._require_room()
         if (leader := cluster.leader()) is not None and leader.succession.speed.is_near_transfer:
-            # A leader judges its speed at the end of a period, which may have begun while it was slow.
+            # A leader evaluates its own speed at the end of each period, and this period may have started while it was
+            # slow.
             cluster.run(PERIOD_S)
-        # A server that was disconnected for long may campaign once more. A leadership transfer may be in progress.
-        # A delayed frame is a fault until it has arrived: a late TimeoutNow starts an election.
+        # A server that was disconnected for a long time may campaign once more, and a leadership transfer may be in
+        # progress. A delayed frame counts as a fault until it has arrived, because a late TimeoutNow starts an
+        # election.
         cluster.run(max(0.0, delayed_until - cluster.clock.now) + self._election_s)
         self._require_agreement()
         self._require_stable_leader()
@@ -165,10 +174,11 @@ class Endings:
 
     def _require_room(self) -> None:
         """
-        Every member must find room for commands again. Until then, a leader may transfer its leadership. Pitfalls D08.
+        Check that every member regains the space to accept commands. Pitfalls D08.
 
-        A server may still lack room after the fault has ended. It checks a full disk, or repeats a failed snapshot,
-        only after a pause. That pause must end even if the server has room now, because its log may reach its limit.
+        Until then, a leader may transfer leadership. A server may still be out of space after the fault has ended,
+        because it rechecks a full disk, or retries a failed snapshot, only after a delay. That delay must be over even
+        if the server has space now, because its log may reach its size limit.
         """
 
         def unready() -> list[str]:
@@ -183,19 +193,22 @@ class Endings:
         require(has_space, "a server did not find room for commands in time", limit_s, unready())
 
     def _require_equal_replicas(self) -> None:
-        """The servers' own comparison must end, and find their states equal. A simulated child may die at any time."""
+        """
+        Check that the servers' own replica comparison finds their states equal. Retry, as its child may be killed.
+        """
         for _ in range(CHECKS):
             outcomes = self._wait_for(self._cluster.elect(self._leader_within_s).replicas.check(), 2 * REPORT_TIMEOUT_S)
             require(bool(outcomes), "a comparison did not end")
             if outcomes[0].check(CheckRefused) if isinstance(outcomes[0], Failure) else outcomes[0].result == EQUAL:
                 return
             if isinstance(outcomes[0], Failure) and outcomes[0].check(Overloaded):
-                # An automatic comparison can fill a tiny log. A refusal takes no time, but the snapshot does.
+                # An automatic comparison can fill a tiny log. The refusal is immediate, but the snapshot that frees
+                # space takes time.
                 self._require_room()
         broken("the replicas were not found equal", outcomes[0])
 
     def _require_stable_leader(self) -> None:
-        """Without faults, no new election may begin."""
+        """Check that no new election starts while there are no faults."""
         before = self._terms()
         self._cluster.run(STABLE_FOR * self._election_s)
         require(self._terms() == before, "an election without a fault", before, self._terms())
@@ -212,9 +225,9 @@ class Endings:
 
     def _require_removed_know(self) -> None:
         """
-        Removed servers must learn of their removal, and show it in their status. Thesis §4.2.3, pitfalls M09.
+        Check that removed servers learn of their removal, and show it in their status. Thesis §4.2.3, pitfalls M09.
 
-        A server in a later term than the leader is left out: it can't follow that leader, and must not depose it.
+        A server in a later term than the leader is exempt: it can't follow that leader, and must not depose it.
         """
 
         def unaware() -> dict[str, str]:
@@ -226,14 +239,14 @@ class Endings:
         require(is_told, "a removed server did not learn of its removal in time", self._commit_s, unaware())
 
     def _add_all_servers(self) -> None:
-        """Without faults, every server can be added, whatever happened to it before. Thesis §4.2.1."""
+        """Check that every non-member can be added once faults have ended, whatever its history. Thesis §4.2.1."""
         non_members = tuple(self._non_members())
         if non_members:
             self._require_change(Change(voters=non_members), "a new server was not added in time")
             self._require_agreement()
 
     def _draw_dispensable_follower(self) -> str | None:
-        """Return the id of a follower that a quorum doesn't need, or None."""
+        """Return the id of a random follower that isn't needed for a quorum, or None."""
         leader = self._leading()
         if leader is None:
             return None
@@ -242,7 +255,7 @@ class Endings:
         return self._rng.choice(others) if others else None
 
     def _remove_a_stopped_server(self) -> None:
-        """Remove a stopped server. After its restart, it must ask to learn of its removal. Pitfalls M09."""
+        """Stop and remove a server, and check that it finds out about its removal after a restart. Pitfalls M09."""
         away = self._draw_dispensable_follower()
         if away is None:
             return
@@ -258,7 +271,7 @@ class Endings:
         self._require_removed_know()
 
     def _transfer_to_a_new_server(self) -> None:
-        """Add a server, and often make it the leader. The stopped server doesn't know it."""
+        """Add any non-members, and often make one of them the leader, so that the stopped server doesn't know it."""
         newcomers = tuple(self._non_members())
         if newcomers:
             self._require_change(Change(voters=newcomers), "a new server was not added in time")
@@ -281,9 +294,9 @@ class Endings:
 
     def _require_snapshot_for_a_follower(self) -> None:
         """
-        Without faults, a follower that needs a snapshot must get one.
+        Make a follower fall behind the compacted log, and check that it catches up from a snapshot.
 
-        That includes a damaged snapshot at the leader, and a read error at the follower. Pitfalls S09, S11.
+        Some runs also damage the leader's snapshot, or cause a read error at the follower. Pitfalls S09, S11.
         """
         cluster, leader, away = self._cluster, self._cluster.leader(), self._draw_dispensable_follower()
         if leader is None or away is None:
@@ -311,7 +324,9 @@ class Endings:
         require(is_taken, "a snapshot failed without a fault", leader.settings.server_id, *taken)
 
     def _members(self) -> dict[str, Raft]:
-        """Return the members' rafts, by server id, as the newest leader sees them. All servers must be running."""
+        """
+        Return each member's `Raft` by server id, using the newest leader's membership. All servers must be running.
+        """
         rafts = {server_id: self._cluster.node(server_id).raft for server_id in self._member_ids()}
         return {server_id: raft for server_id, raft in rafts.items() if raft is not None}
 
@@ -334,20 +349,25 @@ class Endings:
 
     @property
     def _leader_within_s(self) -> float:
-        """How soon there must be a leader. A list of one first waits for servers of an earlier cluster."""
+        """
+        The time limit for electing a leader, in seconds.
+
+        It is longer during a bootstrap, because a server that lists only itself first waits for servers of an earlier
+        cluster.
+        """
         are_founding = any(not node.identity.cluster_id for node in self._cluster.running())
-        # A server that gets no answers keeps the timeout of the distance that it has measured last.
+        # A server that gets no responses keeps the timeout that it derived from its last latency measurement.
         rafts = [node.raft for node in self._cluster.running() if node.raft is not None]
         far = {each.server_id: each.liveness.longest_timeout_s() for each in rafts if not each.liveness.are_all_near}
-        # A follower may still hear such a leader. Its own timeout then only begins when the leader steps down.
+        # A follower may still hear from such a leader. Its own timeout then starts only when the leader steps down.
         leader = self._leading()
         distant_s = far.pop(leader.server_id if leader else "", 0) + max(far.values(), default=0)
         return LEADER_WITHIN * self._election_s + distant_s + (REDIAL_S if are_founding else 0)
 
     def liveness(self) -> None:
-        """Keep some faults, but connect a majority. It must soon elect a leader and answer all requests."""
+        """Keep some faults, but connect a majority, and check that it soon elects a leader and answers all requests."""
         if not self._cluster.has_committed:
-            # It takes all listed servers to bootstrap a cluster.
+            # Bootstrapping a cluster requires all listed servers.
             self._leave_connected(self._cluster.ids)
             self._cluster.elect(self._leader_within_s)
         majority = self._draw_majority()
@@ -363,7 +383,7 @@ class Endings:
 
     def _let_one_in(self, majority: list[str]) -> None:
         """
-        Add a healthy server that is connected to this majority.
+        Check that a healthy server that is connected to `majority` can be added to the cluster.
 
         This must succeed whatever the other servers do, and after any earlier change. Thesis §4.2.1, pitfalls M13.
 
@@ -404,7 +424,7 @@ class Endings:
         return newcomer in leader.membership.voters
 
     def _ask_in(self, newcomer: str) -> None:
-        """Ask the leader to add a server, and repeat this after each failure."""
+        """Ask the leader to add `newcomer` as a voter, and retry after each failure."""
 
         def again(_: object = None) -> None:
             self._cluster.clock.callLater(ASK_AGAIN_S, self._ask_in, newcomer)
@@ -417,12 +437,13 @@ class Endings:
 
     def _require_of(self, majority: list[str], holds: Callable[[], bool], otherwise: str, limit_s: float) -> None:
         """
-        `holds()` must become true in time, if these servers are still a quorum then.
+        Run until `holds()` is true, and fail with the message `otherwise` if that takes longer than `limit_s`.
 
-        They may not be, because an earlier request to change the membership can take effect only now.
+        There is no failure if `majority` is no longer a quorum, which happens when an earlier membership change takes
+        effect late.
 
-        A leader outside the majority gets more time while one of these servers receives its snapshot. That leader may
-        have a slow disk, and only a stalled disk makes it step down.
+        A leader outside the majority gets more time while one of these servers is receiving its snapshot. That leader
+        may have a slow disk, and only a stalled disk makes it step down.
         """
         for _ in range(SLOW_SNAPSHOTS):
             before = self._cluster.record.received_bytes(majority)
@@ -435,13 +456,13 @@ class Endings:
         require(is_true or not self._cluster.is_quorum(intact), otherwise, limit_s, majority)
 
     def _has_lost_its_log(self, server_id: str) -> bool:
-        """Return whether a server may have lost its whole log, for all it knows. It must not vote. Pitfalls M21."""
+        """Return whether a server can't rule out that it lost its whole log, and so must not vote. Pitfalls M21."""
         node = self._cluster.servers[server_id].node
         raft = node.raft if node is not None else None
         return raft is not None and raft.may_have_lost_log and raft.log.last_index == 0
 
     def _draw_majority(self) -> list[str]:
-        """Return a random smallest quorum. Often it excludes the leader."""
+        """Return a random minimal quorum, which often excludes the leader."""
         ids, leader = self._rng.sample(self._cluster.ids, len(self._cluster.ids)), self._cluster.leader()
         if leader is not None and self._rng.random() < 0.5:
             ids.remove(leader.settings.server_id)
@@ -456,9 +477,10 @@ class Endings:
 
     def _leave_connected(self, majority: Sequence[str]) -> None:
         """
-        End all faults between these servers. The others, and the links to them, may get new faults.
+        End all faults within `majority`. The other servers, and the links to them, may get new faults.
 
-        But no state machine stays slow. A leader outside the majority leads on with a slow one, so requests take long.
+        Slow state machines are reset on all servers, because a leader outside the majority would keep leading with one,
+        and requests would take too long.
         """
         cluster = self._cluster
         for server in cluster.servers.values():
@@ -503,10 +525,10 @@ class Endings:
 
     def _leave_one_bridge(self, majority: Sequence[str], outside: Sequence[str]) -> None:
         """
-        Connect the majority to the other servers by a single link, to their leader if they have one.
+        Connect the majority to the other servers by a single link, which goes to their leader if they have one.
 
-        The disks of the servers behind that link are dead. A leader there gets answers from a quorum, but can't commit
-        anything, so it must step down. Pitfalls D14, E14.
+        The disks of the remaining outside servers are dead. A leader among them gets responses from a quorum but can't
+        commit anything, so it must step down. Pitfalls D14, E14.
         """
         cluster, leader = self._cluster, self._cluster.leader()
         leader_id = leader.settings.server_id if leader is not None else ""
@@ -548,7 +570,7 @@ class Endings:
         """
         Send a request to the leader until it is answered, and then append True to `done`.
 
-        Without a leader, the request goes to a server of the majority. It is repeated after a refusal or a timeout.
+        Without a leader, the request goes to a server in `majority`. It is retried after a refusal or a timeout.
         """
         attempts, is_done = 0, False
 

@@ -8,7 +8,7 @@ from collections.abc import Callable
 import attrs
 
 Value = None | bool | int | bytes | tuple["Value", ...]
-"""An argument or a result."""
+"""The type of an operation's argument or result."""
 
 
 @attrs.frozen
@@ -83,7 +83,7 @@ class HistoryRecorder:
         self._processes = 0
 
     def call(self, key: bytes, operation: str, argument: Value = None) -> Call:
-        """Record that an operation begins."""
+        """Record the start of an operation, and return the `Call` with which to record its outcome."""
         if self._free:
             process = heapq.heappop(self._free)
         else:

@@ -1,9 +1,9 @@
 """
-Raft's safety properties as code. The simulation checks them after every event; servers don't.
+Raft's safety properties as code. The simulation checks them after every event; real servers don't.
 
-They are those of the paper's Figure 3, and what must hold for single servers, memberships and messages. They are
-written from the paper and the thesis, not from the code that they check. A violation raises `InvariantBroken` with the
-rule and the values. The checks are incremental, so that their cost depends on what has changed.
+They include the properties in the paper's Figure 3, and invariants of single servers, memberships and messages. They
+are derived from the paper and the thesis, not from the code that they check. A violation raises `InvariantBroken` with
+the rule and the values. The checks are incremental, so their cost depends on what has changed.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ def require(holds: bool, what: str, *facts: object) -> None:
 
 def broken(what: str, *facts: object) -> NoReturn:
     """
-    Raise `InvariantBroken`. Checks that run after every event call this, so that facts are only computed if needed.
+    Report a violation. Checks that run after every event use this rather than `require`, to compute `facts` lazily.
 
     :raises InvariantBroken: always.
     """
@@ -57,7 +57,7 @@ def broken(what: str, *facts: object) -> NoReturn:
 
 
 def check_server(raft: Raft) -> None:
-    """Check what must always hold for one server alone."""
+    """Check the invariants that involve only one server."""
     _check_indexes(raft)
     _check_role(raft)
 
@@ -85,7 +85,7 @@ def _check_role(raft: Raft) -> None:
         waited, timeout, longest = role.elapsed_ticks, role.timeout_ticks, raft.settings.max_election_ticks
         if not waited <= timeout <= longest:
             broken("a server waits longer than its election timeout", name, role.name, waited, timeout, longest)
-        # Otherwise a disk that needs longer than a timeout would get one new term after another.
+        # Otherwise, a server whose disk is slower than the election timeout would keep starting new terms.
         if waited and isinstance(role, Candidate) and name not in role.votes:
             broken("a candidate's timeout runs before its own vote is durable", name, waited)
 
@@ -102,9 +102,9 @@ def _check_leading(raft: Raft, leader: Leader) -> None:
             )
         if not match_index <= log.last_index:
             broken("match <= last", name, server_id)
-        # A message is sent if there is any room, so the last one may exceed the limit.
+        # A message is sent whenever any capacity is left, so the last message may exceed the limit.
         in_flight_bytes = progress.in_flight_bytes - settings.max_inflight_bytes
-        # An entry that is longer than a message may be is sent alone.
+        # An entry that exceeds the message size limit is sent alone.
         is_bounded = in_flight_bytes < settings.max_append_bytes or in_flight_bytes < _longest_entry(
             log, match_index + 1, progress.next_index
         )
@@ -112,11 +112,11 @@ def _check_leading(raft: Raft, leader: Leader) -> None:
         if not is_bounded and not match_index < log.base_index:
             broken("too many bytes are in flight", name, server_id, progress.in_flight_bytes)
     uncommitted_bytes = leader.uncommitted_bytes
-    # Room may be reserved for commands that are not in the log yet.
+    # Capacity may be reserved for commands that aren't in the log yet.
     if log.bytes_between(raft.commit_index + 1, log.last_index + 1) > uncommitted_bytes:
         broken("uncommitted_bytes is less than the uncommitted entries", name, uncommitted_bytes)
     is_bounded = uncommitted_bytes <= settings.max_uncommitted_bytes or log.term(raft.commit_index) != raft.term
-    # One command of any length may be reserved while nothing is uncommitted. It is judged when it is in the log.
+    # One command of any length may be reserved while nothing is uncommitted. It is checked once it is in the log.
     is_bounded |= raft.commit_index == log.last_index
     if not is_bounded and uncommitted_bytes > settings.max_uncommitted_bytes + _unreserved_bytes(raft):
         broken("uncommitted_bytes exceeds its limit", name, uncommitted_bytes)
@@ -124,10 +124,11 @@ def _check_leading(raft: Raft, leader: Leader) -> None:
 
 def _unreserved_bytes(raft: Raft) -> int:
     """
-    Return the most bytes that uncommitted entries may have for which no room is reserved.
+    Return how many bytes of uncommitted entries may legitimately exceed `max_uncommitted_bytes`.
 
-    These are one long command, such as the upgrade of a typed machine, and a few configuration entries: a change waits
-    until the last one is committed, and each member's data directory id is written only once.
+    No capacity is reserved for one long command, such as the upgrade of a typed machine, or for configuration entries.
+    There can be only a few of the latter: a change waits until the previous one is committed, and each member's data
+    directory id is written only once.
     """
     log, first_index, stop_index = raft.log, raft.commit_index + 1, raft.log.last_index + 1
     count = sum(log.kind(at) is EntryKind.CONFIGURATION for at in range(first_index, stop_index))
@@ -136,16 +137,16 @@ def _unreserved_bytes(raft: Raft) -> int:
 
 
 def _longest_entry(log: Log, first_index: int, stop_index: int) -> int:
-    """Return the size of the longest of these entries."""
+    """Return the size in bytes of the longest entry in `[first_index, stop_index)`."""
     first_index = max(first_index, log.first_index)
     return max((ENTRY_OVERHEAD_BYTES + len(log.command(at)) for at in range(first_index, stop_index)), default=0)
 
 
 def _state(raft: Raft) -> tuple[object, ...]:
     """
-    Return all values of a server that its checks depend on, except those of `_check_role`.
+    Return a tuple of all of a server's values that the checks depend on, except those that `_check_role` uses.
 
-    Most events are ticks that change none of them. Then the checks needn't run again.
+    Most events are ticks that change none of these values, so the checks can be skipped.
     """
     log, memberships = raft.log, raft.memberships
     return (
@@ -173,19 +174,19 @@ Configurations = list[tuple[int, Membership]]
 
 
 def no_configurations() -> Configurations:
-    """Return the configurations of an empty log."""
+    """Return the `Configurations` of an empty log."""
     return [(0, NOBODY)]
 
 
 def membership_violation(before: Membership, after: Membership) -> str | None:
-    """Return which rule is broken if `after` follows `before` in a log, or None."""
+    """Return a description of the rule that is violated if `after` follows `before` in a log, or None."""
     # In a recovery, an operator has confirmed that the old members are gone.
     is_recovery = recoveries(after.cluster_id) > recoveries(before.cluster_id)
     is_change = not is_recovery and after.roles != before.roles
     known = {server_id for server_id, _ in (*after.incarnations, *after.addresses)}
     stay = {*before.members} & {*after.members}
     if not known <= {*after.members}:
-        # If the server were added again, it would be taken for the removed one.
+        # If the server were added again, it would be mistaken for the removed one.
         return "the address or data directory id of a server that is not a member is kept"
     if not is_recovery and not _always_meet(before, after):
         return "two memberships have quorums without a common server"
@@ -197,13 +198,13 @@ def membership_violation(before: Membership, after: Membership) -> str | None:
 
 
 def _always_meet(one: Membership, other: Membership) -> bool:
-    """Return whether each quorum of one has a server in common with each quorum of the other."""
+    """Return whether every quorum of the membership `one` intersects every quorum of the membership `other`."""
     pairs = [(half, other_half) for half in one.halves for other_half in other.halves]
     return not one.voters or any(len(a) // 2 + len(b) // 2 + 2 > len({*a, *b}) for a, b in pairs)
 
 
 def _brings_on(before: Membership, after: Membership) -> bool:
-    """Return whether `after` continues, abandons or ends the change in progress in `before`. Thesis §4.2.1, §4.3."""
+    """Return whether `after` continues, abandons or completes the change in `before`, if any. Thesis §4.2.1, §4.3."""
     is_same = (after.voters, after.learners) == (before.voters, before.learners)
     if before.outgoing:
         return is_same and not after.is_changing
@@ -216,9 +217,9 @@ def _brings_on(before: Membership, after: Membership) -> bool:
 
 def leader_violation(log: Log, commit_index: int, term: int, configurations: Configurations) -> str | None:
     """
-    Return which rule the leader of `term` has broken by appending the newest configuration, or None.
+    Return the rule that the leader of `term` violated by appending the newest configuration, or None.
 
-    It may write addresses and data directory ids at any time.
+    A leader may write addresses and data directory ids at any time.
     """
     (_, after), older = configurations[-1], configurations[:-1]
     index = older[-1][0]
@@ -236,9 +237,10 @@ def leader_violation(log: Log, commit_index: int, term: int, configurations: Con
 
 def new_voters(configurations: Configurations) -> dict[str, int]:
     """
-    Return the servers that the newest configuration makes voters, with the index of the entry that began the change.
+    Map each new voter in the newest configuration to the index of the entry that started its catch-up.
 
-    The index is 0 if there is no such entry. That's wrong, since a new voter must catch up first. Thesis §4.2.1.
+    The index is 0 if there is no such entry, which is a violation, because a new voter must catch up first. Thesis
+    §4.2.1.
     """
     (_, after), older = configurations[-1], configurations[:-1]
     before = older[-1][1]
@@ -266,7 +268,8 @@ def check_sent(raft: Raft, receiver: str, message: Message) -> None:
         require(has_vote or not message.granted, "a vote that is not durable is given", *facts)
         # If another server won this term, it may have sent us entries that the receiver lacks.
         is_denied = has_vote and not message.granted and raft.log.last_term < message.term == raft.term
-        # A server that may have lost its whole log gives no vote, not even the same one again. Pitfalls M21.
+        # A server that may have lost its whole log grants no votes, and doesn't even repeat an earlier vote. Pitfalls
+        # M21.
         has_lost_log = raft.may_have_lost_log and raft.log.last_index == 0
         require(not is_denied or has_lost_log, "a granted vote is refused later", *facts)
     if isinstance(message, RequestVote):
@@ -291,7 +294,7 @@ class SentMessages:
         """
         Check a message that is about to be sent.
 
-        :raises InvariantBroken: it must not be sent, or an earlier one that was due wasn't sent.
+        :raises InvariantBroken: the message must not be sent, or an earlier vote request wasn't retried in time.
         """
         check_sent(self._raft, receiver, message)
         role = self._raft.role
@@ -299,12 +302,12 @@ class SentMessages:
             if role is not self._candidacy:
                 self._check_repeated()
                 self._candidacy, self._asked = role, {}
-            # Others are asked who leads, and only as long as somebody names them.
+            # Non-voters are only asked who the leader is, and only as long as some server names them.
             if self._raft.membership.is_voter(receiver):
                 self._asked[receiver] = role.elapsed_ticks
 
     def _check_repeated(self) -> None:
-        """Check that in the last campaign, requests without an answer were repeated. Paper §5.5."""
+        """Check that unanswered vote requests were retried during the last campaign. Paper §5.5."""
         last = self._candidacy
         for receiver, asked_at in self._asked.items():
             silent_ticks = last.elapsed_ticks - asked_at if last is not None and receiver not in last.votes else 0
@@ -317,9 +320,9 @@ class SentMessages:
 
 class _Seen:
     """
-    What earlier checks have seen of one server.
+    What earlier checks have observed about one server.
 
-    `terms[i]` is the term of its log at index i. `active` is the membership that it used.
+    `terms[i]` is the term of its log entry at index i. `active` is the membership that it used.
     """
 
     def __init__(self) -> None:
@@ -335,7 +338,7 @@ class _Seen:
         self.lost_in_term = -1
         self.wiped_at: int | None = None
         self.wiped: list[tuple[Raft, dict[int, str]]] = []
-        """The server's lost data directories, with their votes. What they had promised may still be on its way."""
+        """The server's lost data directories, with their votes. Messages that they sent may still be in flight."""
         self.matches: dict[str, tuple[Progress, int]] = {}
         self.judged: tuple[int, Membership] | None = None
         self.state: tuple[object, ...] = ()
@@ -344,16 +347,16 @@ class _Seen:
 
 class ClusterInvariants:
     """
-    Checks a whole cluster. Call `check` with all servers after each event, also with crashed ones as they last were.
+    Checks a whole cluster. Call `check` after each event with all servers, including crashed ones in their last state.
 
     It checks the five properties of the paper's Figure 3: Election Safety, Leader Append-Only, Log Matching, Leader
-    Completeness and State Machine Safety. Also:
+    Completeness and State Machine Safety. It also checks that:
 
-    - A server has one vote a term, also after a restart. Terms, commit indexes and match indexes never decrease.
+    - A server votes once per term, even across restarts. Terms, commit indexes and match indexes never decrease.
     - A committed entry is durable on a quorum, and no server without it could win an election.
-    - Each term begins with a candidate.
-    - A leader never believes that a peer has more than it does.
-    - A server uses the newest membership in its log, and memberships follow each other by the rules above.
+    - Each term starts with a candidate.
+    - A leader never believes that a peer has more entries than it does.
+    - A server uses the newest membership in its log, and successive memberships obey the rules above.
     """
 
     def __init__(self) -> None:
@@ -361,7 +364,7 @@ class ClusterInvariants:
         self._entries: dict[tuple[int, int], tuple[int, int, bytes]] = {}
         self._committed: list[int] = [0]
         self._commit_terms: dict[int, int] = {}
-        """In which term each index was committed."""
+        """The term in which each index was committed."""
         self._seen: defaultdict[str, _Seen] = defaultdict(_Seen)
         self._term: int | None = None
         self._has_lost = False
@@ -371,7 +374,7 @@ class ClusterInvariants:
         self._configurations = no_configurations()
         """The committed configurations."""
         self._catch_ups: dict[tuple[str, int], int] = {}
-        """For a server's id and data directory, the highest index of an entry that it had, and that let it catch up."""
+        """By server id and data directory: the highest index of a catch-up configuration that the server has had."""
 
     @property
     def leader_count(self) -> int:
@@ -394,9 +397,10 @@ class ClusterInvariants:
 
     def catch_up_end(self, raft: Raft) -> int | None:
         """
-        Return the index of the committed entry that has ended or replaced the last catch-up in a server's log.
+        Return the index of the committed entry that ended or replaced a server's last catch-up before becoming a voter.
 
-        Return None if its data directory has never had an entry of its own catch-up, or if that still goes on.
+        Return None if the server's data directory has never held an entry for its own catch-up, or if the catch-up is
+        still in progress.
         """
         began = self._catch_ups.get((raft.server_id, raft.incarnation))
         if began is None or began >= len(self._committed):
@@ -409,7 +413,7 @@ class ClusterInvariants:
         """
         Record that a server's disk has lost durable data, which a quorum of other servers still has.
 
-        Present leaders may believe for the rest of their terms that the server has what it had acknowledged.
+        Current leaders may believe for the rest of their terms that the server still has what it acknowledged.
         """
         seen = self._seen[server_id]
         seen.raft, seen.state, self._has_lost = None, (), True
@@ -426,7 +430,7 @@ class ClusterInvariants:
 
     @property
     def last_loss_term(self) -> int:
-        """The highest term of all servers when the last loss was noted; -1 if there was none."""
+        """The highest term of any server at the time of the last recorded data loss, or -1 if there was none."""
         return max((seen.lost_in_term for seen in self._seen.values()), default=-1)
 
     def check(self, rafts: Mapping[str, Raft], changed: Iterable[str] | None = None) -> None:
@@ -588,7 +592,8 @@ class ClusterInvariants:
         elected = self._leaders.setdefault(raft.term, raft.server_id)
         require(elected == raft.server_id, "Election Safety", raft.term, elected, raft.server_id)
         self._check_elected(raft)
-        # A server may notice late that it has won, when a later term has committed entries. It may lack those.
+        # A server may learn late that it has won, after a later term has committed entries. It needn't have those
+        # entries.
         indexes = range(len(self._committed))
         count = sum(self._commit_terms.get(index, 0) <= raft.term for index in indexes)
         require(seen.terms[:count] == self._committed[:count], "Leader Completeness", raft.server_id, raft.term)
@@ -620,7 +625,9 @@ class ClusterInvariants:
             broken("State Machine Safety", raft.server_id, commit_index)
 
     def _check_matches(self, seen: _Seen, raft: Raft, rafts: Mapping[str, Raft]) -> None:
-        """Check that each peer has what its leader believes. Peers may change when the leader doesn't."""
+        """
+        Check that each peer has the entries up to the leader's `match_index`. Peers change even if the leader doesn't.
+        """
         matches = {}
         for server_id, progress in raft.leader().progress.items():
             match_index = progress.match_index
@@ -634,7 +641,9 @@ class ClusterInvariants:
         seen.matches = matches
 
     def _is_excused(self, raft: Raft, server_id: str) -> bool:
-        """Return whether a server has lost what it had acknowledged to this leader. Adding it again ends that."""
+        """
+        Return whether the leader may overestimate a peer's log, because the peer lost data. Re-adding it ends this.
+        """
         if server_id not in self._seen or raft.term > self._seen[server_id].lost_in_term:
             return False
         if any(wiped.incarnation == raft.incarnations.get(server_id) for wiped, _ in self._seen[server_id].wiped):
@@ -670,7 +679,7 @@ class ClusterInvariants:
             has_it = any(log.durable_index >= index and log.term(index) == raft.log.term(index) for log in logs)
             return index if has_it else 0
 
-        # A later membership also decides on earlier entries, since it is active as soon as it is appended.
+        # A later membership can also commit earlier entries, because it is active as soon as it is appended.
         reached = max(committed_index(one, partial(durable, one)) for one in raft.memberships.since(index))
         require(reached >= index, "committed without a durable quorum", raft.server_id, index)
 
@@ -701,16 +710,17 @@ def _catches_up(server_id: str, membership: Membership) -> bool:
 
 
 def _was_ever_voter(raft: Raft) -> bool:
-    """Return whether any membership in a server's log has it as a voter, with its data directory."""
+    """Return whether any membership in a server's log lists the server, with its current data directory, as a voter."""
     us = raft.server_id
     return any(one.is_voter(us) and one.incarnation(us) == raft.incarnation for one in raft.memberships.since(0))
 
 
 def _counts(voter: Raft, candidate: Raft) -> bool:
     """
-    Return whether `voter` is the member that `candidate` means. A member is an id and a data directory.
+    Return whether `voter`'s vote would count for `candidate`, which identifies members by id and data directory.
 
-    Early logs of releases before 0.3 name no directory. Then the voter's own log must not show it to be another one.
+    Early logs from releases before 0.3 name no data directory. In that case, the voter's own log must not show that the
+    member is a different directory.
     """
     us = voter.server_id
     if named := candidate.membership.incarnation(us):
@@ -722,6 +732,6 @@ def _counts(voter: Raft, candidate: Raft) -> bool:
 
 
 def _durable_end(raft: Raft) -> tuple[int, int]:
-    """Return the term and index of the last entry that a crash would leave."""
+    """Return the term and index of the last durable entry, which would survive a crash."""
     index = raft.log.durable_index
     return raft.log.term(index) or 0, index

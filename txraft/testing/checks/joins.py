@@ -1,4 +1,4 @@
-"""Checks a run with `auto_join`. An operator adds a server only in the one case that docs/members.md names."""
+"""Checks a run with `auto_join`. The simulated operator adds a server only in the one case in docs/members.md."""
 
 from __future__ import annotations
 
@@ -9,19 +9,19 @@ from txraft.testing.checks.invariants import require
 from txraft.testing.world.cluster import Cluster
 
 JOIN_S = 30.0
-"""After this time without faults, each server has asked for long enough."""
+"""After this many seconds without faults, every server has had enough time to ask to join."""
 
 BACK_OFF_S = 60.0
-"""Changes that have failed during the faults may delay a server by this much more."""
+"""The extra time allowed for a join, because membership changes that failed during the faults cause a back-off."""
 
 ASKS_FOR_OPERATOR = "it may have been removed while it was away; run `raftctl add`"
 
 
 class Joins:
     """
-    Each data directory must become a voter, unless an operator removes it. No removed one may come back.
+    Checks that each data directory becomes a voter unless an operator removes it, and that no removed one rejoins.
 
-    :ivar added: ids of the servers that needed an operator.
+    :ivar added: the ids of the servers that an operator had to add.
     """
 
     def __init__(self, cluster: Cluster) -> None:
@@ -33,11 +33,11 @@ class Joins:
         self._unwanted_disks: dict[str, object] = {}
 
     def excuse(self, server_id: str) -> None:
-        """Record that an operator asks to remove this server, with its present disk."""
+        """Record that an operator wants to remove this server, so that its current disk isn't expected to join."""
         self._unwanted_disks[server_id] = self._cluster.servers[server_id].disk
 
     def check(self) -> None:
-        """Look at the newest committed membership."""
+        """Record the newest committed membership, and check that no removed data directory has rejoined."""
         for node in self._cluster.running():
             if (raft := node.raft) is not None and raft.commit_index > self._index:
                 named = {*raft.memberships.at(raft.commit_index).incarnations}
@@ -47,9 +47,9 @@ class Joins:
 
     def require_voters(self, require_change: Callable[[Change], None]) -> None:
         """
-        Call this when all faults have ended, and a majority has its disks.
+        Check that all servers become voters. Call this once all faults have ended, if a majority still has its disks.
 
-        :param require_change: makes a change as an operator does, and fails the run if that fails.
+        :param require_change: makes a membership change as an operator would, and fails the run if the change fails.
         """
         cluster = self._cluster
         cluster.run(JOIN_S)
@@ -63,7 +63,9 @@ class Joins:
         require(cluster.run_until(lambda: not self._missing(), JOIN_S), "no voter in time", self._missing())
 
     def _needs_operator(self, server_id: str) -> bool:
-        """Return whether the leader's log no longer shows how a server's catch-up ended, and the leader says so."""
+        """
+        Return whether an operator must add the server: the end of its catch-up is compacted, and the leader says so.
+        """
         node = self._cluster.node(server_id)
         leader = self._cluster.leader()
         if leader is None or leader.raft is None or node.raft is None:
@@ -74,7 +76,7 @@ class Joins:
         return is_compacted and any(advice in sentence for sentence in node.status().waiting_for)
 
     def _lacks_second_applicant(self, missing: dict[str, object]) -> bool:
-        """Return whether there is one voter and one applicant. A single voter adds servers only two at once."""
+        """Return whether there is one voter and one server waiting to join. A sole voter adds servers only in pairs."""
         return len(self._named) == len(missing) == 1
 
     def _missing(self) -> dict[str, object]:

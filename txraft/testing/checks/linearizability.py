@@ -30,7 +30,7 @@ import attrs
 from txraft.testing.checks.history import Operation
 
 MAX_STEPS = 500_000
-"""Steps for one key. This takes a second at most."""
+"""The default limit on search steps per key. This takes a second at most."""
 
 
 class Model(Protocol):
@@ -272,7 +272,9 @@ class _Search:
             opened = opened.following
 
     def _enter(self, entry: _Entry, candidates: Iterator[_Entry]) -> bool:
-        """Try an operation as the next one. Return False if its result doesn't fit, or if this was tried before."""
+        """
+        Try to append an operation to the order. Return False if its result doesn't fit, or if this was tried before.
+        """
         assert entry.operation is not None
         fits, state = self._model.step(self._state, entry.operation)
         if not fits:
@@ -294,7 +296,9 @@ class _Search:
         return True
 
     def _makes_last_vain(self, operation: Operation, state: Hashable) -> bool:
-        """Return whether the last ordered operation is open, and this one gives the same state without it."""
+        """
+        Return whether `operation` makes the last ordered operation, an open one, redundant by overwriting its effect.
+        """
         if not self._frames or self._frames[-1].entry.match is not None:
             return False
         return self._model.step(self._frames[-1].state, operation) == (True, state)

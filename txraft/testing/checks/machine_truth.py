@@ -37,8 +37,10 @@ SLICE_S = NodeSettings(server_id="").snapshot_slice_ms / 1000
 
 Position = tuple[int, int]
 """
-A place in the log between two steps of a state machine. (7, 0): entry 7 has told it the time. (7, 1): it has applied
-the command of entry 7.
+The position of a state machine's step in the log, as (index, phase).
+
+(7, 0) means that the machine has advanced to the time of entry 7. (7, 1) means that it has applied the command of entry
+7.
 """
 
 START: Position = (0, 0)
@@ -46,15 +48,17 @@ START: Position = (0, 0)
 
 class Histories:
     """
-    The steps of all state machines, as a tree of digests. Its root is the empty digest.
+    The steps of all state machines, as a tree of digests whose root is the empty digest.
 
-    It judges a run in which a disk has gone back to an older copy. Such a loss is beyond Raft. Servers may then commit
-    different entries at one index, and acknowledged writes may be lost. That is excused. But no server may mix two
-    histories, and a running server must not give up what it has applied. These checks go by the digests of `Witness`,
-    and not by the log's own checksums.
+    It is used to check runs in which a disk is rolled back to an older copy. Raft can't tolerate such a loss: servers
+    may then commit different entries at the same index, and acknowledged writes may be lost, so neither counts as a
+    violation. But no server may mix two histories, and a running server must not discard what it has applied. These
+    checks use the digests of `Witness`, not the log's own checksums.
 
-    :ivar is_forked: whether a disk has lost what it had stored. From then on, checks that assume one history are off.
-    :ivar has_checksums: false if a disk went back to before checksums began. Then a difference may go unnoticed.
+    :ivar is_forked: whether a disk has lost stored data. From then on, checks that assume a single history are
+        disabled.
+    :ivar has_checksums: false if a disk was rolled back to before checksums were enabled, so a divergence may go
+        undetected.
     """
 
     def __init__(self) -> None:
@@ -65,20 +69,28 @@ class Histories:
         """The digest before each command, by its index, time and content."""
 
     def check_step(self, server_id: str, step: bytes, is_command: bool, before: bytes, after: bytes) -> None:
-        """:raises InvariantBroken: another server has applied this command after other steps."""
+        """
+        Record a step that changed a server's history digest from `before` to `after`.
+
+        :raises InvariantBroken: another server has applied the same command after a different history.
+        """
         self._parents[after] = before
-        # Two leaders may tell the same time at the same index. They never append the same command then.
+        # Two leaders may write the same time at the same index, but they never append the same command there.
         is_other = is_command and self._before.setdefault(step, before) != before
         if is_other and self.is_forked and self.has_checksums:
             broken("two histories passed for one", server_id, step)
 
     def check_restore(self, server_id: str, before: bytes, after: bytes) -> None:
-        """:raises InvariantBroken: a snapshot replaces steps that it doesn't have."""
+        """
+        Check a restore that changes a server's history digest from `before` to `after`.
+
+        :raises InvariantBroken: the snapshot is from a different history than the steps that it replaces.
+        """
         is_kept = not self.is_forked or self.are_one(before, after)
         require(is_kept, "a snapshot of another history replaced committed entries", server_id)
 
     def are_one(self, digest: bytes, other: bytes) -> bool:
-        """Return whether one of two histories is the beginning of the other, or is excused from that."""
+        """Return whether one of two histories is a prefix of the other. Always true unless `has_checksums`."""
         return not self.has_checksums or self._leads_to(digest, other) or self._leads_to(other, digest)
 
     def _leads_to(self, earlier: bytes, later: bytes) -> bool:
@@ -89,14 +101,14 @@ class Histories:
 
 class Record:
     """
-    The commands and states of all state machines in one cluster.
+    Records the commands and states of all state machines in one cluster, so that they can be compared.
 
-    :ivar digests: digest of all commands and times up to each position. It must be the same on all servers.
+    :ivar digests: the digest of all commands and times up to each position. It must be the same on all servers.
     :ivar compares: whether servers that start from now on compare their states.
-    :ivar skews: by server id, bytes that change the server's digest, as if its state differed. Another server's
-        snapshot removes them. None: no test does that, so any alarm is a false one.
+    :ivar skews: by server id, bytes that alter the server's digest, to simulate a diverged state. Installing another
+        server's snapshot removes them. None means that no test does this, so any alarm is false.
     :param new_machine: returns a new machine.
-    :param judging: context manager that ends the run if an invariant is broken in its block.
+    :param judging: a context manager that ends the run if an invariant is broken in its block.
     """
 
     def __init__(self, new_machine: Callable[[], Any], judging: Callable[[], AbstractContextManager[None]]) -> None:
@@ -113,7 +125,7 @@ class Record:
         self.received: dict[tuple[str, Snapshot], int] = {}
         """Number of bytes that a server received of a snapshot, over all its restarts."""
         self.rows: set[str] = set()
-        """Rows of docs/pitfalls.md whose situation was reached."""
+        """The rows of tests/pitfalls.md whose situation was reached."""
         self._steps: dict[Position, tuple[int, bytes | int]] = {}
         """The time of day of each step, with the command or the elapsed time."""
         self._states: dict[Position, bytes] = {}
@@ -150,16 +162,16 @@ class Record:
                 broken(what, *facts)
 
     def require_table(self, index: int, chunks: Iterable[bytes], server_id: str) -> None:
-        """:raises InvariantBroken: a different session table was seen at this index."""
+        """Record the session table at `index`, and raise `InvariantBroken` if a different table was seen there."""
         digest = hashlib.blake2b(b"".join(chunks), digest_size=16).digest()
         is_same = self.tables.setdefault(index, digest) == digest
         self.require(is_same, "two session tables differ at the same index", server_id, index)
 
     def check_snapshot(self, meta: SnapshotMeta) -> bool:
         """
-        Record a snapshot. Return False if another server has a different one at this index.
+        Record a snapshot's metadata. Return False if another server has different metadata at this index.
 
-        Some servers don't name the state machine in theirs.
+        The state machine's name is ignored, because some servers omit it.
         """
         meta = replace(meta, machine="")
         return self._metas.setdefault((meta.cluster_id, meta.last_index), meta) == meta
@@ -178,7 +190,7 @@ class Record:
         return self._replays[position] == digest_of(chunks)
 
     def _replay(self, position: Position) -> bytes:
-        """Return the state's digest. This continues from the last replay if possible."""
+        """Replay the steps up to `position`, continuing the previous replay if possible. Return the state's digest."""
         if self._replaying is None or self._replayed > position:
             self._replaying, self._replayed = self._new_machine(), START
         is_timed = ITimedStateMachine.providedBy(self._replaying)
@@ -193,7 +205,7 @@ class Record:
 
 
 def decoded(position: bytes) -> Position:
-    """Return a position that was written into a snapshot as two numbers."""
+    """Parse a `Position` that was written into a snapshot as two numbers."""
     index, part = map(int, position.split())
     return index, part
 
@@ -206,18 +218,18 @@ def digest_of(chunks: Sequence[bytes]) -> bytes:
 @implementer(IStateMachine, ISnapshotImage, ITimedStateMachine)
 class Witness:
     """
-    Sits between the node and the state machine, and checks all commands, times and states.
+    A proxy between the node and the state machine that checks all commands, times and states.
 
-    Its snapshots also contain the position and digest, so that a restored one continues from there. It provides
+    Its snapshots also contain its position and digest, so that it continues from there after a restore. It provides
     `IPreparedRestore` if the machine does.
 
     :ivar snapshot_way: see `ISnapshotImage`.
-    :ivar position: the last step.
-    :ivar history: a digest of all steps up to there.
+    :ivar position: the position of the last step.
+    :ivar history: a digest of all steps so far.
     """
 
     digest_method = "simulated"
-    # The checks know only one code, and the simulated disk has no files of a machine.
+    # These checks support only one version of the code, and the simulated disk holds no machine files.
     code = txraft_files = None
 
     def __init__(self, server: Server, record: Record, snapshot_way: SnapshotWay) -> None:
@@ -233,7 +245,7 @@ class Witness:
             alsoProvides(self, IPreparedRestore)
 
     def __conform__(self, interface: Any) -> object:
-        """Let the node ask the machine itself for what changes nothing, such as its versions."""
+        """Pass read-only interfaces, such as `IVersionedMachine`, through to the wrapped machine."""
         if interface is IComparedMachine:
             return self if self._record.compares else None
         is_passed_on = interface in (IProposingMachine, ITimeOfDayMachine, IVersionedMachine)
@@ -355,7 +367,7 @@ class Witness:
 
 
 class Slices:
-    """Checks that a server doesn't work on a snapshot for longer than a slice and one chunk without a break. S12."""
+    """Checks that snapshot work doesn't block a server for longer than one slice plus one chunk. Pitfalls S12."""
 
     def __init__(self, server: Server, record: Record) -> None:
         assert server.clock is not None, server.server_id
@@ -366,7 +378,7 @@ class Slices:
         self._busy_s = 0.0
 
     def spend(self) -> None:
-        """Count the time for one chunk."""
+        """Spend the simulated time for one snapshot chunk, and check that this reactor turn's slice isn't exceeded."""
         server, turn = self._server, self._clock.turn
         if turn != self._turn:
             if self._turn is not None and server.chunk_seconds:
@@ -381,7 +393,7 @@ class Slices:
 @implementer(IRestoring)
 @attrs.define
 class _Restoring:
-    """Of a witness, and of its machine, which is given all but the first two chunks."""
+    """The `IRestoring` of a `Witness`. It keeps the first two chunks, and passes the rest to the wrapped machine."""
 
     _witness: Witness
     _restoring: Any

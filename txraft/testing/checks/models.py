@@ -38,7 +38,7 @@ class Register:
 
 @attrs.frozen
 class Counter:
-    """A sum. `read()` returns it. `add(amount)` returns the new sum."""
+    """The model of a counter. `read()` returns its value. `add(amount)` returns the new value."""
 
     initial: int = 0
 

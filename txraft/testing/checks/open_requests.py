@@ -12,11 +12,11 @@ from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.server import Server
 
 IDLE_TIMERS = 20
-"""Number of timers after which a process must have refused the requests that it can't carry out."""
+"""An idle process must refuse the requests that it can't execute before it has run this many more timers."""
 
 
 _Time = tuple[int, float]
-"""How many timers a process has run, and the time of its clock."""
+"""A point in a process's time: the number of timers that it has run, and the time on its clock."""
 
 
 @attrs.define
@@ -28,14 +28,18 @@ class _Open:
 
 @attrs.define
 class _Process:
-    """:ivar idle_since: when the process first had no reason to delay answers. None while it has one."""
+    """
+    The pending requests of one server process.
+
+    :ivar idle_since: since when the process has had no reason to delay answers. None while it has a reason.
+    """
 
     requests: dict[int, _Open] = attrs.field(factory=dict)
     idle_since: _Time | None = None
 
 
 class OpenRequests:
-    """The pending requests, by number, from 1."""
+    """Tracks the pending requests of all server processes. Requests are numbered from 1."""
 
     def __init__(self, cluster: Cluster) -> None:
         self._cluster = cluster
@@ -63,7 +67,7 @@ class OpenRequests:
         """
         Check that no request is pending, except at processes that have crashed.
 
-        :raises InvariantBroken: one is.
+        :raises InvariantBroken: a request is pending. `otherwise` is the message.
         """
         for _, process in self._running():
             for request in process.requests.values():
@@ -80,7 +84,7 @@ class OpenRequests:
                 self._check_process(server, process)
 
     def _running(self) -> Iterator[tuple[Server, _Process]]:
-        """Yield the processes that have got requests and haven't crashed."""
+        """Yield the processes that have received requests and haven't crashed."""
         for server in self._cluster.servers.values():
             if server.node in self._processes:
                 yield server, self._processes[server.node]
@@ -90,7 +94,7 @@ class OpenRequests:
         if now is None or process.idle_since is None:
             process.idle_since = now
         elif now[0] - process.idle_since[0] > IDLE_TIMERS:
-            # One slow command may prolong a request: by its own time, and twice that for the leader.
+            # One slow command may extend a request's timeout: by its own duration, plus twice that for the leader.
             prolonged_s = 3 * server.longest_busy_s
             for request in process.requests.values():
                 since = request.asked_at if request.asked_at > process.idle_since else process.idle_since
@@ -101,7 +105,7 @@ class OpenRequests:
 
 
 def _idle_time(server: Server) -> _Time | None:
-    """Return the time of a server's process. None if it may have a reason to delay answers, except to wait for help."""
+    """Return the process's current time, or None if it may delay answers: it is down, paused, leading or applying."""
     raft = server.node.raft if server.node is not None else None
     if raft is None or server.clock is None or server.clock.is_paused:
         return None

@@ -1,9 +1,9 @@
 """
-Checks that a state machine is deterministic: other copies of it carry out a run's commands again.
+Checks that a state machine is deterministic, by replaying a run's commands on other instances of it.
 
-The iteration order of a set of strings depends on PYTHONHASHSEED. All replicas of a simulation share one process, so
-they can't show that a machine depends on this order. Two other processes with different hash seeds can: whatever the
-seed of this process is, at least one of them differs from it. They also have different time zones, TZ.
+The iteration order of a set of strings depends on PYTHONHASHSEED. All replicas in a simulation share one process, so
+they can't reveal that a machine depends on this order. Two other processes with different hash seeds can, because at
+least one of their seeds differs from this process's. They also have different time zones (TZ).
 """
 
 from __future__ import annotations
@@ -45,10 +45,10 @@ ZONES = {"1": "UTC-13", "2": "UTC+11"}
 @attrs.frozen
 class Step:
     """
-    A command or an elapsed time with its expected result, the digest of the snapshot after it, and the expected answers
-    to queries.
+    One step to replay: a command or an elapsed time, with the expected result, snapshot digest and query answers.
 
-    `digest` is empty if no snapshot was taken there. The step at `START` has no command: it stands for the new machine.
+    `digest` is empty if no snapshot was taken after the step. The step at `START` has no command, and represents the
+    new machine.
     """
 
     position: Position
@@ -83,7 +83,7 @@ def steps_of(chronicle: Chronicle) -> list[Step]:
 
 
 def first_difference(machine: Any, steps: Sequence[Step]) -> Difference | None:
-    """Take the steps with `machine`, one at a time. Return the first difference, or None."""
+    """Replay the steps on `machine`, one at a time. Return the first difference from what is expected, or None."""
     for step in steps:
         try:
             difference = _carry_out(machine, step)
@@ -114,11 +114,7 @@ def _carry_out(machine: Any, step: Step) -> Difference | None:
 
 
 def require_none(difference: Difference | None, chronicle: Chronicle, replica: str) -> None:
-    """
-    Report a difference that was found on `replica`, if there is one.
-
-    :raises StateDiverged: there is one.
-    """
+    """Raise `StateDiverged` for a difference that was found on `replica`. Do nothing if `difference` is None."""
     if difference is None:
         return
     if difference.what == "state":
@@ -133,7 +129,7 @@ def check_restore(make: Callable[[], Any], chronicle: Chronicle, rng: random.Ran
     """
     Restore machines from a snapshot at a random index, and apply the rest of the commands to them.
 
-    They must behave like the machine that gave the snapshot. One of them is new, and one had a newer state before.
+    They must behave like the machine that produced the snapshot. One of them is new, and one had a newer state before.
 
     :raises MachineBroken: a restored machine differs.
     """
@@ -163,9 +159,10 @@ def check_restore(make: Callable[[], Any], chronicle: Chronicle, rng: random.Ran
 
 def _check_replaces(young: Any, used: Any, steps: Sequence[Step]) -> None:
     """
-    Restore the state after the first command on a used machine, much as the switch of a deployment does.
+    Check that `restore` replaces a machine's state instead of merging, as the switch of a deployment requires.
 
-    A snapshot from a random index seldom shows a `restore` that merges: by then, the state mostly has all its keys.
+    This restores the state after the first command onto the `used` machine. A snapshot from a random index seldom
+    reveals merging, because by then the state usually has all of its keys.
     """
     first = next((at for at, step in enumerate(steps) if at and isinstance(step.what, bytes)), None)
     if first is None:
@@ -177,7 +174,7 @@ def _check_replaces(young: Any, used: Any, steps: Sequence[Step]) -> None:
         found = take_snapshot(used)
     except Exception as error:
         raise MachineBroken(f"restore() raised: {type(error).__name__}: {cut(str(error))}, on {name}") from error
-    # The same bytes in another order may be the same set.
+    # Ignore the order of the bytes, because an equal set may be serialized in a different order.
     if Counter(b"".join(found)) != Counter(b"".join(expected)):
         require_restored("restore()", name, expected, found)
 
@@ -224,7 +221,7 @@ class _Process:
         self.hash_seed = hash_seed
         path = os.pathsep.join(filter(None, sys.path))
         self._process = subprocess.Popen(
-            # Without this process's flags, since -E or -I would ignore the hash seed.
+            # Don't pass on this process's interpreter flags, because -E or -I would ignore the hash seed.
             child_command("from txraft.testing.checks.replays import obey; obey()", [], sys.path, [sys.executable]),
             stdin=subprocess.PIPE,
             stdout=subprocess.PIPE,
@@ -243,7 +240,11 @@ class _Process:
         self._process.stdin.flush()
 
     def receive(self) -> Difference | None:
-        """:raises RuntimeError: the process has ended. It wrote the reason to its standard error."""
+        """
+        Wait for the child's reply, and return the first difference that it found, or None.
+
+        :raises RuntimeError: the child has exited. It wrote the reason to its standard error.
+        """
         assert self._process.stdout is not None
         line = self._process.stdout.readline()
         if not line:
@@ -266,13 +267,13 @@ def _process(hash_seed: str) -> _Process:
 
 
 def obey() -> None:
-    """Run the child process."""
+    """The child process's main loop: replay each job from standard input, and print its first difference as JSON."""
     from txraft.config.plugins import find_state_machine
     from txraft.config_values import build_with
 
-    # Ctrl-C also reaches this process. It ends with its input.
+    # Ctrl-C also reaches this child process. Ignore it, and exit when the input ends.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # The machine may print something, so standard output goes to standard error, and the answers to a copy.
+    # The machine may print something, so redirect standard output to standard error, and reply on a duplicate of it.
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     for line in sys.stdin:

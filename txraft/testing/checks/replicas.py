@@ -1,8 +1,8 @@
 """
 Compares the replicas of a state machine, and reports the first difference.
 
-A `Chronicle` keeps the result and the snapshot of the first replica that took each step. All other replicas are
-compared with that. A restarted server counts as a new replica, and so do the machines that `replays` makes.
+For each step, a `Chronicle` stores the result and the snapshot of the first replica that reached it. All other replicas
+are compared with those. A restarted server counts as a new replica, and so do the machines that `replays` creates.
 """
 
 from __future__ import annotations
@@ -34,14 +34,14 @@ SHOWN_BYTES = 200
 """Longest part of a command, a result or a snapshot that an error message shows."""
 
 _CONTEXT = 30
-"""So many characters are shown before the first difference in a long value."""
+"""How many characters are shown before the first difference in a long value."""
 
 SMALL_SNAPSHOT_BYTES = 3 * 1024
 SNAPSHOT_BYTES_PER_INDEX = 512
 """
-Snapshots that aren't small are only compared at some indexes.
+Snapshots are compared less often as they grow: one more index is skipped per this many bytes above the small size.
 
-Every replica takes one, and so does every replay. With a state that grows, a run would take quadratic time otherwise.
+Every replica and every replay takes these snapshots, so a run with a growing state would otherwise take quadratic time.
 """
 
 _BATCHES_HINT = "\n  (each replica got the commands in other batches, which must not change the results)"
@@ -89,7 +89,7 @@ def show(value: object) -> str:
 
 
 def cut(text: str | bytes) -> str:
-    """Return a shortened text, or the shortened repr of bytes."""
+    """Truncate a text, or the repr of bytes, for an error message."""
     shown = text if isinstance(text, str) else repr(text[:SHOWN_BYTES])
     rest = len(text) - SHOWN_BYTES
     return shown[: SHOWN_BYTES + 10] + (f"... and {rest} more" if rest > 0 else "")
@@ -116,7 +116,7 @@ def _unordered(text: str) -> str:
 
 
 def _order_hint(one: str | Chunks, other: str | Chunks) -> str:
-    """Return more lines for a message if two different results or snapshots have the same items; else empty."""
+    """Return a hint for the error message if two results or snapshots differ only in order, and otherwise ""."""
     return _ORDER_HINT if _unordered(str(one)) == _unordered(str(other)) else ""
 
 
@@ -142,7 +142,7 @@ def _common_length(one: str | bytes, other: str | bytes) -> int:
 
 
 def where_they_differ(one: Chunks, other: Chunks) -> tuple[str, str, str]:
-    """Return the first place where two different snapshots differ, and what each has there."""
+    """Return a description of the first position where two snapshots differ, and an excerpt of each from there."""
     pairs = enumerate(zip_longest(one, other))
     number, (left, right) = next((number, pair) for number, pair in pairs if pair[0] != pair[1])
     if left is None or right is None:
@@ -154,7 +154,7 @@ def where_they_differ(one: Chunks, other: Chunks) -> tuple[str, str, str]:
 
 
 def require_restored(how: str, name: str, before: Chunks, after: Chunks) -> None:
-    """:raises MachineBroken: a replica has restored a snapshot, and its own next one is different."""
+    """Raise `MachineBroken` if a replica's snapshot `after` a restore differs from the restored snapshot, `before`."""
     if before != after:
         place, wanted, got = where_they_differ(before, after)
         raise MachineBroken(
@@ -166,9 +166,9 @@ def require_restored(how: str, name: str, before: Chunks, after: Chunks) -> None
 @contextlib.contextmanager
 def randomness_of(process: str) -> Iterator[None]:
     """
-    Seed the module `random` as if this were another process, and restore it afterwards.
+    Seed the `random` module as if this were a different process, and restore its state afterwards.
 
-    The seed is the process's name. So replicas draw different numbers, but a repeated run draws the same ones.
+    The seed is the process's name, so replicas draw different numbers, but a repeated run draws the same ones.
     """
     before = random.getstate()
     random.seed(process)
@@ -179,16 +179,16 @@ def randomness_of(process: str) -> Iterator[None]:
 
 
 def _request(data: bytes, time_ms: int | None = None) -> str:
-    """Return a command or a query. That of a typed machine looks like its call."""
+    """Format a command or query for an error message. A typed class's request is shown as a method call."""
     call = show_call(data)
     return cut(data) if call is None else call if time_ms is None else f"{call} of {show_time(time_ms)}"
 
 
 def _results(request: bytes | int, *texts: str) -> tuple[str, str, str]:
     """
-    Return what `show` has made of two different results, shortened so that the difference is visible, and a hint.
+    Shorten two differing results from `show` so that their difference is visible. Return both, and an order hint.
 
-    The results of a typed machine become JSON, if that differs, too.
+    The results of a typed class are shown as JSON, provided that the JSON differs too.
     """
     if isinstance(request, bytes) and show_call(request) and all(text.startswith(("b'", 'b"')) for text in texts):
         shown = {text: show_outcome(ast.literal_eval(text)) or text for text in texts}
@@ -201,7 +201,7 @@ def _results(request: bytes | int, *texts: str) -> tuple[str, str, str]:
 
 
 def describe(index: int, what: bytes | int, time_ms: int | None = None) -> str:
-    """Describe a step for an error message: a command, or the elapsed time in ms that a replica was told."""
+    """Describe a step for an error message. `what` is a command, or the elapsed time in ms passed to `advance`."""
     if isinstance(what, int):
         return f"advance() to {what:,} ms at index {index}"
     return f"command {_request(what, time_ms)} at index {index}"
@@ -210,7 +210,7 @@ def describe(index: int, what: bytes | int, time_ms: int | None = None) -> str:
 @attrs.define
 class Entry:
     """
-    What the first replica did in a step.
+    The reference outcome of one step, taken from the first replica that reached it.
 
     :ivar what: the command, or the elapsed time in ms.
     :ivar chunks: the first snapshot that any replica took after this step, or None.
@@ -226,7 +226,7 @@ class Entry:
 
 @attrs.frozen
 class Question:
-    """A query, and its answer from the state after a step."""
+    """A recorded query and its answer, with the position and the replica at which it was answered."""
 
     position: Position
     request: bytes
@@ -236,7 +236,7 @@ class Question:
 
 class Chronicle:
     """
-    All steps with their results, and all queries with their answers.
+    A record of all steps with their results, and all queries with their answers, against which replicas are compared.
 
     :param splits: whether each replica gets the commands in different batches. Otherwise it gets them one at a time.
     """
@@ -250,7 +250,7 @@ class Chronicle:
         self._is_due: dict[int, bool] = {}
 
     def check_result(self, replica: str, position: Position, what: bytes | int, time_ms: int, result: str) -> None:
-        """:raises StateDiverged: another replica returned a different result."""
+        """Record a step's result, and raise `StateDiverged` if another replica returned a different result."""
         entry = self.entries.setdefault(position, Entry(what, time_ms, result, replica))
         if entry.result != result:
             self.fail_result(position, replica, result)
@@ -260,7 +260,7 @@ class Chronicle:
         return self._is_due.setdefault(index, index % self._stride == 0)
 
     def check_snapshot(self, replica: str, position: Position, chunks: Chunks) -> None:
-        """:raises StateDiverged: another replica has a different snapshot."""
+        """Record the snapshot after a step, and raise `StateDiverged` if another replica's snapshot differs."""
         entry = self.entries[position]
         if entry.chunks is None:
             entry.chunks, entry.replica_of_chunks = chunks, replica
@@ -269,7 +269,7 @@ class Chronicle:
             self.fail_state(position, replica, chunks)
 
     def fail_result(self, position: Position, replica: str, found: str) -> NoReturn:
-        """:raises StateDiverged: always. This replica's result in a step differs from the first replica's."""
+        """Raise `StateDiverged`, reporting that this replica's result for a step differs from the first replica's."""
         entry = self.entries[position]
         expected, found, hint = _results(entry.what, entry.result, found)
         what = (
@@ -279,7 +279,7 @@ class Chronicle:
         self._fail(what, position, entry.replica, replica)
 
     def fail_state(self, position: Position, replica: str, chunks: Chunks) -> NoReturn:
-        """:raises StateDiverged: always. The snapshots after this step differ."""
+        """Raise `StateDiverged`, reporting that this replica's snapshot after a step differs from the first one."""
         entry = self.entries[position]
         assert entry.chunks is not None
         place, expected, found = where_they_differ(entry.chunks, chunks)
@@ -292,7 +292,9 @@ class Chronicle:
         self._fail(what, position, entry.replica_of_chunks, replica)
 
     def fail_answer(self, question: Question, replica: str, found: str) -> NoReturn:
-        """:raises StateDiverged: always. A replica gave a different answer to the same query in the same state."""
+        """
+        Raise `StateDiverged`, reporting that a replica gave a different answer to the same query in the same state.
+        """
         entry = self.entries.get(question.position)
         index = question.position[0]
         after = f"after {describe(index, entry.what, entry.time_ms)}" if entry else "before the first command"
@@ -353,12 +355,16 @@ class Replica:
             alsoProvides(self, ITimedStateMachine)
 
     def __conform__(self, interface: Any) -> object:
-        """Let the node ask the machine itself for what changes nothing, such as its versions and its digest."""
+        """Pass read-only interfaces, such as those for versions and digests, through to the wrapped machine."""
         is_passed_on = interface in (IComparedMachine, IProposingMachine, ITimeOfDayMachine, IVersionedMachine)
         return interface(self.machine, None) if is_passed_on else None
 
     def apply(self, first_index: int, commands: Sequence[bytes], time_ms: int) -> Sequence[Answered]:
-        """:raises MachineBroken: the machine broke a rule, or differs from another replica."""
+        """
+        Apply commands to the machine, possibly split into random batches, and check each result.
+
+        :raises MachineBroken: the machine broke a rule, or differs from another replica.
+        """
         answers: list[Answered] = []
         start = 0
         for stop in range(1, len(commands) + 1):
@@ -392,7 +398,11 @@ class Replica:
         return due_ms
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
-        """:raises MachineBroken: as for `apply`."""
+        """
+        Advance the machine's time, and check it as `apply` does.
+
+        :raises MachineBroken: the machine broke a rule, or differs from another replica.
+        """
         self.position = index, 0
 
         def done() -> str:
@@ -405,7 +415,7 @@ class Replica:
 
     @contextlib.contextmanager
     def _step(self, done: Callable[[], str]) -> Iterator[None]:
-        """Take the step to `position` in this block. Then compare the state, and check the invariant."""
+        """Wrap the step to `position`: seed `random`, and afterwards compare the state and run the plugin's check."""
         with randomness_of(f"{self._process} {self.position}"):
             yield
             if self._chronicle.wants_snapshot(self.position[0]):

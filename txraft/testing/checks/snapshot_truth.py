@@ -74,7 +74,7 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         return [name for name in names if name.endswith(ending) and name.rpartition("/")[0] == DIRECTORY]
 
     def opening(self) -> None:
-        """Note leftovers of the previous process, before the store opens."""
+        """Note any temporary files left by the previous process. Call this before the store opens."""
         if self._names(".tmp"):
             self._record.rows.add("S14")
 
@@ -148,7 +148,7 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         is_removed = not any(self._disk.failed[call] for call in ("unlink", "readdir"))
         left = self._names(".tmp") if is_removed else []
         self._require(not left, "files of a failed snapshot were not removed", left)
-        # Not later: a leader's snapshot may replace the log before this one is complete.
+        # Check this now, because a leader's snapshot may replace the log before this snapshot is complete.
         index = max((at for at in self._configurations if at <= meta.last_index), default=0)
         is_right = meta.membership_index == index and meta.membership == self._configurations.get(index)
         self._require(is_right, "a snapshot's membership differs from the log's", meta, index)
@@ -186,9 +186,10 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
 
     def _watch(self, received: Deferred[IPartialSnapshot], offer: Snapshot) -> Deferred[IPartialSnapshot]:
         """
-        Check the result of the store's `receive`. Call this before the store has done anything.
+        Attach checks to the result of the store's `receive`. Call this before the store has done any work.
 
-        The store must report exactly the data received of this snapshot, and no data of another one.
+        The store must report exactly the data that it has received of this snapshot, and no data of a different
+        snapshot.
         """
         had = 0 if self._removals else self._usable_bytes(offer)
 
@@ -203,7 +204,7 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         return self.removing(received).addCallback(checked)
 
     def _usable_bytes(self, offer: Snapshot) -> int:
-        """Return how many bytes of a snapshot are here. After a failed sync, none can be trusted. Pitfalls D02."""
+        """Return how many bytes of an offered snapshot are on disk. After a failed sync, none count. Pitfalls D02."""
         meta = offer.meta
         path = f"{DIRECTORY}/{meta.last_index:020d}-{meta.last_term:020d}-{offer.size}-{offer.digest.hex()}.part"
         if path not in self._disk.file_names() or self._disk.has_failed_sync(path):
@@ -221,7 +222,9 @@ class TrueSnapshots(proxyForInterface(ISnapshotStore, "_store")):  # type: ignor
         return done.addBoth(ended)
 
     def record_added(self, partial: TruePartial, offer: Snapshot, stop: int) -> None:
-        """Record that data up to `stop` is added to a snapshot. No other one may have replaced that."""
+        """
+        Record that a snapshot has been received up to offset `stop`, and check that no other offer has replaced it.
+        """
         is_newest = partial is self._receiving and partial.is_open
         self._require(is_newest, "data was added to a snapshot that another one had replaced", offer.meta)
         key = (self._server_id, offer)

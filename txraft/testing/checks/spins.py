@@ -1,9 +1,9 @@
 """
-Finds a server that spins: it works on and on while no simulated time passes, so that no deadline could end the run.
+Detects a spinning server: one that keeps working while no simulated time passes, so no deadline could end the run.
 
-Most spins consist of many calls, such as a timer that sets itself again, or messages and writes that cause each other.
-`CallCounter` fails the run for these. Only the real clock can end an endless loop within one call, so
-`ending_long_calls` has a limit that no host needs for an honest call.
+Most spins consist of many calls, such as a timer that reschedules itself, or messages and writes that trigger each
+other. `CallCounter` fails the run for these. An endless loop within one call can be detected only in real time, so
+`ending_long_calls` imposes a limit that no legitimate call reaches on any host.
 """
 
 from __future__ import annotations
@@ -26,13 +26,13 @@ if TYPE_CHECKING:
     from txraft.testing.world.cluster import Cluster
 
 MOMENT_S = 0.001
-"""Calls are counted for this long, and not for one instant, because a tiny delay hardly moves the time either."""
+"""The window of simulated time in which calls are counted. It isn't zero, since a spin may involve tiny delays."""
 
 SAMPLE = 1000
-"""Number of calls after the limit that show what a server does."""
+"""How many further calls are recorded once the limit is exceeded, to show what the server is doing."""
 
 LONG_CALL_S = 30.0
-"""One event may take this much CPU time. A process that waits in a debugger uses none."""
+"""The CPU time limit for one event, in seconds. A process that is waiting in a debugger uses none."""
 
 ENDLESS_CALL = "one call never ends"
 
@@ -41,11 +41,12 @@ SHOWN_FRAMES = 8
 
 class CallCounter:
     """
-    Counts the timers, messages and finished writes of one server process.
+    Counts the timers, messages and completed writes of one server process, to detect spinning.
 
-    :param limit: the most calls within `MOMENT_S`.
-    :param excuses_clients: whether a server may go on while requests are answered. A single server answers without
-        delay, so a test that sends its next request after each answer needs no simulated time at all.
+    :param limit: the maximum number of calls within `MOMENT_S`.
+    :param excuses_clients: whether a server may exceed the limit as long as requests are being answered. A single
+        server answers without delay, so a test that sends a new request after each answer needs no simulated time at
+        all.
     """
 
     def __init__(self, cluster: Cluster, server_id: str, limit: int, excuses_clients: bool) -> None:
@@ -62,7 +63,11 @@ class CallCounter:
         self._answers_before = 0
 
     def count(self, call: Callable[..., object]) -> None:
-        """:raises InvariantBroken: the server spins. The run ends even if the server catches this."""
+        """
+        Count one call made by the server.
+
+        :raises InvariantBroken: the server is spinning. The run ends even if the server catches this.
+        """
         if self._clock.now > self._moment_end:
             self._moment_end = self._clock.now + MOMENT_S
             self._count = 0

@@ -32,7 +32,7 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
     """Wraps a log store, and checks it. `terms` has the term of the durable entry at each index."""
 
     snapshots: Any = None
-    """Not the wrapped store's own, but a `TrueSnapshots` around it."""
+    """A `TrueSnapshots` that wraps the snapshot store of the wrapped log store."""
 
     def __init__(self, store: ILogStore, server: Server, record: Record) -> None:
         self._store = store
@@ -82,7 +82,8 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         kept = [each for each in self.snapshots.kept() if not each.meta.extra]
 
         def given_up(_: None) -> None:
-            # Otherwise, the next compaction deletes what is left. It may have begun, and may have deleted more.
+            # Otherwise, the next compaction deletes what is left. It may already have started, and may have deleted
+            # more.
             if not self.full and not self._is_closing and self._released_index < first_index:
                 self._segments.given_up(first_index, kept)
 
@@ -123,7 +124,11 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
             self._last_index = run.last_index
 
     def check(self, raft: Raft) -> None:
-        """:raises InvariantBroken: the server's view of its disk is wrong, or another check of this disk failed."""
+        """
+        Check the server's view of its log against what is really on disk, and check its compaction and sessions.
+
+        :raises InvariantBroken: one of these checks failed.
+        """
         log = raft.log
         index, base_index = log.durable_index, log.base_index
         if index > base_index and self.terms.get(index) != log.term(index):
@@ -136,7 +141,9 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         self._check_sessions(raft)
 
     def _check_release(self, raft: Raft) -> None:
-        """Dropped entries must leave the disk, too, unless only a timed snapshot has made the server drop them."""
+        """
+        Check that entries dropped from the log are released on disk too, unless only a timed snapshot covers them.
+        """
         node = self._server.node
         self._base_index = raft.log.base_index
         if node is None or node.raft is not raft:
@@ -148,7 +155,9 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
             broken("log entries were dropped, but their files were not released", raft.server_id, index)
 
     def _check_sessions(self, raft: Raft) -> None:
-        """:raises InvariantBroken: the session table differs from an earlier one at the same index."""
+        """
+        Check that the session table matches any earlier one at the same index, and that no false alarm was raised.
+        """
         node = self._server.node
         # A failed node may have stopped in the middle of a change.
         if node is None or node.raft is not raft or node.failure is not None or not raft.is_restored:
@@ -159,14 +168,14 @@ class TrueStore(proxyForInterface(ILogStore, "_store")):  # type: ignore[misc]
         ):
             self._sessions_index = raft.applied_index
             alarms = findings.alarms if findings is not None and self._record.skews is None else {}
-            # A rebuild after a deployment has an alarm, too, but that names no part that differs.
+            # A rebuild after a deployment also has an alarm, but that alarm names no differing part.
             self._record.require(
                 not any(alarm.parts for alarm in alarms.values()),
                 "the comparison of replicas has raised an alarm",
                 alarms,
             )
-            # Don't take an image here: after that, sessions are copied on change, and bugs of changing them wouldn't
-            # show.
+            # Don't take an image here. It would make the sessions copy-on-write, which would hide bugs in modifying
+            # them.
             self._record.require_table(raft.applied_index, node.sessions.chunks(), self._server.server_id)
 
     def close(self) -> Deferred[None]:
@@ -191,9 +200,7 @@ class TrueSegments:
         return header.first_index <= snapshot.meta.last_index + 1 or header.begins_anew
 
     def opened(self, kept: Sequence[Snapshot]) -> None:
-        """
-        Record the snapshots that a start has found. After a crash, a removed snapshot may be back, without its entries.
-        """
+        """Note which snapshots found at startup have no log after them. A crash can bring back a deleted snapshot."""
         self._useless = {snapshot for snapshot in kept if not self._reaches_back_to(snapshot)}
 
     def written(self) -> None:
@@ -227,7 +234,7 @@ class TrueSegments:
 
 
 def _highest_index(data: bytes) -> int:
-    """Return the highest index that was ever written to this segment, or the one before its first."""
+    """Return the highest index ever written to the segment `data`, or its first index minus 1 if it is empty."""
     header = SegmentHeader.decode(data)
     offset, highest = layout.HEADER_BYTES, header.first_index - 1
     while (record := layout.decode_record_header(header, data, offset)) is not None and not record.is_seal:

@@ -7,16 +7,17 @@ from txraft.core.raft import Raft
 from txraft.testing.checks.invariants import require
 
 MAX_LOST_MS = 50
-"""How much time may be lost between two entries. A new leader doesn't know how long the last message took."""
+"""How much elapsed time may go uncounted between two entries. A new leader doesn't know the last message's latency."""
 
 
 class TrueTime:
     """
-    Notes when each entry was appended.
+    Records when each entry was appended, and checks the entries' elapsed times against that.
 
-    Use this only while all clocks run at the right speed.
+    Use this only while all clocks run at the correct speed.
 
-    :param may_lose: whether servers restart or are paused. Then time may be lost, but it must still never run ahead.
+    :param may_lose: whether servers restart or are paused. Elapsed time may then be lost, but must still never run
+        ahead.
     """
 
     def __init__(self, may_lose: bool = False) -> None:
@@ -28,7 +29,7 @@ class TrueTime:
         """
         Check the entries that a leader has just appended.
 
-        :raises InvariantBroken: more elapsed time than real time lies between two entries, or much less.
+        :raises InvariantBroken: the elapsed time between two entries is more than the real time, or much less.
         """
         log, term = raft.log, raft.term
         if not isinstance(raft.role, Leader) or log.last_term != term:

@@ -1,4 +1,4 @@
-"""What goes wrong in a simulated run. `profiles` says how often, `schedule` says when, and `kinds` does it."""
+"""Fault injection for simulated runs. `profiles` sets the rates, `schedule` the times, and `kinds` applies them."""
 
 from txraft.compat.moved import also_has_names_of
 

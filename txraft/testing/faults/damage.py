@@ -22,7 +22,11 @@ STATE_FILE = "/data/raft.state"
 
 
 class Damage:
-    """Each public method returns the name of the fault for the statistics, or None if it isn't possible now."""
+    """
+    Injects disk damage, and swaps disks.
+
+    Each fault method returns the fault's name for the statistics, or None if the fault isn't possible now.
+    """
 
     def __init__(self, cluster: Cluster, rng: random.Random) -> None:
         self._cluster = cluster
@@ -31,7 +35,7 @@ class Damage:
     # -- damaged disks
 
     def rot(self, server_id: str) -> str | None:
-        """Flip a bit on a server's disk, and start the server. It must refuse, or not have lost anything."""
+        """Flip a bit on a server's disk, and start the server. It must either refuse to start or have lost nothing."""
         disk = self._down(server_id).disk
         path = self._rng.choice([path for path in disk.file_names() if disk.read_file(path)] or [""])
         if not path:
@@ -53,9 +57,10 @@ class Damage:
 
     def _does_without(self, server_id: str, path: str) -> bool:
         """
-        Remove a snapshot. Return whether the stopped server can start without it, and has lost nothing.
+        Delete the snapshot at `path`, and return whether the stopped server can start without it and without data loss.
 
-        The log must have all entries of the snapshot. After a crash, a server can't know whether it acknowledged them.
+        The log must contain all of the snapshot's entries, because after a crash a server can't know whether it
+        acknowledged them.
         """
         cluster = self._cluster
         cluster.servers[server_id].disk.remove_file(path)
@@ -65,7 +70,7 @@ class Damage:
             return False
 
     def lose_write(self, server_id: str) -> str | None:
-        """Lose recent writes to a server's log: one sector, or all from one sector on."""
+        """Discard recent writes to a server's log: either one sector, or everything from one sector on."""
         cluster, disk = self._cluster, self._down(server_id).disk
         path = max((path for path in disk.file_names() if path.startswith("/data/raft.log.0")), default=None)
         if path is None:
@@ -77,7 +82,7 @@ class Damage:
         stop = self._rng.choice((start + SECTOR_BYTES, len(intact)))
         disk.write_file(path, intact[:start] + bytes(max(0, stop - start)) + intact[stop:])
         offset, data = disk.last_write(path)
-        # A complete record follows the lost part, so the server must not take this for a torn write.
+        # A complete record follows the lost part, so the server must not mistake this for a torn write.
         is_hole = stop <= offset and any(data) and intact[offset : offset + len(data)] == data
         done = self._judge_loss(server_id, is_noticed=is_hole)
         if done != "lost write":
@@ -86,7 +91,7 @@ class Damage:
         return done
 
     def lose_segment(self, server_id: str) -> str | None:
-        """Remove a log segment, and start the server. It must refuse, or not have lost anything."""
+        """Delete a log segment, and start the server. It must either refuse to start or have lost nothing."""
         disk = self._down(server_id).disk
         paths = [path for path in disk.file_names() if path.startswith("/data/raft.log.0")]
         done = None
@@ -100,7 +105,13 @@ class Damage:
         return done
 
     def _judge_loss(self, server_id: str, is_noticed: bool) -> str | None:
-        """:param is_noticed: whether the server must refuse to start if it has lost durable data."""
+        """
+        Check how a stopped server handles its damaged disk, and return the fault's name.
+
+        Return None if nothing durable was lost, or if the other servers couldn't make up for the loss.
+
+        :param is_noticed: whether the server must refuse to start if it has lost durable data.
+        """
         cluster = self._cluster
         try:
             if not cluster.has_lost(server_id):
@@ -125,9 +136,10 @@ class Damage:
 
     def wipe(self, server_id: str) -> str | None:
         """
-        Start a member with an empty disk, until `end` gives it its own back. It must have no influence.
+        Start a member with an empty disk, until `end` restores its own disk. It must not influence the cluster.
 
-        With an empty disk, a new server may be added, and a list of one may bootstrap. `lose_disk` does that.
+        Return None if the empty server could legitimately be added as a new member, or bootstrap alone. `lose_disk`
+        covers those cases.
         """
         cluster = self._cluster
         would_bootstrap_alone = cluster.listed(server_id) == (server_id,)
@@ -138,14 +150,16 @@ class Damage:
         return "wiped disk"
 
     def lose_disk(self, server_id: str) -> str:
-        """Give any server an empty disk for good, whatever the others know or need. Its `servers` stays."""
+        """
+        Permanently replace any server's disk with an empty one, even if others need it. It keeps its `servers` setting.
+        """
         self._down(server_id)
         self._cluster.wipe(server_id)
         self._cluster.start(server_id)
         return "lost disk"
 
     def renew(self, server_id: str) -> str:
-        """Give a server that was removed an empty disk, as operators do. Some of them remove its `servers`."""
+        """Give a removed server an empty disk, as operators do. Half of the time, also remove its `servers` setting."""
         self._cluster.servers[server_id].is_renewed = self._rng.random() < 0.5
         self.lose_disk(server_id)
         return "renewed"
@@ -158,7 +172,9 @@ class Damage:
         return "wrong cluster"
 
     def clone(self, server_id: str, other_id: str) -> str | None:
-        """Start a server with another state machine, and with a copy of another server's disk. It must refuse both."""
+        """
+        Check that a server refuses to start with a different state machine, or with a copy of another server's disk.
+        """
         cluster = self._cluster
         copy = cluster.servers[other_id].disk.copy()
         if STATE_FILE not in copy.file_names() or cluster.servers[other_id].own_disk is not None:
@@ -185,7 +201,7 @@ class Damage:
         except StorageError:
             pass
         else:
-            # A directory without any command takes the new name.
+            # A data directory that contains no commands accepts the new machine name.
             raft = self._cluster.node(server_id).raft
             assert raft is not None
             runs = raft.log.runs(raft.log.first_index, raft.log.last_index + 1)
@@ -195,7 +211,7 @@ class Damage:
         server.machine_id = before
 
     def end(self) -> None:
-        """Restart all servers that run with another disk, with their own disks."""
+        """Restart every server that is running on a substitute disk, with its own disk."""
         for server_id, server in sorted(self._cluster.servers.items()):
             if server.own_disk is not None:
                 self._cluster.crash(server_id)

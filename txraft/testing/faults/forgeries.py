@@ -1,4 +1,4 @@
-"""Messages and offers that no correct server sends. The receiver must refuse them, and nothing may change there."""
+"""Messages and snapshot offers that no correct server sends. The receiver must reject them without changing state."""
 
 from __future__ import annotations
 
@@ -30,9 +30,11 @@ STRANGER = "stranger"
 
 def forge(cluster: Cluster, server_id: str, rng: random.Random) -> bool:
     """
-    Send a random forgery to a running server, as somebody can who reaches its port. Return whether one was possible.
+    Send a random forged message to a running server, as anyone who can reach its port could.
 
-    :raises InvariantBroken: the server accepted it, or changed because of it.
+    Return False if the server isn't in a suitable state for that.
+
+    :raises InvariantBroken: the server accepted the forgery, or changed state because of it.
     """
     server = cluster.servers[server_id]
     raft = server.node.raft if server.node is not None and server.node.failure is None else None
@@ -41,7 +43,7 @@ def forge(cluster: Cluster, server_id: str, rng: random.Random) -> bool:
         return False
     leader_id = raft.leader_id
     if leader_id is None:
-        # It would believe anybody who claims to lead.
+        # A server without a leader would believe anybody who claims to be the leader.
         return False
     heartbeat, timeout = _append(raft, LogSlice(raft.log.last_index + 1, [])), TimeoutNow(raft.term)
     forgeries: list[tuple[object, Callable[[], object]]] = [
@@ -49,7 +51,7 @@ def forge(cluster: Cluster, server_id: str, rng: random.Random) -> bool:
     ]
     if raft.hears_leader() and raft.memberships.at(raft.commit_index).members:
         later = rng.choice(_of_later_terms(raft, rng.choice((1, 2, 1 << 20))))
-        # It may have been a member before.
+        # The unknown sender might be a former member.
         forgeries += [(later, lambda: transport.receive(STRANGER, later))] * 2
     if isinstance(raft.role, Follower):
         entries, offer = rng.choice(_entries(raft)), rng.choice(_offers(raft))
@@ -78,7 +80,7 @@ def _append(raft: Raft, entries: LogSlice) -> AppendEntries:
 
 
 def _of_later_terms(raft: Raft, more: int) -> list[Message]:
-    """Return messages of any kind that try to depose the leader."""
+    """Return messages of various kinds whose term is `more` above the server's, in order to depose the leader."""
     term, index, last_term = raft.term + more, raft.log.last_index, raft.log.last_term
     return [
         AppendEntries(term, index, last_term, 0, 0, LogSlice(index + 1)),
@@ -91,7 +93,9 @@ def _of_later_terms(raft: Raft, more: int) -> list[Message]:
 
 
 def _entries(raft: Raft) -> list[AppendEntries]:
-    """Return an entry of a later term than its leader's, and memberships that no server has written."""
+    """
+    Return invalid AppendEntries: one with an entry from a later term than the leader's, others with bad memberships.
+    """
     first_index, time_ms = raft.log.last_index + 1, raft.log.last_time_ms
     memberships = (b"not a membership", raft.membership.encode() + b" ")
     runs = [
@@ -102,7 +106,7 @@ def _entries(raft: Raft) -> list[AppendEntries]:
 
 
 def _offers(raft: Raft) -> list[Snapshot]:
-    """Return snapshots that can't exist."""
+    """Return snapshot offers with impossible metadata."""
     index, term, membership = raft.log.last_index + 1, raft.term, raft.membership
     meta = SnapshotMeta(membership.cluster_id, index, term, 0, membership.encode(), index)
     impossible = (

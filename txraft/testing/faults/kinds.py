@@ -1,4 +1,4 @@
-"""The faults of a simulated run. Each method `do_…` is one kind of fault in a schedule."""
+"""The faults of a simulated run. Each `do_…` method implements one kind of fault in a schedule."""
 
 from __future__ import annotations
 
@@ -20,13 +20,13 @@ from txraft.testing.world.network import nothing
 
 SNAPSHOTS = "/data/snapshots"
 NOTICED_WITHIN = 20
-"""In units of the longest election timeout."""
+"""How soon a server with a diverged history must stop, in maximum election timeouts."""
 
 DRIFTS = (11 / 12, 1.0, 13 / 12)
-"""Speeds of clocks that `read_lease` tolerates. By default, chrony slews a clock by up to a twelfth."""
+"""Clock rates that `read_lease` tolerates. By default, chrony slews a clock by up to a twelfth."""
 
 PATIENCE = 4
-"""With `draw_settings`, a server's longest election timeout may be this many times that of the others."""
+"""With `draw_settings`, a server's maximum election timeout may be this many times that of the other servers."""
 
 
 class Faults:
@@ -47,7 +47,7 @@ class Faults:
         self._damage = Damage(cluster, rng)
         self._copies: dict[str, list[FakeDisk]] = {server_id: [] for server_id in cluster.ids}
         self._barred: set[str] = set()
-        """The servers that have stopped because of another history."""
+        """The servers that stopped because their history diverged. They must refuse to start again."""
 
     def carry_out(self, action: Action) -> None:
         """
@@ -68,7 +68,7 @@ class Faults:
         return self._rng.choice(ids or self._cluster.ids)
 
     def _after(self, milliseconds: str, do: Callable[..., None], *args: object) -> None:
-        """Call `do` after this time, to end a fault. `end` cancels it."""
+        """Schedule `do(*args)` after `milliseconds`, usually to end a fault. `end` cancels the call."""
         self._ends.append(self._cluster.clock.callLater(int(milliseconds) / 1000, do, *args))
 
     def restart_failed(self) -> None:
@@ -91,7 +91,9 @@ class Faults:
                     self._start(server_id)
 
     def _restart_after_rollback(self) -> None:
-        """After a rollback, servers also stop because they are an old copy, or have another history."""
+        """
+        Restart the servers that stopped after a disk rollback, checking that they reported old data or a divergence.
+        """
         for server_id, server in sorted(self._servers.items()):
             failure = server.node.failure if server.node is not None else None
             if failure is not None and server.writer is not None and not server.writer.busy_seconds:
@@ -101,7 +103,9 @@ class Faults:
                 self._start(server_id)
 
     def _start(self, server_id: str) -> None:
-        """Start a server. If its disk is too full for that, or is barred after a rollback, it stays stopped."""
+        """
+        Start a server. It stays stopped if its disk is too full, or if it is barred from starting after a rollback.
+        """
         self.counts["start on a full disk"] += self._servers[server_id].disk.is_full
         try:
             self._cluster.start(server_id)
@@ -116,9 +120,10 @@ class Faults:
 
     def end(self) -> None:
         """
-        Stop causing faults: give all servers their own disks back, and let all disks work.
+        Stop injecting faults: give all servers their own disks back, and make all disks work again.
 
-        Faults that are still in effect, such as cut links, stay: they don't end by themselves any more.
+        Faults that are still in effect, such as cut links, remain, because the timers that would end them are
+        cancelled.
         """
         self._damage.end()
         for server in self._servers.values():
@@ -131,7 +136,7 @@ class Faults:
                 call.cancel()
 
     def upgrade(self) -> None:
-        """Install this release on all servers that have an earlier one, and restart those that run."""
+        """Upgrade all servers that simulate an earlier release to this release, and restart those that are running."""
         for server_id, server in sorted(self._servers.items()):
             was_old, server.is_old = server.is_old, False
             if was_old and server.node is not None:
@@ -163,7 +168,9 @@ class Faults:
             self._start(server_id)
 
     def start_later(self, server_id: str, milliseconds: int) -> None:
-        """Start a server that only answers handshakes. So entry 1 names it, but it stays empty for this long."""
+        """
+        Start a server that answers only handshakes for `milliseconds`, so entry 1 names it while its log stays empty.
+        """
         self.counts["late founder"] += 1
         self._cluster.start(server_id)
         self._cluster.pause(server_id)
@@ -175,7 +182,7 @@ class Faults:
         self._after(milliseconds, self.do_start, server_id)
 
     def do_halt(self, server_id: str, keep: str, number: str) -> None:
-        """Crash a server in the middle of its disk work: in its next system call if `number` is 1."""
+        """Crash a server during its `number`-th next disk system call, where 1 is the very next, and restart it."""
         self._halt(server_id, keep, int(number))
 
     def _halt(self, server_id: str, keep: str, number: int, under: str = "") -> None:
@@ -198,7 +205,7 @@ class Faults:
         self.stumble(server_id, keep, int(number))
 
     def stumble(self, server_id: str, keep: str, number: int) -> None:
-        """Start a stopped server, but let the first attempt crash in its system call with this number."""
+        """Start a stopped server, but crash its first attempt during disk system call `number`, and start it again."""
         disk = self._servers[server_id].disk
         disk.halt_at(number)
         try:
@@ -234,9 +241,9 @@ class Faults:
 
     def do_usurp(self, milliseconds: str) -> None:
         """
-        Cut the links from the leader, and stall its disk.
+        Cut the leader's outgoing links for `milliseconds`, and stall its disk.
 
-        It still hears the next leader, which replaces entries that the old leader is writing.
+        It still hears the next leader, which replaces entries that the old leader is still writing.
         """
         leader = self._cluster.leader()
         if leader is not None:
@@ -252,14 +259,14 @@ class Faults:
 
     def do_ambush(self, role: str, how: str, milliseconds: str, number: str) -> None:
         """
-        Hit the next `number` servers at the moment when their role changes, before they can tell others.
+        Inject a fault into the next `number` servers that take on `role`, before they can notify other servers.
 
-        This gives successions of leaders as in the Raft paper's Figure 8, which faults at random times rarely cause. It
-        also gives changes whose last entry is only on a server that the change removes.
+        This produces successions of leaders as in the Raft paper's Figure 8, which randomly timed faults rarely cause.
+        It also produces membership changes whose last entry is only on a server that the change removes.
 
         :param role: `new-leader`, `new-candidate` or `new-pre-candidate`, or `new-membership` for a leader that just
             got a new membership.
-        :param how: see `_strike`.
+        :param how: the kind of fault; see `_strike`.
         """
         left = int(number)
 
@@ -291,7 +298,7 @@ class Faults:
                 raise ValueError(f"unknown ambush in a schedule: {how}")
 
     def _crown(self, server_id: str) -> None:
-        """Reconnect a server to its leader, and let the leader transfer the leadership to it at once."""
+        """Reconnect a server to the leader, and make the leader transfer leadership to it immediately."""
         leader = self._cluster.leader()
         if leader is not None and not self._cluster.is_paused(leader.settings.server_id):
             self._cluster.network.mend(leader.settings.server_id, server_id)
@@ -321,7 +328,7 @@ class Faults:
         self._cluster.network.heal()
 
     def do_forge(self, server_id: str) -> None:
-        """Send a server something that no correct server sends."""
+        """Send a server a forged message or snapshot offer."""
         self.counts["forged"] += forge(self._cluster, server_id, self._rng)
 
     def do_reset(self) -> None:
@@ -347,7 +354,7 @@ class Faults:
             self._servers[server_id].disk.fail(call, error=getattr(errno, error))
 
     def do_snapshot(self, server_id: str) -> None:
-        """Let a server take a snapshot. It may fail if the disk fails."""
+        """Make a server take a snapshot, which may fail if the disk fails."""
         server = self._servers[server_id]
         if server.node is not None and server.own_disk is None and server.clock is not None:
             node = server.node
@@ -365,7 +372,7 @@ class Faults:
 
     def do_strand(self, how: str) -> None:
         """
-        Stop the leader from working, until another fault ends this.
+        Keep the leader from making progress, until another action in the schedule ends this fault.
 
         :param how: `pause` pauses its process. `stall` makes its disk very slow. `cut` also cuts all its links, so that
             other servers can replace its entries while it is still writing them.
@@ -392,13 +399,13 @@ class Faults:
         self._servers[server_id].clock_rate = float(rate)
 
     def do_configure(self, server_id: str, milliseconds: str) -> None:
-        """Restart a server after this many milliseconds, with other settings."""
+        """Crash a server, and restart it after `milliseconds` with new random settings."""
         self.counts["configure"] += 1
         self.do_bounce(server_id, "all", milliseconds)
         self.draw_settings(server_id)
 
     def draw_settings(self, server_id: str) -> None:
-        """Give a server a `read_lease`, a longest election timeout and a clock's speed, from its next start on."""
+        """Choose a random `read_lease`, maximum election timeout and clock rate for a server's next start."""
         server, choose = self._servers[server_id], self._rng.choice
         server.clock_rate = choose(DRIFTS)
         # With equal timeouts, a leader steps down about when the next one is elected, which would hide a wrong lease.
@@ -427,7 +434,7 @@ class Faults:
         self._do_damage(self._damage.wipe, server_id)
 
     def renew(self, server_id: str) -> bool:
-        """Give a running server that was removed an empty disk. Return whether that was possible."""
+        """Give a removed but still running server an empty disk. Return whether that was possible."""
         self._damage.end()
         server = self._servers[server_id]
         if server.node is None or server.disk.is_full:
@@ -439,7 +446,7 @@ class Faults:
         self._do_damage(self._damage.lose_disk, server_id)
 
     def do_edit_servers(self, where: str, listed: str) -> None:
-        """Write `servers=listed` into the raft.conf of one server, or of `all`. It counts from the next start on."""
+        """Write `servers=listed` into the raft.conf of one server, or of `all`. It takes effect at the next start."""
         self.counts["edited servers"] += 1
         for server_id in self._cluster.ids if where == "all" else (where,):
             self._servers[server_id].listed = tuple(listed.split(","))
@@ -473,12 +480,13 @@ class Faults:
 
     def do_overtake(self, how: str, timeouts: str) -> None:
         """
-        Make the next installation of a received snapshot slow. Pitfalls S10, S03, S02.
+        Slow down the next installation of a received snapshot, so that other events overtake it. Pitfalls S10, S03,
+        S02.
 
         :param how: `wait` lets the leader continue and take new snapshots. `cut` disconnects the leader, so that the
-            next one sends entries. `bounce` restarts all other servers, so that the new leader doesn't know what is
-            committed. It is then connected only to the slow server.
-        :param timeouts: duration of the installation, in election timeouts.
+            next leader sends entries. `bounce` restarts all other servers, so that the new leader doesn't know what is
+            committed; that leader is then connected only to the slow server.
+        :param timeouts: the duration of the installation, in election timeouts.
         """
         network = self._cluster.network
 
@@ -500,7 +508,7 @@ class Faults:
         network.on_commit = strike
 
     def _leave_alone(self, server_id: str, role: str, other_id: str) -> None:
-        """Connect a new leader to one other server only, until it steps down."""
+        """If `server_id` has become leader, cut it off from all servers except `other_id`, until it steps down."""
         if role != "leader" or server_id == other_id:
             return
         self._cluster.watch_roles(None)
@@ -518,7 +526,7 @@ class Faults:
         server.snapshot_seconds, server.chunk_seconds = (lambda: rng.uniform(0, longest)), longest / 10
 
     def do_fail_snapshot(self, server_id: str, call: str, error: str, number: str) -> None:
-        """Let one of the next system calls on snapshot files fail."""
+        """Make one of the next system calls on a server's snapshot files fail with `error`."""
         if self._servers[server_id].node is not None:
             self.counts[f"snapshot {error}"] += 1
             disk = self._servers[server_id].disk
@@ -534,8 +542,8 @@ class Faults:
             self.counts["garbled snapshot"] += 1
             self._servers[server_id].disk.garble(SNAPSHOTS, int(place), int(number))
 
-    # -- older copies of disks, as with a restored virtual machine
-    # No condition protects the cluster from these faults. `Histories` says what must still hold.
+    # -- disk rollbacks, as when a virtual machine is restored from an older copy
+    # These faults are injected even if the cluster can't survive them. `Histories` defines what must still hold.
 
     def do_copy_disks(self) -> None:
         for server_id, server in self._servers.items():
@@ -552,7 +560,7 @@ class Faults:
             self._start(server_id)
 
     def do_fork(self, server_id: str, milliseconds: str) -> None:
-        """Disconnect a server, and roll back all others. It goes on running, and knows what was committed."""
+        """Disconnect a server, and roll back all others. The server keeps running, and knows what was committed."""
         self.do_blip(server_id, "both", str(3 * int(milliseconds)))
         for other_id in self._cluster.ids:
             if other_id != server_id:
@@ -560,9 +568,9 @@ class Faults:
 
     def require_noticed(self, election_s: float) -> None:
         """
-        Connect all servers. Each one that has applied another history than the leader must stop soon.
+        Connect all servers, and check that every server whose history differs from the leader's stops soon.
 
-        :raises InvariantBroken: one goes on.
+        :raises InvariantBroken: such a server keeps running.
         """
         cluster = self._cluster
         cluster.network.heal()
@@ -589,4 +597,4 @@ class Faults:
 
 
 SnapshotFaults = RollbackFaults = Faults
-"""Its names in earlier releases."""
+"""Aliases for `Faults`, under its names in earlier releases."""

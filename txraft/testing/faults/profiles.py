@@ -16,7 +16,7 @@ AMBUSHES = (
     ("new-candidate", "sleep"),
     ("new-pre-candidate", "stall"),
 )
-"""Pairs of a role and what happens to the server that takes it. See `Faults.do_ambush`."""
+"""Pairs of a role and the fault that hits a server when it takes on that role. See `Faults.do_ambush`."""
 
 
 def _read_weights(text: str) -> Mapping[str, int]:
@@ -26,13 +26,13 @@ def _read_weights(text: str) -> Mapping[str, int]:
 @attrs.frozen
 class Profile:
     """
-    The parameters for drawing a run.
+    The parameters from which a random run is generated.
 
     :ivar seconds: simulated time before the ending.
-    :ivar servers: sizes of the cluster. Each run draws one.
-    :ivar spares: numbers of additional servers that belong to no cluster until they are added. Each run draws one.
-    :ivar requests_per_s: mean number of client requests. They come in bursts of up to `burst`.
-    :ivar faults_per_s: mean number of faults.
+    :ivar servers: possible cluster sizes. Each run picks one.
+    :ivar spares: possible numbers of extra servers that belong to no cluster until they are added. Each run picks one.
+    :ivar requests_per_s: mean rate of client requests. They come in bursts of up to `burst`.
+    :ivar faults_per_s: mean rate of faults.
     :ivar weights: relative frequency of each kind of fault, written as "crash=2 start=6".
     """
 
@@ -42,17 +42,17 @@ class Profile:
     requests_per_s: float = 40.0
     burst: int = 6
     late_founders: float = 0.0
-    """Share of runs in which one founder starts later than the others, if there are at least three."""
+    """The fraction of runs in which one initial member starts later than the others, if there are at least three."""
     has_leases: bool = False
-    """Whether the state machine has leases that end without a client. Then `TrueTime` checks the log's elapsed time."""
+    """Whether the state machine has leases that expire on a timer. If so, `TrueTime` checks the log's elapsed time."""
     has_sessions: bool = False
     """Whether clients use sessions, and repeat commands that weren't answered."""
     limits: Mapping[str, Any] = {}
-    """Fields of `NodeSettings` that override the drawn ones."""
+    """Fields of `NodeSettings` that override the run's randomly chosen limits."""
     faults_per_s: float = 14.0
     ambushes: tuple[tuple[str, str], ...] = AMBUSHES
     at_leader: float = 0.3
-    """Share of faults that hit the server with a certain role, mostly the leader, and not a random one."""
+    """The fraction of faults that target a server by its role, usually the leader, rather than a random server."""
     weights: Mapping[str, int] = attrs.field(
         default="crash=2 start=6 crash-all=1 bounce=3 halt=2 isolate=1 blip=4 bridge=1 ring=1 cut=2 heal=6 reset=2 "
         "replay=4 network=4 disk=5 fail-disk=3 pause=1 resume=3 hiccup=4 strand=2 snapshot=4 clock=1 "
@@ -66,22 +66,22 @@ class Profile:
 
     @property
     def has_rollbacks(self) -> bool:
-        """Whether disks go back to older copies. Only servers with checksums notice all that follows from it."""
+        """Whether disks are rolled back to older copies. Only servers with checksums detect all the consequences."""
         return "copy-disks" in self.weights
 
     @property
     def has_auto_join(self) -> bool:
-        """Whether empty servers join by themselves. Such a run is long, so it has the slowest timing."""
+        """Whether empty servers join by themselves. Such runs are long, so they use the longest timeouts."""
         return "auto_join" in self.limits
 
     @property
     def has_read_lease(self) -> bool:
-        """Whether each server has a `read_lease`, a longest election timeout and a clock's speed of its own."""
+        """Whether each server gets its own random `read_lease`, maximum election timeout and clock rate."""
         return "configure" in self.weights
 
 
 SESSION_LIMITS = {"max_sessions": 4, "max_session_answers": 3}
-"""Fewer sessions than clients, so that some sessions are evicted, and few kept answers."""
+"""Limits for runs with sessions: fewer sessions than clients, so that some are evicted, and few stored results."""
 
 _AROUND_TIMED_SNAPSHOTS = (
     "halt-snapshot=6 fail-snapshot=3 snapshot=3 garble=2 bounce=6 crash=2 crash-all=1 start=8 blip=4 isolate=1 heal=4 "
@@ -98,7 +98,7 @@ PROFILES = {
         "reset=1 replay=2 network=2 disk=3 fail-disk=1 resume=2 hiccup=3 strand=1 slow-apply=1 rot=1 "
         "lose-write=1 wipe=1 clone=1 wrong-cluster=1",
     ),
-    # Leaders remove themselves, and are hit before others know of it.
+    # Leaders remove themselves, and suffer a fault before other servers know of the change.
     "removals": Profile(
         servers=(1, 2, 2, 3, 3),
         spares=(1, 2),
@@ -109,7 +109,7 @@ PROFILES = {
         ambushes=(("new-membership", "cut"), ("new-membership", "mute"), ("new-membership", "kill")),
         weights="change=14 renew=4 ambush=6 transfer=2 bounce=3 blip=3 hiccup=3 disk=2 heal=2 network=1 snapshot=1",
     ),
-    # Wiped servers are added again. They get the whole log in small pieces, so they go through each old membership.
+    # Wiped servers are added again. They get the whole log in small pieces, so they pass through each old membership.
     "rejoins": Profile(
         seconds=8.0,
         servers=(2, 3, 3),
@@ -143,7 +143,7 @@ PROFILES = {
         weights="lose-disk=2 remove=2 ambush=2 bounce=3 halt=3 crash=1 start=8 isolate=2 blip=2 heal=8 transfer=1 "
         "snapshot=3 network=1",
     ),
-    # Leaders add servers that may not even run, and lead long enough to notice.
+    # Leaders add servers that may not even be running, and stay leader long enough to notice.
     "newcomers": Profile(
         servers=(1, 3),
         spares=(2,),
@@ -245,7 +245,7 @@ PROFILES = {
         weights="snapshot=8 bounce=8 blip=8 usurp=3 transfer=4 hiccup=4 lag=4 heal=6 isolate=2 network=3 replay=2 "
         "disk=3 halt=3 slow-apply=2 crash=1 start=2",
     ),
-    # Leases end by the cluster's elapsed time, under new leaders and wrong clocks.
+    # Leases expire by the cluster's elapsed time, despite leader changes and wrong clocks.
     "leases": Profile(
         seconds=20.0,
         servers=(3, 3, 5),
@@ -256,7 +256,7 @@ PROFILES = {
         at_leader=0.6,
         weights="set-clock=4 blip=8 isolate=2 heal=6 transfer=4 snapshot=2",
     ),
-    # No lease ends early, although servers crash, are paused, and receive snapshots.
+    # No lease may expire early, even though servers crash, are paused, and receive snapshots.
     "lease-crashes": Profile(
         seconds=12.0,
         servers=(1, 3, 3, 5),
@@ -268,7 +268,7 @@ PROFILES = {
         at_leader=0.5,
         weights="bounce=8 crash-all=1 start=6 hiccup=6 oversleep=2 blip=3 lag=3 snapshot=2 transfer=2 set-clock=1",
     ),
-    # Disks go back to older copies, so that servers vote twice and committed entries are lost.
+    # Disks are rolled back to older copies, so that servers vote twice and committed entries are lost.
     "rollbacks": Profile(
         seconds=8.0,
         servers=(2, 3, 3, 5),
@@ -285,7 +285,7 @@ PROFILES = {
         weights="fill-disk=3 slow-snapshots=10 fail-snapshot=12 garble=3 halt-snapshot=3 blip=6 bounce=5 usurp=3 "
         "transfer=3 hiccup=4 lag=4 heal=5 halt=3 crash=2 start=4 disk=2 network=2 replay=2 reset=2",
     ),
-    # Leaders answer reads by a lease while they are cut off or paused. Servers restart with other leases and timeouts.
+    # Leaders answer reads under a lease while cut off or paused. Servers restart with different leases and timeouts.
     "read-leases": Profile(
         seconds=10.0,
         servers=(3, 3, 5),
@@ -296,7 +296,7 @@ PROFILES = {
         at_leader=0.7,
         weights="configure=4 blip=10 oversleep=2 hiccup=2 transfer=4 change=2 bounce=1 network=1 replay=1 snapshot=1",
     ),
-    # Commands take time, so that timed snapshots are frequent. Servers crash while these wait for a check.
+    # Commands are slow, so timed snapshots are frequent. Servers crash while these snapshots are awaiting a check.
     "replays": Profile(
         seconds=20.0,
         spares=(0, 1),
@@ -307,7 +307,7 @@ PROFILES = {
         weights=_AROUND_TIMED_SNAPSHOTS,
         apply_ms=8,
     ),
-    # The same without checks. Servers adopt these snapshots at once, and so take many more.
+    # Like "replays", but without checks. Servers adopt timed snapshots immediately, and so take many more.
     "quick-replays": Profile(
         servers=(1, 3, 3, 5),
         spares=(0, 1),
@@ -330,10 +330,14 @@ PROFILES = {
 
 
 ALL = "all"
-"""Stands for all profiles but those in `ONLY_BY_NAME`: each seed uses the next one."""
+"""The pseudo-profile that cycles through all profiles by seed, except those in `ONLY_BY_NAME`."""
 
 ONLY_BY_NAME = "auto-join", "quick-replays", "read-leases", "replays"
-"""Add each new profile here. As a part of `ALL`, it would give each seed another run than in earlier releases."""
+"""
+The profiles that `ALL` leaves out.
+
+Add every new profile here. Including it in `ALL` would give each seed a different run than in earlier releases.
+"""
 
 
 def profile_of(seed: int, profile: str = ALL) -> str:

@@ -1,5 +1,5 @@
 """
-The schedule of a simulated run: all faults and client requests with their times, drawn before the run begins.
+The schedule of a simulated run: all faults and client requests with their times, generated before the run starts.
 
 A schedule can be written as text, with one action per line: the time in ms, the kind of action, and its arguments. So a
 failing run can be shortened to the few lines that matter, and saved.
@@ -29,7 +29,7 @@ NETWORKS = {
 """Network conditions, by their names in a schedule."""
 
 DISKS = {"fast": 0.001, "slow": 0.05, "crawling": 0.4, "stalled": 3.0, "dead": 1e6}
-"""Longest duration of a write in seconds, by the disk's name in a schedule."""
+"""The maximum duration of a write in seconds, for each disk speed that a schedule can name."""
 
 KEEPS = ("some", "none", "all")
 """Which unsynced data survives a crash. See `FakeDisk.crash`."""
@@ -52,7 +52,7 @@ class Action:
     @classmethod
     def parse(cls, line: str) -> Action:
         """
-        Return the action of a line.
+        Parse one line of a schedule.
 
         :raises ValueError: the line isn't an action.
         """
@@ -61,7 +61,7 @@ class Action:
 
 
 def parse_schedule(text: str) -> list[Action]:
-    """Return the actions of a text. Empty lines and `#` comments are skipped."""
+    """Parse a schedule from its text form. Empty lines and `#` comments are skipped."""
     lines = (line.strip() for line in text.splitlines())
     return [Action.parse(line) for line in lines if line and not line.startswith("#")]
 
@@ -93,7 +93,7 @@ def _draw_requests(rng: random.Random, profile: Profile, end_ms: int, draw_reque
 
 
 def _draw_asked(rng: random.Random) -> str:
-    """Return which server gets a request, mostly a leader. Two servers may claim to lead."""
+    """Pick a request's target: usually `leader-N`, since two servers may claim to lead, and otherwise `any-N`."""
     return f"leader-{rng.randrange(2)}" if rng.random() < 0.85 else f"any-{rng.randrange(5)}"
 
 
@@ -127,11 +127,15 @@ _WORDS: dict[str, tuple[Any, ...]] = {
     **dict.fromkeys(("hiccup", "oversleep", "fork", "configure"), (_TARGET, _LENGTH)),
     **dict.fromkeys(("heal", "reset", "replay", "copy-disks"), ()),
 }
-"""The words of simple faults. A word is the server that is hit, the fault's length in ms, or one of some choices."""
+"""
+The argument templates of simple faults, by kind.
+
+Each argument is the target server, the fault's duration in ms, or a sequence of values to choose from.
+"""
 
 
 def _draw_words(rng: random.Random, profile: Profile, kind: str, target: str, ids: Sequence[str]) -> tuple[str, ...]:
-    # Logarithmic, from 20 ms to 1 s, because election timeouts range from 50 ms to 2 s.
+    # Log-uniform from 20 ms to 1 s, because election timeouts range from 50 ms to 2 s.
     length_ms = str(int(10 ** rng.uniform(1.3, 3.0)))
     match kind:
         case "ambush":
@@ -143,7 +147,7 @@ def _draw_words(rng: random.Random, profile: Profile, kind: str, target: str, id
         case "disk":
             return (target, _mostly(rng, DISKS, "fast"))
         case "fill-disk":
-            # A leader transfers its leadership after `NO_SPACE_TIMEOUTS`.
+            # Up to 20 s, because a leader with a full disk transfers leadership only after `NO_SPACE_TIMEOUTS`.
             return (target, str(int(10 ** rng.uniform(1.3, 4.3))))
         case "change":
             return (_draw_asked(rng), *_draw_change(rng, ids))
@@ -193,5 +197,5 @@ def _draw_change(rng: random.Random, ids: Sequence[str]) -> tuple[str, ...]:
 
 
 def _mostly(rng: random.Random, names: Iterable[str], best: str) -> str:
-    """Return a random name, but the best one half of the time. Otherwise clients would get no answers at all."""
+    """Return `best` half of the time, so that clients get some answers, and otherwise a random one of `names`."""
     return best if rng.random() < 0.5 else rng.choice(sorted(names))

@@ -1,7 +1,7 @@
 """
-`InMemory`: what a program's tests use instead of a cluster.
+`InMemory`: a replacement for a cluster in a program's tests.
 
-It is the real replica with the real helpers, without a log. Only the cluster's clock belongs to the test.
+It runs the real replica and the real helpers, but without a log. The test controls the cluster's clock.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ T = TypeVar("T")
 
 _MS = dt.timedelta(milliseconds=1)
 _YEAR_MS = dt.timedelta(days=365) // _MS
-"""One renewal can cover so much time."""
+"""The longest time span that one lease renewal covers, so `pass_time` advances in steps of this size."""
 
 
 class InMemory(Generic[M]):
@@ -55,36 +55,37 @@ class InMemory(Generic[M]):
 
     @property
     def machine(self) -> M:
-        """The server's own object, and no copy. Use it to look at state that no query returns."""
+        """The server's actual state machine object, not a copy. Use it to inspect state that no query returns."""
         return cast(M, self._replica.typed.machine)
 
     def connect(self, *arguments: object, **settings: object) -> M:
         """
-        Return a new client, like `txraft.client.connect`. It takes the same arguments, and needs none of them.
+        Return a new client, like `txraft.client.connect`. It accepts the same arguments, but none is required.
 
-        :raises TypeError: the arguments name another machine.
+        :raises TypeError: the arguments name a different state machine class.
         """
         self._require_same(*arguments, *settings.values())
         return proxy_for(self._kind, Client(self._shared))
 
     def serve(self, *arguments: object, **settings: object) -> Any:
         """
-        Return something like the result of `txraft.serve` or `AsyncClient`. It takes their arguments, and needs none.
+        Return a stand-in for `txraft.serve` or `AsyncClient`. It accepts their arguments, but none is required.
 
-        It has no `node`. The state outlives its `async with`, as it would in a data directory.
+        The stand-in has no `node`. The state outlives its `async with`, as it would in a data directory.
 
-        :raises TypeError: the arguments name another machine.
+        :raises TypeError: the arguments name a different state machine class.
         """
         self._require_same(*arguments, *settings.values())
         return Server(self._shared, self._kind)
 
     def pass_time(self, duration: dt.timedelta) -> None:
         """
-        Move the cluster's clock, in whole milliseconds. Each timer fires at its own time on the way.
+        Advance the cluster's clock, in whole milliseconds. Each timer fires at its scheduled time along the way.
 
-        Clients renew the locks and jobs that they hold meanwhile. Their other calls wait until the time has passed.
+        Clients keep renewing the locks and jobs that they hold. Their other calls wait until the time has passed.
 
-        :raises RuntimeError: `wake`, `wake_at` or an `on_leader` method has raised an exception, or never has enough.
+        :raises RuntimeError: `wake`, `wake_at` or an `on_leader` method has raised an exception, or keeps asking to run
+            again.
         """
         if not isinstance(duration, dt.timedelta):
             raise TypeError(f"{duration!r} is no timedelta; pass one such as timedelta(seconds=30)")
@@ -96,13 +97,13 @@ class InMemory(Generic[M]):
             self._replica.advance(0)
             for passed_ms in range(0, left_ms, _YEAR_MS):
                 self._pass(min(left_ms - passed_ms, _YEAR_MS))
-            # A holder learns here that a timer has taken its lock.
+            # This is where a lock's holder learns that a timer has taken its lock away.
             self._shared.renew_leases(dt.timedelta())
 
     def _pass(self, left_ms: int) -> None:
         renewed: set[object] = set()
         while left_ms:
-            # Another thread may begin to keep a lease that it has got just before.
+            # Another thread may start renewing a lease that it acquired just before.
             if (leases := self._shared.leases()) - renewed:
                 self._shared.renew_leases(left_ms * _MS)
                 renewed = leases
@@ -112,10 +113,10 @@ class InMemory(Generic[M]):
 
     def queued(self, jobs: Jobs[T], queue: str | None = None) -> list[T]:
         """
-        Return copies of the payloads of the jobs that wait, for a worker or for their time. The oldest comes first.
+        Return copies of the payloads of the jobs that are waiting for a worker or for their start time, oldest first.
 
         :param jobs: a part of the class, such as `Shop.mails`.
-        :param queue: None: all queues.
+        :param queue: the queue's name, or None for all queues.
         """
         name: object = jobs
         is_own = isinstance(name, PartName) and issubclass(class_of(self._kind), name.txraft_owner)

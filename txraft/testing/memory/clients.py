@@ -29,7 +29,11 @@ from txraft.typed.calls.methods import encode_call
 Method = Callable[..., Any]
 Outcome = bytes | Exception
 Steps = Generator[float, None, Any]
-"""Something that may have to wait. It yields for how many seconds at most, and goes on earlier after a change."""
+"""
+A generator for an operation that may have to wait.
+
+It yields the maximum wait in seconds, and is resumed earlier if the state changes.
+"""
 
 _CLOSED = "the client was closed"
 _STOPPED = "this server has stopped"
@@ -37,10 +41,10 @@ _STOPPED = "this server has stopped"
 
 class Shared:
     """
-    What all clients of one `InMemory` have in common.
+    The state shared by all clients of one `InMemory`.
 
-    :ivar turn: held during a call, and while time passes. Otherwise a worker could lose a job between its claim and its
-        first renewal.
+    :ivar turn: a lock that is held during each call, and while time passes. Without it, a worker could lose a job
+        between its claim and its first renewal.
     """
 
     def __init__(self, replica: Replica, ends_idle_workers: bool) -> None:
@@ -50,7 +54,7 @@ class Shared:
         self._background: _Background | None = None
 
     def background(self) -> Background:
-        """Return the thread that renews the leases. Most tests need none."""
+        """Return the background thread that renews leases, creating it on first use, since most tests need none."""
         with self.replica.lock:
             self._background = self._background or _Background(self.replica)
             return self._background
@@ -62,9 +66,10 @@ class Shared:
 
     def renew_leases(self, extra: timedelta) -> None:
         """
-        Let the clients renew their leases, and wait until they have the answers.
+        Make the clients renew their leases, and wait for the results.
 
-        :param extra: each lease gets so much more time. That replaces all the renewals that this time would need.
+        :param extra: additional time for each lease. It replaces all the renewals that would be needed during that
+            time.
         """
         background = self._background
         if background is None or not self.leases():
@@ -80,7 +85,9 @@ class Shared:
         background.run(renew)
 
     def give_back_prefetched(self) -> None:
-        """Let workers give back their prefetched jobs, as they do after a real moment. Nobody renews those."""
+        """
+        Make workers return their prefetched jobs, as they would after a moment of real time. Nothing renews those.
+        """
         if (background := self._background) is None:
             return
         for loop in [*working._unfinished]:
@@ -89,7 +96,7 @@ class Shared:
 
 
 class _Background(Background):
-    """The thread of a real client, with its timers. Its calls go to the replica, so it never connects."""
+    """A real client's background thread and timers. Its calls go straight to the replica, so it never connects."""
 
     def __init__(self, replica: Replica) -> None:
         super().__init__(ClientSettings("localhost", inf), lambda: self._driver.protocol)
@@ -97,14 +104,14 @@ class _Background(Background):
         self.extra = timedelta()  # See `Shared.renew_leases`.
 
     def run(self, function: Callable[[], object]) -> None:
-        """Call a function in the thread. Wait until the calls that it has made have their answers."""
+        """Call `function` in the background thread, and wait until the calls that it makes have been answered."""
         is_done = threading.Event()
 
         def step() -> None:
             try:
                 function()
             finally:
-                # After the calls, which are timers, too.
+                # Those calls are scheduled as timers too, so this runs after them.
                 self.call_later(0, is_done.set)
 
         self.call_later(0, step)
@@ -126,9 +133,9 @@ class _Background(Background):
 
 class Client:
     """
-    A blocking client. It is what an object from `connect` needs, and the other clients are made of it.
+    The in-memory counterpart of `txraft.client.blocking.BlockingClient`.
 
-    See `txraft.client.blocking.BlockingClient`.
+    It backs the proxy that `InMemory.connect` returns, and the other in-memory clients are built on it.
     """
 
     def __init__(self, shared: Shared, why_closed: str = _CLOSED) -> None:
@@ -154,7 +161,7 @@ class Client:
         return outcome
 
     def calling(self, method: Method, args: Any, kwargs: Any, seen: bytes | None, timeout_s: float | None) -> Steps:
-        """Make a call. Only a watch ever waits."""
+        """Call a method on the replica, as a `Steps` generator that returns the outcome. Only a watch ever waits."""
         method = untimed(method)
         request = encode_call(method, args, kwargs)
         end = inf if timeout_s is None else self._replica.seconds() + timeout_s
@@ -169,7 +176,11 @@ class Client:
         return Unavailable(self._why_closed)
 
     def sleeping(self, seconds: float) -> Steps:
-        """Wait until so much time has passed, really or by the test's order. :raises Unavailable: this is closed."""
+        """
+        Wait for `seconds` of real or simulated time, as a `Steps` generator.
+
+        :raises Unavailable: the client is closed.
+        """
         end = self._replica.seconds() + seconds
         while not self.is_closed:
             if (left_s := end - self._replica.seconds()) <= 0:
@@ -178,7 +189,7 @@ class Client:
         raise Unavailable(self._why_closed)
 
     def block(self, steps: Steps) -> Any:
-        """Run something in this thread, and return its result."""
+        """Run a `Steps` generator to completion, blocking this thread while it waits, and return its result."""
         # Unlike an event, this queue may be used by a signal handler.
         changes: queue.SimpleQueue[None] = queue.SimpleQueue()
         with self._replica.listening(lambda: changes.put(None)):
@@ -191,7 +202,7 @@ class Client:
                     changes.get(timeout=min(limit_s, threading.TIMEOUT_MAX))
 
     async def wait(self, steps: Steps) -> Any:
-        """Run something on the event loop that runs now, and return its result."""
+        """Run a `Steps` generator to completion on the running asyncio loop, and return its result."""
         loop, has_changed = asyncio.get_running_loop(), asyncio.Event()
 
         def listener() -> None:
@@ -199,7 +210,7 @@ class Client:
             with contextlib.suppress(RuntimeError):
                 loop.call_soon_threadsafe(has_changed.set)
 
-        # Other tasks run during a real call, too.
+        # Yield to the event loop, because other tasks also get to run during a real call.
         await asyncio.sleep(0)
         with self._replica.listening(listener):
             while True:
@@ -214,7 +225,7 @@ class Client:
 
 
 class BlockingCaller:
-    """The blocking `txraft.client.remote.Caller`."""
+    """The blocking `txraft.client.remote.Caller` for an in-memory client."""
 
     is_blocking = True
     is_asyncio = False
@@ -267,7 +278,7 @@ class Server(AsyncClient[Any]):
 
     @property
     def node(self) -> Any:
-        """:raises AttributeError: always."""
+        """Always raise `AttributeError`, because an in-memory server has no Raft node."""
         raise AttributeError("a server in memory has no node; test this with txraft.serve and a data directory")
 
     def call_blocking(self, method: Method, /, *args: Any, **kwargs: Any) -> Any:

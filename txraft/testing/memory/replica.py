@@ -20,12 +20,12 @@ from txraft.typed.replica.scheduler import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS
 from txraft.typed.state_machine import TypedStateMachine
 
 MAX_ROUNDS = 10_000
-"""So often may a machine wake, or get a command of the leader, at one moment."""
+"""The limit on wake-ups and leader commands at one point in time, to detect a machine that never settles."""
 
 
 class Replica:
     """
-    Applies each command at once, and then all that a leader would append after it. Any thread may use this.
+    Applies each command immediately, followed by any entries that a leader would append after it. Thread-safe.
 
     :ivar lock: held while the machine runs.
     """
@@ -45,14 +45,18 @@ class Replica:
         self._settle()
 
     def seconds(self) -> float:
-        """Return the clients' clock: real time, and what the test has added. So their timeouts end either way."""
+        """
+        Return the clients' clock: real time plus the time that the test has added, so either can trigger a timeout.
+        """
         return time.monotonic() + self._elapsed_ms / 1000
 
     # -- calls
 
     def outcome(self, method: Callable[..., Any], request: bytes, seen: bytes | None) -> bytes | Exception | None:
         """
-        Return the outcome of a call, with the limits of a real cluster. None: it is still the one that was `seen`.
+        Execute a call, enforcing the size limits of a real cluster, and return its encoded outcome or an exception.
+
+        For a watch, `seen` is the digest of the previous outcome, and None is returned if the outcome hasn't changed.
 
         :raises TypeError: a command or a stale query can't be watched.
         """
@@ -90,14 +94,14 @@ class Replica:
     # -- time
 
     def until_timer_ms(self) -> int | None:
-        """Return how long it is until the machine wakes, or None if it has no timer."""
+        """Return the milliseconds until the machine's next timer fires, or None if it has no timer."""
         with self.lock:
             by_elapsed, by_day = self.typed.next_timer_ms, self.typed.next_time_ms
             dues = [by_elapsed, None if by_day is None else by_day - self._began_ms]
             return min((due - self._elapsed_ms for due in dues if due is not None), default=None)
 
     def advance(self, duration_ms: int) -> None:
-        """Move both clocks in one jump, and do what is due then."""
+        """Advance the elapsed time and the time of day in one jump, and run whatever is due at that point."""
         with self.lock:
             self._elapsed_ms += duration_ms
             self._leader_ms += PROPOSAL_RETRY_MS
@@ -105,9 +109,9 @@ class Replica:
 
     def _settle(self, has_moved: bool = False) -> None:
         """
-        Wake the machine and apply the leader's commands, until nothing is left. Then tell the listeners.
+        Fire due timers and apply the leader's own commands until there are no more, and then notify the listeners.
 
-        :raises RuntimeError: one of these methods has raised an exception, or there is no end.
+        :raises RuntimeError: a timer or `on_leader` method has raised an exception, or the machine never settles.
         """
         try:
             self.typed.bug = None
@@ -145,7 +149,9 @@ class Replica:
 
     @contextlib.contextmanager
     def listening(self, listener: Callable[[], object]) -> Iterator[None]:
-        """Call `listener` whenever a waiting client should look again. It must not block."""
+        """
+        Within this block, call `listener` whenever a waiting client should check again. `listener` must not block.
+        """
         self._listeners.append(listener)
         try:
             yield
@@ -153,6 +159,6 @@ class Replica:
             self._listeners.remove(listener)
 
     def notify(self) -> None:
-        """Let all waiting clients look again. A signal handler may call this."""
+        """Wake all waiting clients, so that they check again. This is safe to call from a signal handler."""
         for listener in [*self._listeners]:
             listener()

@@ -1,4 +1,4 @@
-"""The requests when a user's own state machine is simulated. Its plugin provides commands, queries and an invariant."""
+"""The workload for simulating a user's own state machine. Its plugin provides commands, queries and an invariant."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
 MAX_FAILURES = 100
-"""So many commands that raise an exception are checked in a run. Each costs two snapshots."""
+"""The limit on raising commands per run that are checked for state changes, since each check costs two snapshots."""
 
 KEEPS_CHANGES = "# keeps changes"
 CHANGED_AND_RAISED = "changed the state and then raised an exception"
@@ -42,12 +42,12 @@ CHANGED_AND_RAISED = "changed the state and then raised an exception"
 
 def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
     """
-    Return a state machine's plugin that can be simulated with these options.
+    Find a state machine's plugin, check that it can be simulated with these options, and return it.
 
     :param machine: as `state_machine=` in raft.conf.
     :param options: the machine's settings in raft.conf.
-    :raises ConfigError: there is no such plugin, it can't be simulated, or it refuses the options. Or a command of a
-        typed machine reads the clock, random numbers or the environment, or a query changes the state.
+    :raises ConfigError: there is no such plugin, it can't be simulated, or it refuses the options. Also if a command of
+        a typed class reads the clock, random numbers or the environment, or if a query changes the state.
     """
     plugin = find_state_machine(machine)
     try:
@@ -71,12 +71,12 @@ class MachineWorkload:
     """
     Clients that send the plugin's random commands and queries. A request is `command` or `query`, and a random seed.
 
-    The log has the order of all commands, and a deterministic machine answers each query from a state in that order. So
-    the history is linearizable if all replicas agree, and no request is answered from an older state than one that was
-    answered before the request began.
+    The log orders all commands, and a deterministic machine answers each query from one of the states in that order. So
+    the history is linearizable if all replicas agree, and if no request is answered from a state older than one that
+    was used for an answer before the request started.
 
-    :ivar kept_changes: after `check_history`, see `find_kept_changes`.
-    :ivar stuck_results: a warning for each reason why a standby couldn't pass on a result of a plugin.
+    :ivar kept_changes: the result of `find_kept_changes`, set by `check_history`.
+    :ivar stuck_results: a warning for each reason why a standby couldn't relay a plugin's result.
     """
 
     def __init__(self, machine: str, options: Mapping[str, str], seed: int) -> None:
@@ -166,7 +166,7 @@ class MachineWorkload:
             not self._stale, "an answer is older than an earlier one (kind, number, index, earlier index)", *self._stale
         )
         applied = Counter(step.what for step in self.chronicle.entries.values() if isinstance(step.what, bytes))
-        # The node has proposed these.
+        # Ignore upgrade commands, which the node itself has proposed.
         new = self._build()
         applied.pop(getattr(new, "upgrade", b""), None)
         if isinstance(self._plugin, TypedPlugin):
@@ -184,10 +184,9 @@ class MachineWorkload:
 
 def find_kept_changes(replica: TypedStateMachine, chronicle: Chronicle) -> dict[str, str]:
     """
-    Apply the commands to a new replica, and compare its state before and after those that raise an exception.
+    Find the commands that change the state and then raise an exception, by replaying the run on a new replica.
 
-    Return a message for each method that has changed the state then, by its name. Its caller may believe that nothing
-    has happened.
+    Return a warning for each such method, by its name, because its caller may believe that nothing has happened.
     """
     found: dict[str, str] = {}
     failures = 0
@@ -196,7 +195,7 @@ def find_kept_changes(replica: TypedStateMachine, chronicle: Chronicle) -> dict[
             replica.advance(index, step.time_ms, step.what)
             continue
         is_checked = step.result.startswith(("b'!", 'b"!')) and failures < MAX_FAILURES
-        # The first chunk has the index.
+        # Skip the first chunk, which contains the log index.
         before = replica.snapshot()[1:] if is_checked else None
         [outcome] = replica.apply(index, [step.what], step.time_ms)
         failures += is_checked
@@ -208,7 +207,7 @@ def find_kept_changes(replica: TypedStateMachine, chronicle: Chronicle) -> dict[
 
 
 def _describe_change(method: Callable[..., Any], outcome: bytes, index: int, step: Entry) -> str:
-    """Return what a method has done; empty if it says that this is intended."""
+    """Return the warning for a method that changed the state and raised, or "" if it has the `KEEPS_CHANGES` marker."""
     with contextlib.suppress(OSError):
         if KEEPS_CHANGES in inspect.getsource(method):
             return ""

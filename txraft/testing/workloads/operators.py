@@ -18,7 +18,7 @@ from txraft.testing.checks.invariants import require
 from txraft.testing.workloads.workload import Outcomes
 
 KINDS = ("change", "transfer", "renew", "remove")
-"""The kinds of requests, as in a schedule."""
+"""The kinds of operator requests, as they are named in a schedule."""
 
 
 class Operators:
@@ -26,7 +26,7 @@ class Operators:
     Sends requests for membership changes and leadership transfers, and checks the answers.
 
     :ivar outcomes: number of answers and errors, by name, such as `change: done` or `transfer: ChangeFailed`.
-    :ivar rows: rows of docs/pitfalls.md whose situation was reached.
+    :ivar rows: the rows of tests/pitfalls.md whose situation was reached.
     """
 
     def __init__(self) -> None:
@@ -102,15 +102,13 @@ def parse_change(words: tuple[str, ...]) -> Change:
 
 
 def _misleads(raft: Raft, change: Change) -> bool:
-    """
-    Return whether a change gives a server the address of a non-member. Nothing refuses that, but the server is lost.
-    """
+    """Return whether a change gives a server a non-member's address, which is accepted but makes it unreachable."""
     homes = {address.partition("/")[0] for address in change.addresses.values()} - change.addresses.keys()
     return not homes <= {*raft.membership.members} or bool(homes & {*change.removed})
 
 
 def _rows(raft: Raft, change: Change) -> Iterator[str]:
-    """Yield the rows of docs/pitfalls.md that this request tests now."""
+    """Yield the rows of tests/pitfalls.md that requesting `change` in the server's current state would exercise."""
     if not isinstance(raft.role, Leader):
         return
     if raft.log.term(raft.commit_index) != raft.term:

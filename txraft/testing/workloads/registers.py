@@ -21,11 +21,11 @@ from txraft.testing.checks.models import Register
 from txraft.testing.workloads.workload import Outcomes
 
 KEYS = 80
-"""Number of registers. Many, so that each has few operations of unknown outcome, which make checking slow."""
+"""The number of registers. It is high so that each has few operations of unknown outcome, which make checking slow."""
 
 LEASE_MS = 700
 CHUNK_LINES = 50
-"""Lines for each chunk of a snapshot. So a snapshot has several chunks, but is still fast to read."""
+"""The number of lines per snapshot chunk, chosen so that a snapshot has several chunks but is still fast to read."""
 
 
 @implementer(IStateMachine)
@@ -33,14 +33,15 @@ class RegisterMachine:
     """
     A state machine with a value for each key.
 
-    The commands are `write key value` and `cas key expected value`. A query is a key. The result is a pair: whether the
-    command succeeded, or the key's value, and the number of commands applied so far.
+    The commands are `write key value` and `cas key expected value`. A query is a key. Each result is a pair. Its first
+    item is whether the command succeeded or, for a query, the key's value. Its second item is the number of commands
+    applied so far.
 
     :ivar commands: all applied commands, to check that none was lost or applied twice.
     """
 
     def __init__(self, values_written: dict[int, bytes] | None = None) -> None:
-        """:param values_written: gets the value of each applied command, by the command's number, from 1."""
+        """:param values_written: a dict that collects the value of each applied command, by command number from 1."""
         self.values: dict[bytes, bytes] = {}
         self.commands: list[bytes] = []
         self._values_written = {} if values_written is None else values_written
@@ -94,11 +95,11 @@ class _Restoring:
 @implementer(ITimedStateMachine)
 class LeaseMachine(RegisterMachine):
     """
-    Registers with leases: each command takes or renews a lease on its key.
+    Registers with leases: each command acquires or renews a lease on its key.
 
-    Counts how many leases have ended. All replicas must count the same at each index.
+    The machine counts the expired leases. All replicas must have the same count at each index.
 
-    :ivar leases: when the lease on each key ends, in elapsed time; in the order of their ends.
+    :ivar leases: the expiry time of each key's lease, in elapsed time, ordered by expiry.
     """
 
     def __init__(self, values_written: dict[int, bytes] | None = None) -> None:
@@ -112,7 +113,7 @@ class LeaseMachine(RegisterMachine):
         return next(iter(self.leases.values()), None)
 
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
-        """End the leases that are due."""
+        """Advance the elapsed time, and remove the leases that have expired."""
         require(elapsed_ms > self.elapsed_ms, "elapsed time goes back", index, elapsed_ms, self.elapsed_ms)
         self.elapsed_ms = elapsed_ms
         while (due_ms := self.next_timer_ms) is not None and due_ms <= elapsed_ms:
@@ -135,7 +136,7 @@ class LeaseMachine(RegisterMachine):
 
 
 def may_forward(kind: str, name: str) -> bool:
-    """Return whether the client lets a server that doesn't lead ask for help. One request in ten doesn't."""
+    """Return whether a non-leader may forward this request to the leader. For one request in ten, it may not."""
     return not name.endswith("3" if kind == "read" else "7")
 
 
@@ -156,7 +157,7 @@ class RegisterClients:
         self._recorder = HistoryRecorder(now_ns)
         self._last_value = 0
         self.answered_from = 0
-        """The newest state from which a request was answered, as a number of commands."""
+        """The newest state from which any request has been answered, measured in applied commands."""
         self._stale: list[tuple[bytes | None, int, int]] = []
         self._mistaken: list[tuple[bytes, bytes | None]] = []
         self._seen: dict[bytes, bytes] = {}
@@ -190,7 +191,7 @@ class RegisterClients:
         values = [*self._values_written.values()]
         require(len({*values}) == len(values), "a command was executed twice")
         history = self._recorder.history()
-        # Any order that explains the history will do. The search through all orders may give up, so it comes second.
+        # Any order that explains the history is enough. Try the log's order first, because a full search may give up.
         if isinstance(check(history, _RegisterInLogOrder(history, self._values_written)), Linearizable):
             return True
         verdict = check(history, Register())
@@ -207,7 +208,7 @@ class RegisterClients:
         return self._follow(node.propose(command, forward=may_forward(kind, name)), call, key, value)
 
     def write(self, key: bytes, kind: str) -> tuple[bytes, bytes, Call]:
-        """Begin a `write` or `cas`. Return the command, the value that it writes, and its call in the history."""
+        """Start a `write` or `cas`. Return the command, the value that it writes, and its `Call` in the history."""
         self._last_value += 1
         value = b"%d" % self._last_value
         if kind == "write":
@@ -226,7 +227,7 @@ class RegisterClients:
         _, count = answer
         if count < seen_before:
             self._stale.append((value, count, seen_before))
-        # The result contains the command's number, so a mix-up of results shows.
+        # The result contains the command's number, so swapped results are detected.
         if value is not None and self._values_written.get(count) != value:
             self._mistaken.append((value, self._values_written.get(count)))
         self.answered_from = max(self.answered_from, count)
@@ -261,7 +262,7 @@ class LeaseClients(RegisterClients):
 
 class _RegisterInLogOrder:
     """
-    A `Register` that takes only applied commands, and only in the order of the log. So a search has hardly any choice.
+    A `Register` model that accepts only applied commands, in log order, so that the search has almost no choices.
 
     Its state is the register's value, and the number of its last command.
     """

@@ -1,4 +1,4 @@
-"""A workload with sessions: clients repeat commands, with and without an answer to the first attempt."""
+"""A workload in which clients retry commands in sessions, whether or not the first attempt was answered."""
 
 from __future__ import annotations
 
@@ -28,9 +28,9 @@ class _Command:
     One command of a client.
 
     :ivar seen_before: `RegisterClients.answered_from` when the command was first proposed.
-    :ivar attempts: number of attempts without an answer or error so far.
+    :ivar attempts: the number of attempts that are still pending.
     :ivar is_unknown: whether an attempt ended with an unknown outcome.
-    :ivar is_given_up: whether the client doesn't wait for the answer.
+    :ivar is_given_up: whether the client has stopped waiting for the answer.
     """
 
     session_id: str
@@ -52,10 +52,12 @@ class SessionClients(RegisterClients):
         super().__init__(now_ns)
         self._clients = {f"c{number}": _Client(self) for number in range(CLIENTS)}
         self.broken: list[tuple[str, int, str]] = []
-        """Broken guarantees: session id, sequence number, and a description."""
+        """The violated session guarantees, each as (session id, sequence number, description)."""
 
     def draw(self, rng: random.Random) -> tuple[str, ...]:
-        """See `Workload`. The optional third word is a client with a session. The kind `again` repeats a command."""
+        """
+        Return a random request. An optional third word names a session client, and kind `again` repeats a command.
+        """
         kind, key = super().draw(rng)
         if kind == "read" or rng.random() < 0.2:
             return kind, key
@@ -115,7 +117,7 @@ class _Client:
         # The answer to the older of the two settled commands may already be dropped.
         again = next(iter([*self._unanswered.values(), *self._settled]), None)
         lowest = next(iter(self._unanswered), self._sequence + 1)
-        # The session takes no more commands until the first one is answered.
+        # If so, the session accepts no more commands until the oldest one is answered.
         is_full = self._sequence + 1 >= lowest + SESSION_LIMITS["max_session_answers"]
         if again is not None and (kind == "again" or is_full):
             return self._propose(node, again)
@@ -133,7 +135,7 @@ class _Client:
 
     def _propose(self, node: RaftNode, command: _Command, copies: int = 1) -> Deferred[bool]:
         """Propose a command. The Deferred fires with whether the last copy was answered."""
-        # Count all copies first, because a refusal can come at once while other copies are still to be sent.
+        # Count all copies first, because one copy may be refused synchronously before the others have been sent.
         command.attempts += copies
         for _ in range(copies):
             lowest = min([command.sequence, *self._unanswered])

@@ -18,7 +18,7 @@ PROBES = 10
 
 
 class Outcomes:
-    """Number of answers and errors, by name. `unexpected` has failures that a server must never return."""
+    """Counts answers and errors by name. `unexpected` collects the failures that a server must never return."""
 
     def __init__(self) -> None:
         self.counts: Counter[str] = Counter()

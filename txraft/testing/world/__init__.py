@@ -1,1 +1,1 @@
-"""What simulated servers run on: clock, disks, network and child processes. `cluster` puts them together."""
+"""The environment of simulated servers: clock, disks, network and child processes. `cluster` puts them together."""

@@ -38,7 +38,7 @@ class SimulatedClock:
     def schedule(
         self, delay: float, callable: Callable[..., object], args: Sequence[object], kw: dict[str, object]
     ) -> DelayedCall:
-        """Do the same as `callLater`. This is faster, because Python needn't pack the arguments."""
+        """Like `callLater`, but faster, because the arguments are passed as a sequence and a dict."""
         when, (cancel, reset, seconds) = self.now + delay, self._hooks
         call = DelayedCall(when, callable, args, kw, cancel, reset, seconds)
         self._made += 1
@@ -70,13 +70,15 @@ class SimulatedClock:
                 call.func(*call.args, **call.kw)
                 return True
             heapq.heappop(queue)
-            # A postponed call gets its new place only now. A call moved forward has a second place in the queue.
+            # A postponed call is requeued only now. A call that was moved earlier already has a second queue entry.
             if is_active and due > when:
                 self._push(call)
         return False
 
     def hold_running(self) -> Callable[[], None]:
-        """Make the running timer active again, so that it can still be cancelled or reset. Return what runs it late."""
+        """
+        Mark the running timer as active again, so it can be cancelled or reset. Return a function that runs it later.
+        """
         assert self._running is not None
         self._running.called = 0
         return partial(self._release, self._running)
@@ -109,7 +111,7 @@ class ProcessClock:
     ) -> None:
         """
         :param rate: seconds of this clock for each second of the simulation.
-        :param on_run: called with each call of the process, before that runs.
+        :param on_run: called with each function that the process is about to run.
         """
         self._clock = clock
         self._on_run = on_run
@@ -120,11 +122,11 @@ class ProcessClock:
         self.timers = 0
         """Number of timers that have run."""
         self.late_s = 0.0
-        """How late timers fire, as on a busy host. A process that is awake is never late."""
+        """The extra delay of timers in seconds, as on a busy host. Timers with a delay of 0 are never late."""
         self._busy_until = 0.0
         self._held: list[Callable[[], object]] = []
         self.is_catching_up = False
-        """Whether the current call has waited for the end of a pause."""
+        """Whether the current call was held back by a pause, and is running late."""
 
     def seconds(self) -> float:
         # Without `max`, because this runs several times in every event.
@@ -133,7 +135,9 @@ class ProcessClock:
 
     @property
     def turn(self) -> float:
-        """Start of the current event, in simulation time. `seconds` also counts the time that the event takes."""
+        """
+        The simulation time at which the current event started. Unlike `seconds`, it excludes the event's duration.
+        """
         return self._clock.seconds()
 
     def callLater(self, delay: float, callable: Callable[..., object], *args: object, **kw: object) -> DelayedCall:
@@ -154,7 +158,7 @@ class ProcessClock:
 
     @property
     def is_paused(self) -> bool:
-        """Whether nothing runs now, because of a pause or of a call that takes time."""
+        """Whether the process can't run anything now, because it is paused or busy with a slow call."""
         return self._is_stopped or self._is_busy
 
     @property
@@ -191,7 +195,7 @@ class ProcessClock:
             self.is_catching_up = False
 
     def be_busy(self, seconds: float) -> None:
-        """Let the current call take this long. The process's clock moves at once, and nothing else runs until then."""
+        """Make the current call take `seconds`. The process's clock jumps ahead, and nothing else runs until then."""
         if not self._is_busy:
             self._is_busy = True
             self._busy_until = self._clock.seconds()

@@ -44,7 +44,11 @@ from txraft.testing.world.server import CLUSTER_ID, FakeForker, Server
 from txraft.testing.world.writer import FakeWriter
 
 MAX_CALLS = 1_000_000
-"""A server spins if it makes more calls at one moment. The limit is high, because a test may cause any burst."""
+"""
+A server is considered to be spinning if it makes more calls than this without simulated time passing.
+
+The limit is high, because a test may cause bursts of any size.
+"""
 
 
 class Cluster:
@@ -59,8 +63,9 @@ class Cluster:
     :ivar network: use this to cut links, and to drop or delay messages.
     :ivar on_start: called with each server that has started with its own disk, before it receives a message.
     :ivar on_crash: called with each such server just before it crashes.
-    :ivar on_bootstrap: called with a server's id and the entry 1 that it is about to write.
-    :ivar record: the commands that the machines received, and the rows of docs/pitfalls.md that the disks have reached.
+    :ivar on_bootstrap: called with a server's id and the initial membership that it is about to write as entry 1.
+    :ivar record: the commands that the machines received, and the rows of tests/pitfalls.md that the disks have
+        reached.
     :ivar segment_bytes: size of log segments, for servers that start from now on. Small, to get many segments.
     """
 
@@ -99,7 +104,7 @@ class Cluster:
         self._stores: dict[str, TrueStore] = {}
         self._moments: Moments | None = None
         self.true_time: TrueTime | None = None
-        """Checks the elapsed time in the log, if it is set."""
+        """If set, it checks the elapsed times in the log against the simulated time."""
         self._changed: dict[str, None] = {}
         """Ids of the servers that ran since the last check of the invariants. The others can't have changed."""
         self.ids = [f"s{number}" for number in range(1, size + passive + 1)]
@@ -127,7 +132,11 @@ class Cluster:
             self._start(self.servers[server_id])
 
     def start_without(self, *late_ids: str) -> None:
-        """Start all servers. These ones only answer, so that entry 1 names them. They crash while they are empty."""
+        """
+        Start all servers, and elect a leader without the servers in `late_ids`, which end up stopped and empty.
+
+        Until the election, the late servers answer only handshakes, so that entry 1 names them. Then they are crashed.
+        """
         self.start()
         self._elect_without(late_ids)
 
@@ -147,7 +156,7 @@ class Cluster:
 
         def on_run(call: Callable[..., object]) -> None:
             self._changed[server.server_id] = None
-            # A long pause leaves any number of calls, which all run at its end.
+            # Don't count calls that were held during a pause: there can be any number of them, and all run at once.
             if not clock.is_catching_up:
                 count(call)
 
@@ -158,7 +167,7 @@ class Cluster:
         server.machine = self._make_machine(server.server_id)
         server.snapshot_writer = FakeWriter(server.clock, server.seconds_for_snapshot)
         store = TrueStore(self._store(server, server.disk, server.writer, server.snapshot_writer), server, self.record)
-        # Its own random numbers, so that more draws here don't change the rest of the run.
+        # Use a separate generator, so that additional draws here don't change the rest of the run.
         rng = random.Random(f"snapshots {server.server_id} {self.events}")
         server.witness = Witness(server, self.record, rng.choice(list(SnapshotWay)))
         node = RaftNode(
@@ -184,7 +193,7 @@ class Cluster:
         if server.own_disk is None:
             self._rafts[server.server_id], self._stores[server.server_id] = raft, store
             self._changed[server.server_id] = None
-            # mypy: a method of this object only.
+            # This replaces the method on this one object, which mypy doesn't allow.
             raft.tick = functools.partial(self._tick, node._main_loop.ticker, raft, raft.tick)  # type: ignore[method-assign]
             self.on_start(server)
         server.transport.on_send = _LinkedMessages(raft, server.transport).check
@@ -201,11 +210,11 @@ class Cluster:
         bootstrap(membership)
 
     def _tick(self, ticker: Ticker, raft: Raft, tick: Callable[[], None]) -> None:
-        """Give a server its tick. Most followers only count it, and then needn't be checked."""
+        """Run a server's tick, and skip its invariant check if it is an idle follower that only counted the tick."""
         tick()
         role = raft.role
-        # After a full disk, the flush of a tick may write, and that write may end at once. After a skipped tick,
-        # an input may follow.
+        # After a full disk, a tick's flush may start a write that completes immediately. After a skipped tick, more
+        # input may follow.
         is_idle = not raft.has_news and not raft.is_disk_full and not ticker.skipped
         if is_idle and isinstance(role, Follower) and role.elapsed_ticks < role.timeout_ticks:
             self._changed.pop(raft.server_id, None)
@@ -219,7 +228,7 @@ class Cluster:
         )
 
     def listed(self, server_id: str) -> tuple[str, ...]:
-        """Return `servers` in a server's raft.conf."""
+        """Return the server list (`servers`) in a server's simulated raft.conf."""
         edited = self.servers[server_id].listed
         return edited if edited is not None else self.founders if self.is_founder(server_id) else ()
 
@@ -287,10 +296,10 @@ class Cluster:
 
     def put_in(self, server_id: str, disk: FakeDisk, cluster_id: str = CLUSTER_ID) -> None:
         """
-        Start a stopped server with another disk. It gets its own disk back when it crashes.
+        Start a stopped server with a substitute disk. It gets its own disk back when it crashes.
 
-        The invariants ignore this server, because the others must not listen to it. `crash` checks that it hasn't
-        committed anything.
+        The invariants ignore this server, because the other servers must not listen to it. `crash` checks that it
+        hasn't committed anything.
 
         :raises StorageError: the server can't start with that disk. It is stopped, and has its own disk again.
         """
@@ -358,7 +367,7 @@ class Cluster:
         return any(server_id in membership.members for membership in possible)
 
     def is_pinned(self, server_id: str) -> bool:
-        """The name of `is_named` in release 0.2."""
+        """An alias of `is_named`, which had this name in release 0.2."""
         return self.is_named(server_id)
 
     def is_named(self, server_id: str) -> bool:
@@ -370,7 +379,7 @@ class Cluster:
         """Return the members, before or after any change in progress, whose data directory is gone."""
         possible = self._invariants.possible_memberships(self._rafts.values())
         leader = self.leader()
-        # The log doesn't name the directory of a server that catches up.
+        # The log doesn't name the data directory of a server that is still catching up.
         met = leader.raft.incarnations if leader is not None and leader.raft is not None else {}
         named = {(member, one.incarnation(member) or met.get(member)) for one in possible for member in one.members}
         return sorted({member for member, number in named if number and number != self._rafts[member].incarnation})
@@ -379,7 +388,7 @@ class Cluster:
         """
         Tell the invariants that a stopped server's disk lost durable data. Allowed only if `is_held_by_others`.
 
-        The other servers don't notice the loss, so the server can go on.
+        The loss is hidden from the other servers, so that this server can keep running.
         """
         self.servers[server_id].hides_history = True
         self._invariants.note_loss(server_id)
@@ -391,9 +400,10 @@ class Cluster:
 
     def roll_back(self, server_id: str, copy: FakeDisk) -> bool:
         """
-        Give a stopped server a copy of its disk, if that differs in term, vote or last entry. Return whether it did.
+        Replace a stopped server's disk with an older copy, and return whether it was replaced.
 
-        From then on, only the checks of `Histories` are made.
+        Nothing happens unless the copy differs in its term, vote or last entry. After a rollback, only the checks of
+        `Histories` are made.
         """
         server = self.servers[server_id]
         assert server.node is None, f"{server_id} runs"
@@ -403,7 +413,7 @@ class Cluster:
             return raft.hard_state, raft.log.last_index, raft.log.last_term, raft.log.chain.last
 
         own, before, after = server.disk, None, None
-        # A disk that an earlier rollback has barred doesn't open.
+        # A disk that was barred from starting after an earlier rollback can't be opened.
         with contextlib.suppress(StorageError):
             before = promises()
         server.disk = copy
@@ -417,7 +427,7 @@ class Cluster:
         return True
 
     def wipe(self, server_id: str) -> None:
-        """Replace the disk of a stopped server with an empty one. Its raft.conf stays."""
+        """Replace the disk of a stopped server with an empty one. Its raft.conf is unchanged."""
         server = self.servers[server_id]
         assert server.node is None, f"{server_id} runs"
         server.disk = FakeDisk(self._split_rng())
@@ -472,9 +482,9 @@ class Cluster:
         """
         Run until `holds()` is true, for at most this many simulated seconds. Return whether it became true.
 
-        Checks the invariants of every server that has changed, after every event.
+        After every event, this checks the invariants of every server that has changed.
 
-        :param touched: the servers whose core the caller may have changed itself. None: any of them.
+        :param touched: the servers whose Raft core the caller may have modified directly. None means any of them.
         """
         end = self.clock.now + seconds
         unchecked = {**self._changed, **dict.fromkeys(self._rafts if touched is None else touched)}
@@ -503,10 +513,10 @@ class Cluster:
         return True
 
     def watch_roles(self, tell: Callable[[str, str], object] | None) -> None:
-        """Call `tell(server_id, role)` whenever a server changes its role, see `Moments`. None ends this."""
+        """Call `tell(server_id, role)` whenever a server's role changes; see `Moments`. Pass None to stop."""
         self._moments = Moments(tell, self._rafts) if tell is not None else None
 
-    # -- looking
+    # -- inspection
 
     @property
     def leader_count(self) -> int:
@@ -537,10 +547,11 @@ class Cluster:
         """
         Run until a leader has committed its first entry, and return its node.
 
-        A majority of the servers is enough, also in a new cluster. Real servers would wait until all have answered
-        once. So if they still wait after `seconds`, the stopped ones run for a moment, as in `start_without`.
+        A majority of the servers is enough, even in a new cluster. Real servers would wait until all listed servers
+        have answered once. So if they are still waiting after `seconds`, the stopped servers are started briefly, as in
+        `start_without`.
 
-        :raises InvariantBroken: there is none after this many simulated seconds.
+        :raises InvariantBroken: there is no leader after this many simulated seconds.
         """
         if not self.run_until(self._has_working_leader, seconds):
             late_ids = self._late_founders()
@@ -552,7 +563,7 @@ class Cluster:
         return leader
 
     def _late_founders(self) -> list[str]:
-        """Return the stopped minority that the founders of a new cluster wait for. Empty if that isn't the case."""
+        """Return the stopped initial members that are holding up the bootstrap, if they are a minority, or else []."""
         stopped = [server_id for server_id in self.founders if self.servers[server_id].node is None]
         return stopped if self._first_entry is None and 2 * len(stopped) < len(self.founders) else []
 
@@ -572,7 +583,7 @@ MEMBERSHIP = "membership"
 
 
 class Moments:
-    """Reports each change of a server's role, and each new membership of a leader. Nobody else knows of it yet then."""
+    """Reports each change of a server's role, and each new membership of a leader, before other servers learn of it."""
 
     def __init__(self, tell: Callable[[str, str], object], rafts: Mapping[str, Raft]) -> None:
         """:param tell: called with the server's id, and the new role's name or `MEMBERSHIP`."""
@@ -605,7 +616,11 @@ class _LinkedMessages(SentMessages):
         self._transport = transport
 
     def check(self, receiver: str, message: Message) -> None:
-        """:raises InvariantBroken: the message must not be sent, or can't arrive."""
+        """
+        Check a message that is about to be sent.
+
+        :raises InvariantBroken: the message must not be sent, or a follower has no link to its leader.
+        """
         super().check(receiver, message)
         is_to_leader = isinstance(message, AppendEntriesResponse) and receiver == self._raft.leader_id
         has_link = not is_to_leader or self._transport.keeps_link_to(receiver)

@@ -111,7 +111,7 @@ class _Fault:
     written: int
 
     def strikes(self, call: str, path: str) -> bool:
-        """Count this call, and return whether it must fail."""
+        """Count a system call if it matches this fault, and return whether it is the one that must fail."""
         if call != self.call or not path.startswith(self.under):
             return False
         self.left -= 1
@@ -134,7 +134,9 @@ class FakeDisk:
         self.calls: Counter[str] = Counter()
         self.failed: Counter[str] = Counter()
         self.strays: list[str] = []
-        """Calls on closed handles, with their paths. On a real disk, such a call could change another file."""
+        """
+        The calls that were made on closed handles, with their paths. On a real disk, they could modify another file.
+        """
         self._rng = rng
         self._names: dict[str, Node] = {}
         self._durable_names: dict[str, Node] = {}
@@ -164,7 +166,7 @@ class FakeDisk:
         :param number: which call fails: 1 is the next one with this name and path.
         :param error: the `errno`.
         :param written: number of bytes that a failing `pwrite` still writes.
-        :param under: only calls whose path begins with this count.
+        :param under: count only the calls whose path starts with this prefix.
         """
         self._faults.append(_Fault(call, under, number, error, written))
 
@@ -172,7 +174,7 @@ class FakeDisk:
         """
         Flip one bit in a later `pwrite`.
 
-        :param under: only writes to paths that begin with this count.
+        :param under: count only the writes whose path starts with this prefix.
         :param place: the bit's position, modulo the number of bits written.
         :param number: which write is damaged: 1 is the next one.
         """
@@ -180,9 +182,9 @@ class FakeDisk:
 
     def fill(self, is_full: bool = True, but_for: int = 0) -> None:
         """
-        Fill the disk: new files and longer files fail, also after a crash. `fill(False)` frees space again.
+        Fill the disk, so that creating or extending a file fails, even after a crash. `fill(False)` undoes this.
 
-        Files that are removed or replaced free the space for others of their size.
+        Removing or replacing a file frees as much space as the file used.
 
         :param but_for: how many bytes are still free.
         """
@@ -190,23 +192,23 @@ class FakeDisk:
         self._freed = but_for
 
     def mend(self) -> None:
-        """Cancel all failures that `fail` has planned."""
+        """Cancel all pending failures that were scheduled with `fail`."""
         self._faults.clear()
 
     def halt_at(self, number: int | None, then: Callable[[], object] = lambda: None, under: str = "") -> None:
         """
-        Let the process die in a later system call: that call and all after it raise `Halted`. Then call `crash`.
+        Make the process die in a later system call, so that it and all later calls raise `Halted`. Then call `crash`.
 
-        :param number: which call: 1 is the next one, whatever its name. None cancels this.
+        :param number: which call: 1 is the next one, whatever its name. None cancels the halt.
         :param then: called when the first call raises.
-        :param under: only calls whose path begins with this count.
+        :param under: count only the calls whose path starts with this prefix.
         """
         self._halt_in, self._halt_under = number, under
         self._when_halted = then
 
     @property
     def has_halted(self) -> bool:
-        """Whether the process has died in a call, see `halt_at`, and `crash` wasn't called yet."""
+        """Whether the process has died in a system call (see `halt_at`), and `crash` hasn't been called yet."""
         return self._halt_in is not None and self._halt_in <= 0
 
     def work(self) -> None:
@@ -363,7 +365,7 @@ class FakeDisk:
         handle.file.write(offset, self._as_garbled(handle.path, data))
 
     def allocate(self, handle: FakeHandle, offset: int, length: int) -> None:
-        # As on a real disk, what the file has there stays.
+        # As on a real disk, existing data in this range is preserved.
         self.pwrite(handle, offset, bytes(handle.file.cached[offset : offset + length]).ljust(length, b"\0"))
 
     def _as_garbled(self, path: str, data: bytes) -> bytes:
@@ -437,10 +439,10 @@ class FakeDisk:
         self._count("statvfs", path)
         return self._freed if self.is_full else self.free
 
-    # -- inside
+    # -- internals
 
     def _count(self, call: str, path: str, leave: Callable[[_Fault], None] = lambda fault: None) -> None:
-        """Count a system call, and fail if a test asked for it. `leave` does what a failing call still changes."""
+        """Count a system call, and raise any fault scheduled for it. `leave` applies a failing call's side effects."""
         self.calls[call] += 1
         if self._halt_in is not None and (self.has_halted or path.startswith(self._halt_under)):
             self._halt_in -= 1

@@ -44,10 +44,10 @@ from txraft.testing.world.transfers import SimulatedTransfer
 CONNECT_S = 0.001
 
 REDIAL_S = 0.05
-"""How often an empty server dials the listed ones. It sends no frames, which would complete a handshake."""
+"""The interval at which an empty server redials its listed servers. It sends no frames that would start a handshake."""
 
 UNNOTICED_S = 0.5
-"""Longest time until a receiver notices a lost connection. Until then, data that was already sent still arrives."""
+"""The longest time until a receiver notices a lost connection. Until then, data in transit still arrives."""
 
 REPLAY_SAMPLE = 40
 """Number of old frames kept for `Network.replay`, for each kind of message."""
@@ -88,7 +88,7 @@ class Network:
     """
 
     excuses_refusals = False
-    """Whether a server may refuse a message of another one. That happens if a term has two leaders."""
+    """Whether a server may reject another server's message without failing the run, as when a term has two leaders."""
 
     def __init__(self, clock: SimulatedClock, rng: random.Random) -> None:
         self.faults = NetworkFaults()
@@ -97,7 +97,7 @@ class Network:
         self.refused = 0
         self.last_arrival = 0.0
         self.starts = itertools.count(1)
-        """An id for each process."""
+        """A counter that gives each started process a unique id."""
         self.trace: Callable[[bytes], None] = lambda line: None
         self.clock = clock
         self._rng = rng
@@ -152,7 +152,7 @@ class Network:
 
     def _dial(self, transport: SimulatedTransport, is_new: bool) -> None:
         """
-        Connect a new process to all others, and an empty one again to those that it wants a link to.
+        Connect a new process to all others, or reconnect an empty process to the servers that it wants links to.
 
         If that fails, the next frame on the link completes the handshake.
         """
@@ -180,7 +180,7 @@ class Network:
                     transfer.break_off()
 
     def close_port(self, server_id: str) -> None:
-        """Let the others notice that a server's process has died while its host runs on."""
+        """Make the other servers notice a closed port, as when a server's process dies but its host stays up."""
         for other_id, transport in sorted(self._receivers.items()):
             if self.other_end(server_id, other_id) is not None:
                 last_s = max(0.0, self._arrival.get((server_id, other_id), 0.0) - self.clock.now)
@@ -200,15 +200,17 @@ class Network:
         return self._rng.uniform(self.faults.min_delay_s, self.faults.max_delay_s)
 
     def unnoticed(self) -> float:
-        """Return after how many seconds a snapshot's receiver notices a lost connection. Half of the time, at once."""
+        """
+        Return a random delay in seconds until a snapshot's receiver notices a lost connection, or 0 half the time.
+        """
         return max(0.0, self._rng.uniform(-UNNOTICED_S, UNNOTICED_S))
 
     def is_unlucky(self) -> bool:
-        """Return whether a connection breaks now, at random."""
+        """Decide at random whether a snapshot connection breaks now, with the probability of a dropped frame."""
         return self._rng.random() < self.faults.drop
 
     def reached(self, sender: SimulatedTransport, receiver_id: str) -> SimulatedTransport | None:
-        """Return the process that a sender can connect to, or None if it can't."""
+        """Return the receiver's transport if `sender` can connect and complete a handshake with it, or else None."""
         transport = self.other_end(sender.server_id, receiver_id)
         return transport if transport is not None and sender.shakes_hands_with(transport) else None
 
@@ -250,7 +252,7 @@ class Network:
             transfer.break_off()
 
     def replay(self, count: int) -> None:
-        """Deliver this many old frames again, to their first receivers. All kinds of messages are equally likely."""
+        """Redeliver `count` old frames to their original receivers. All kinds of messages are equally likely."""
         for old in self._rng.choices([old for _, old in sorted(self._old.items())], k=count) if self._old else ():
             self._send(0, *self._rng.choice(old))
 
@@ -282,7 +284,7 @@ class Network:
 
 
 class _Exchanges:
-    """See `txraft.net.exchanges`. Each exchange has a connection of its own, so it is never repeated."""
+    """Simulates `txraft.net.exchanges`. Each exchange has its own connection, so it is never duplicated."""
 
     def __init__(self, network: Network, transport: SimulatedTransport) -> None:
         self._network, self._transport = network, transport
@@ -333,9 +335,9 @@ class SimulatedTransport:
         self.port_closed: Callable[[str], None] = nothing
         self._queued: list[tuple[str, bytes]] = []
         self.hides_history = False
-        """Whether the process says nothing about its disk, as earlier versions of txraft do."""
+        """Whether the process omits its log's state from the handshake, as earlier releases do."""
         self.is_old = False
-        """Whether the process is of a version that neither sends nor understands a `ClientMessage`."""
+        """Whether the process simulates an earlier release, which neither sends nor understands a `ClientMessage`."""
         self.transfers: list[SimulatedTransfer] = []
         """All snapshot transfers that this process has begun."""
 
@@ -362,7 +364,7 @@ class SimulatedTransport:
         self.when_awake(partial(self._hand_over, sender, payload))
 
     def receive(self, sender_id: str, message: Message) -> None:
-        """Receive a message that no process has sent."""
+        """Inject a message directly into the node, as if `sender_id` had sent it, bypassing the network."""
         self._receive(sender_id, [message])
 
     def _hand_over(self, sender: SimulatedTransport, payload: bytes) -> None:
@@ -382,10 +384,10 @@ class SimulatedTransport:
 
     def shakes_hands_with(self, other: SimulatedTransport) -> bool:
         """
-        Complete the handshake with another process if that wasn't done yet. Return whether both accept each other.
+        Complete the handshake with another process, if necessary. Return whether the two accept each other.
 
-        Frames of a process that has died still arrive where it had completed a handshake, and nowhere else. Once the
-        server's next process completes one there, they are dropped.
+        A dead process's frames are still delivered, but only to processes with which it had completed a handshake. They
+        are dropped once the server's next process has completed a handshake there.
         """
         if other in self._met and self in other._met:
             return True
@@ -394,7 +396,7 @@ class SimulatedTransport:
             return False
         if not self._accepts(other):
             if self.keeps_link_to(other.server_id):
-                # That one has answered, and knows who wanted to connect.
+                # The other process has answered, so it knows who tried to connect.
                 other._registry.learn(decode_hello(self.hello_to(other.server_id)), is_claim=True)
             return False
         self._meet(other)
@@ -406,7 +408,8 @@ class SimulatedTransport:
         refusal = self._registry.refusal_of(hello)
         if refusal is not None:
             is_counted = self._registry.is_counted(other.server_id, other.incarnation)
-            # The present leader must be able to reach a new server, even if that doesn't know the leader. Pitfalls M14.
+            # The current leader must be able to reach a new server, even one that doesn't know that leader. Pitfalls
+            # M14.
             if not self._registry.us.cluster_id and has_epoch(hello.cluster_id) and is_counted:
                 broken("a server without a cluster refused a handshake with a member", self.server_id, refusal)
             answer = _payload(self._registry.refuse(hello, refusal))
@@ -437,7 +440,7 @@ class SimulatedTransport:
         return encode_hello(attrs.evolve(decoded, knows_users=False, level=0, version=""))
 
     def _meet(self, other: SimulatedTransport) -> None:
-        # A new connection of a server closes the one of its previous process. See `Acceptor` in txraft/net/.
+        # A server's new connection closes its previous process's connection. See `Acceptor` in txraft/net/.
         self._met = {each for each in self._met if each.server_id != other.server_id}
         self._met.add(other)
         self._registry.refusal = ""
@@ -453,7 +456,7 @@ class SimulatedTransport:
         self._met.clear()
 
     def watch_links(self, arriving: Callable[[str], None], port_closed: Callable[[str], None]) -> None:
-        """See `PeerTransport`. Messages arrive whole here."""
+        """See `PeerTransport`. `arriving` is never called, because simulated messages arrive in one piece."""
         self.port_closed = port_closed
 
     def watch_claims(self, claimed: Callable[[str], None]) -> None:
@@ -461,7 +464,7 @@ class SimulatedTransport:
 
     @property
     def is_wishing(self) -> bool:
-        """Whether this process is empty and listed in its `servers`."""
+        """Whether this process wants to bootstrap: it has no cluster yet, and is listed in its own `servers`."""
         return bool(self._registry.us.wish) and not self._registry.us.cluster_id
 
     def join(self, cluster_id: str) -> None:
@@ -507,13 +510,13 @@ class SimulatedTransport:
         known = self._registry.identities
         if not self.is_old:
             return known
-        # An earlier release begins nothing that a later one has brought.
+        # An earlier release doesn't activate features from later releases, so cap the peers' levels.
         return {server_id: attrs.evolve(each, level=min(each.level, Level.V0_2)) for server_id, each in known.items()}
 
     def link_status(self, server_id: str) -> str:
         if not self.is_wishing:
             return "cut" if self._network.is_cut(self.server_id, server_id) else "connected"
-        # Only here does more than a sentence depend on it.
+        # Only during a bootstrap does the status affect behavior, rather than just the wording of a message.
         other = self._network.other_end(self.server_id, server_id)
         if other is None:
             return "cannot connect"

@@ -22,7 +22,7 @@ from txraft.testing.world.writer import FakeWriter
 CLUSTER_ID = "simulated"
 MACHINE_ID = "simulated/1"
 DEATHS = 0.15
-"""Share of child processes that crash, or hang until they are killed."""
+"""The fraction of child processes that crash, or hang until they are killed."""
 
 HANG_S = 0.5
 """Longest time until a hanging child is killed. A write that takes longer also makes a child hang."""
@@ -36,16 +36,16 @@ class Server:
 
     :ivar disk_seconds: returns the duration of the next write.
     :ivar snapshot_seconds: returns the additional duration of a write to a snapshot.
-    :ivar chunk_seconds: time to make one chunk of a snapshot.
-    :ivar clock_rate: speed of the server's clock, from its next start on. 1.0 is normal.
-    :ivar settings: fields of `NodeSettings` in which it differs from the others, from its next start on.
-    :ivar wall_shift_ms: how wrong the server's time of day is.
-    :ivar apply_seconds: duration of each call of the state machine's `apply`.
-    :ivar own_disk: the server's own disk while it runs with another one, else None. See `Cluster.put_in`.
-    :ivar is_renewed: whether the server got an empty disk for good, and its raft.conf has no `servers` any more.
-    :ivar listed: `servers` in its raft.conf, if that was edited. None: the cluster's `founders`, if it is one of them.
-    :ivar hides_history: see `SimulatedTransport`. Set for a server that goes on although its disk has lost data.
-    :ivar is_old: whether its processes are of a version that doesn't forward requests.
+    :ivar chunk_seconds: the time to produce one chunk of a snapshot.
+    :ivar clock_rate: the speed of the server's clock, from its next start on. 1.0 is normal.
+    :ivar settings: this server's overrides for fields of `NodeSettings`, from its next start on.
+    :ivar wall_shift_ms: the error in the server's time of day.
+    :ivar apply_seconds: the duration of each call of the state machine's `apply`.
+    :ivar own_disk: the server's own disk while it runs with a substitute, else None. See `Cluster.put_in`.
+    :ivar is_renewed: whether the server was permanently given an empty disk, and a raft.conf without `servers`.
+    :ivar listed: `servers` in its raft.conf, if that was edited. If None, a founder lists the cluster's `founders`.
+    :ivar hides_history: see `SimulatedTransport`. Set for a server that keeps running although its disk has lost data.
+    :ivar is_old: whether its processes simulate an earlier release, which doesn't forward requests.
     :ivar node: the running node, or None while the server is stopped.
     """
 
@@ -88,7 +88,7 @@ class Server:
 @implementer(IForker)
 @attrs.define
 class FakeForker:
-    """Runs a child's job at once, because a child sees the memory at the time of the fork. It reports the end later."""
+    """Simulates a fork. The job runs immediately, to see memory as of the fork, but its result is reported later."""
 
     _server: Server
     _rng: random.Random
@@ -120,7 +120,7 @@ class FakeForker:
 
 
 def _tell(done: Deferred[bytes | None], outcome: ChildFailed | bytes | None) -> None:
-    """Report the end of a child, unless it was cancelled. A timer that waits for the end of a pause still runs then."""
+    """Fire `done` with a child's outcome, unless it was cancelled while this timer was held back by a pause."""
     if done.called:
         return
     if isinstance(outcome, ChildFailed):

@@ -19,14 +19,16 @@ if TYPE_CHECKING:
 CHUNK_BYTES = 1000
 RETRY_S = 0.05
 LAST_S = 0.2
-"""After this time, all data has arrived that was in transit on a lost connection."""
+"""The time by which all data that was in transit on a lost connection has arrived."""
 PATIENCE_S = 20.0
 
 
 @attrs.define(eq=False)
 class _Connection:
     """
-    A connection. `receiver` is None if no process is there. Both ends can notice a lost connection at other times.
+    One connection of a snapshot transfer. The two ends may notice its loss at different times.
+
+    `receiver` is None if no process could be reached.
     """
 
     receiver: SimulatedTransport | None
@@ -88,7 +90,7 @@ class SimulatedTransfer:
 
     def _end_at_receiver(self, connection: _Connection) -> None:
         if not self.is_wanted:
-            # The sender closed the connection, so the receiver notices at once.
+            # The sender closed the connection, so the receiver notices immediately.
             self._notice(connection)
             return
         connection.late_s = self._network.unnoticed()
@@ -159,7 +161,9 @@ class SimulatedTransfer:
         network.clock.callLater(network.delay(), arrive)
 
     def _answer(self, connection: _Connection, waiting: Deferred[Any], then: Callable[[Any], None]) -> None:
-        """Send the result to the sender, unless the connection is lost by then."""
+        """
+        Send the result of `waiting` back to the sender and call `then` there, unless the connection is lost first.
+        """
 
         def tell(result: Any) -> None:
             if not connection.is_up:

@@ -26,10 +26,10 @@ class _Job:
 @implementer(IWriter)
 class FakeWriter:
     """
-    Runs jobs on simulated time, one at a time and in order.
+    Runs jobs in simulated time, one at a time and in order.
 
-    :param seconds: returns the duration of the next job. The job runs after half of it, and is reported after all of
-        it. So a crash can happen between the two.
+    :param seconds: returns the duration of the next job. The job runs halfway through that time, and its result is
+        reported at the end, so a crash can happen between the two.
     """
 
     def __init__(self, clock: IReactorTime, seconds: Callable[[], float] = lambda: 0.0) -> None:
@@ -38,9 +38,9 @@ class FakeWriter:
         self._jobs: deque[_Job] = deque()
         self._call: IDelayedCall | None = None
         self._job_seconds = 0.0
-        self._is_untouched = False  # Whether the current job has yet to run.
+        self._is_untouched = False  # True until the current job has run.
         self.has_failed = False
-        """Whether a job has failed, and not only for lack of space."""
+        """Whether a job has failed for a reason other than a full disk."""
 
     @property
     def busy_seconds(self) -> float:
@@ -55,7 +55,7 @@ class FakeWriter:
         return done
 
     def wait(self) -> None:
-        """See `IWriter`. No simulated time passes. A job that takes no time at all is left to the clock."""
+        """Finish a single short job synchronously, in no simulated time. See `IWriter`. Instant jobs use the clock."""
         if len(self._jobs) == 1 and 0 < self._job_seconds < MAX_WAIT_S and self._is_untouched:
             assert self._call is not None
             self._call.cancel()
