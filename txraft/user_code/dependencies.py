@@ -1,8 +1,9 @@
 """
 Finds a state machine's dependencies: the files that count as its code, although its fingerprint doesn't cover them.
 
-These are the user's modules that its import loads or that an import statement can reach, and the files that the import
-only reads. Like the fingerprint, they leave out what only a `@migration` needs.
+These are the user's modules that are loaded by importing the machine or are reachable through import statements, and
+the files that the import reads but doesn't write. As with the fingerprint, anything that only a `@migration` needs is
+excluded.
 """
 
 from __future__ import annotations
@@ -41,10 +42,15 @@ from txraft.user_code.overlay import mode_of, read_real
 from txraft.user_code.references import SCRIPTS, modules_in, obstacle_of, reference_to
 
 MAX_NAMES = 100
-"""Servers send each other the names. So any further ones share a single hash."""
+"""
+The maximum number of dependencies that are tracked by name, since servers exchange the names. The rest share one hash.
+"""
 OTHERS = "other files"
 _SALT_ROUNDS = 30_000
-"""About 10 ms for each data file or key, for the code and again for its alias, at each start."""
+"""
+The PBKDF2 rounds for a salted hash, about 10 ms. Each start spends that per data file or key, and again for the code's
+alias.
+"""
 _TOO_MANY = (
     f"the state machine imports or reads more than {MAX_NAMES} other files. All count as code, but messages call the "
     f'rest "{OTHERS}"; let its module and its package import less'
@@ -54,9 +60,9 @@ _PURE = re.compile(
     r"(__future__|abc|attrs|base64|bisect|collections|contextlib|copy|dataclasses|datetime|decimal|enum|fractions"
     r"|functools|hashlib|heapq|itertools|json|math|msgspec|operator|random|re|string|struct|time|txraft|typing|uuid|zope)\b"
 )
-"""Modules through which code reaches no file of the user's."""
+"""Matches the libraries that can't be used to read the user's files, so that importing them needs no trial import."""
 _WRITTEN = (".log", ".out", ".pid", ".lock", ".tmp", ".db", ".sqlite", ".sqlite3")
-"""A running program is likely to write such files."""
+"""The suffixes of files that a running program probably writes, and that therefore aren't treated as code."""
 _IMPURE = re.compile(rb"(?<!def )(?<![.\w])(open|exec|eval|input|__import__)\s*[(,)]|__(file|loader|spec|builtins)__")
 
 
@@ -64,7 +70,8 @@ _IMPURE = re.compile(rb"(?<!def )(?<![.\w])(open|exec|eval|input|__import__)\s*[
 class Dependencies:
     """
     The modules and data files that a state machine class needs, but that its fingerprint doesn't cover.
-    `hashes` has a hash of each by file name, without a salt. `hashes_of_0_6` are those that txraft 0.6 finds.
+
+    `hashes` maps each file name to its unsalted hash. `hashes_of_0_6` has the hashes that txraft 0.6 would find.
     """
 
     modules: dict[str, Module]
@@ -73,7 +80,7 @@ class Dependencies:
     hashes_of_0_6: dict[str, str]
 
     def record_in(self, code: Code) -> None:
-        """Give `code` the hashes by which servers compare these files."""
+        """Store in `code` the salted hashes by which servers compare these files."""
         salted = {name: _salted(name, digest, code.salt) for name, digest in self.hashes.items()}
         changes = dict.fromkeys(salted, "") | self.hashes_of_0_6
         for known, wanted in (code.dependencies, salted), (code.changes_for_0_6, changes):
@@ -144,7 +151,8 @@ def gather(
         trace.warnings += filter(None, map(staleness.why_stale, graph.modules.values()))
 
     def needs(code: Code, form: Code, trace: ImportTrace) -> tuple[dict[str, Module], list[DataFile], dict[str, str]]:
-        # A package's `__init__.py` may import the newest class. That doesn't make it a part of an old one.
+        # A package's `__init__.py` may import the newest class. That doesn't make the newest class a dependency of an
+        # old one.
         names = graph.reach(code, plugin, trace.loads, avoided={root.name} - code.modules.keys())
         modules = {name: graph.modules[name] for name in sorted(names - code.modules.keys())}
         files = [each for each in trace.files if each.readers & {*names, code.fingerprint}]
@@ -181,9 +189,10 @@ def _trace_of(
 
 def _named_files(request: TraceRequest) -> ImportTrace:
     """
-    Return what an import may use, without running it: the user's packages, and the files that the source names.
+    Estimate what an import uses, without running it: the user's packages, and the files whose names occur in the
+    source.
 
-    Only a file in a package counts as code, since logs and settings lie elsewhere. Secrets are left out.
+    Only files inside a package count as code, since logs and settings are kept elsewhere. Secrets are excluded.
     """
     layout = ProjectLayout(request.modules, os.getcwd(), request.data_dir)
     files = []
@@ -199,13 +208,15 @@ def _named_files(request: TraceRequest) -> ImportTrace:
 
 
 def is_secret(path: str, module: Module) -> bool:
-    """Return whether fewer users may read a file than the source of `module`."""
+    """
+    Return whether a file has stricter read permissions than the source of `module`, which suggests that it is a secret.
+    """
     return bool(mode_of(path) and mode_of(module.path) & ~mode_of(path) & (stat.S_IRGRP | stat.S_IROTH))
 
 
 def with_keys(code: Code, values: Mapping[str, str]) -> Code:
-    """Return a copy of `code` that has the hashes of these values of a plugin's keys. A value may be a password."""
-    # With the "=", no name looks like a module's, which would get no salt.
+    """Return a copy of `code` with salted hashes of a plugin's configuration `values`, which may include passwords."""
+    # Append "=", so that a key ending in ".py" isn't mistaken for a module, whose hash would get no salt.
     keys = {name: _salted(f"{name}=", hash_of("", ascii(value).encode()), code.salt) for name, value in values.items()}
     return attrs.evolve(code, keys=keys, alias=code.alias and with_keys(code.alias, values))
 
@@ -213,8 +224,11 @@ def with_keys(code: Code, values: Mapping[str, str]) -> Code:
 @functools.cache
 def _salted(name: str, digest: str, salt: bytes) -> str:
     """
-    Return the form of a dependency's hash that logs and backups get. A guess of a password can't be tested against it
-    without the source, and only slowly with it. All data files are salted, since their modes may differ between hosts.
+    Return the salted form of a dependency's hash, which is stored in logs and backups. Python modules aren't salted.
+
+    The file may contain a password. With the salt, guesses can't be tested against the hash without the source, and
+    only slowly with it. All data files are salted, not just the secret ones, since their permissions may differ between
+    hosts.
     """
     if name.endswith(".py"):
         return digest
@@ -238,7 +252,7 @@ def _hashes(
     `v1/shop/rules.py` gets the key `shop/rules.py`.
     """
     modules = [each for each in modules if not each.data.startswith(HEAD.encode())]
-    # Compiled modules differ between processors.
+    # Skip compiled modules, which differ between CPU architectures.
     modules = [each for each in modules if each.path.endswith(".py")]
     found = [(each.relative_path, hash_of_source(each.data, own.is_alias)) for each in modules]
     found = [each for each in found if each[1] != hash_of_source(b"")]
@@ -255,7 +269,7 @@ def _hashes(
         steps = name.split("/")
         steps = [*original, *steps[len(prefix) :]] if prefix and steps[: len(prefix)] == prefix else steps
         groups.setdefault("/".join(steps), set()).add(digest)
-    # Data files keep their names first, since one that belongs to a host must be able to stop counting alone.
+    # Give data files priority for individual names, since a host-specific file must be ignorable on its own.
     if rest := sorted(groups, key=lambda name: (name.endswith(".py"), name))[MAX_NAMES:]:
         groups[OTHERS] = {f"{name} {digest}" for name in rest for digest in groups.pop(name)}
     joined = {name: " ".join(sorted(digests)) for name, digests in sorted(groups.items())}
@@ -277,7 +291,7 @@ def _compare_with_files(
     if why := next(filter(None, map(staleness.why_stale, modules)), ""):
         return why, {}
     root = request.modules[0]
-    # The earlier bytes of these files are unknown, so only a fresh import shows a change.
+    # The content of these files at import time wasn't recorded, so only a fresh import can reveal a change.
     unknown = [(each.name, each.path) for each in modules if not import_record_of(each.name)]
     unknown += [(reader, each.path) for each in trace.files for reader in sorted(each.readers)]
     touched = [(name, path) for name, path in unknown if globals_of(name) and staleness.may_be_newer(path, root)]
@@ -368,9 +382,9 @@ class _Graph:
         self, code: Code, starts: Iterable[str], loaded: Mapping[str, set[str]], avoided: Collection[str]
     ) -> set[str]:
         """
-        Return the names of the user's modules that `code` and the modules in `starts` import, also indirectly.
+        Return the names of the user's modules that `code` and the modules in `starts` import, directly or indirectly.
 
-        This leaves out the modules in `avoided`, and those that only a migration needs. `loaded` is a trace's `loads`.
+        This excludes the modules in `avoided`, and those that only a migration needs. `loaded` is `ImportTrace.loads`.
         """
         seen: set[tuple[str, bool]] = set()
         waiting = {(name, True) for name in (*code.recipe.roots, *starts, *loaded.get(code.fingerprint, ()))}
@@ -379,7 +393,7 @@ class _Graph:
             seen.add((name, is_used))
             module = self.modules.get(name)
             if name and name not in avoided:
-                # Python loads the packages of a module, but no command calls their functions, such as `create_app`.
+                # Python loads a module's parent packages, but no command calls their functions, such as `create_app`.
                 waiting.add((name.rpartition(".")[0], is_used and name in self.absent))
             if module is not None and name not in avoided:
                 loads = loaded.get(name, set())

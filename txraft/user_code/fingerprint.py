@@ -1,17 +1,18 @@
 """
-Computes the fingerprint of a state machine's source, so that a server notices when its log was written by other code.
+Computes the fingerprint of a state machine's source, so that a server can detect that different code wrote its log.
 
-The fingerprint covers the machine's module and the user's modules that it imports, also indirectly or inside of a
-function. It doesn't cover txraft, Python or installed libraries, except for the SQLite of a machine with a `Database`.
+The fingerprint covers the machine's module and the user's modules that it imports, including indirect imports and those
+inside functions. It doesn't cover txraft, Python or installed libraries, except for the SQLite version of a machine
+with a `Database`.
 
-It is a hash of syntax trees, so it is the same on each Python. It ignores what can't change a command's effect:
-comments, docstrings, formatting, the names of the user's modules, and `if __name__ == "__main__"`. It also ignores
-`@migration` methods and the imports that only they use.
+It is a hash of syntax trees, so it is the same on every Python version. It ignores anything that can't change a
+command's effect: comments, docstrings, formatting, the names of the user's modules, and `if __name__ == "__main__"`. It
+also ignores `@migration` methods and the imports that only they use.
 
-The log stores fingerprints. A change of this algorithm makes every user's next start look like a deployment.
+Fingerprints are stored in the log. Changing this algorithm would make every user's next start look like a deployment.
 
-On Python 3.15, txraft 0.7 and earlier also hashed a new field of each import, `is_lazy=0`. Logs and archives may have
-those hashes, so each `Code` has them, too, as its *alias*. A server uses the alias as long as the log does.
+On Python 3.15, txraft 0.7 and earlier also hashed a new field of each import, `is_lazy=0`. Logs and archives may
+contain those hashes, so each `Code` also has them, as its *alias*. A server uses the alias for as long as the log does.
 """
 
 from __future__ import annotations
@@ -39,49 +40,55 @@ from txraft.util.patches import without_warnings
 
 SUBMODULE = "_txraft_submodule"
 """
-Lets the copy of an old class in the package v1 say what `import a.b` has said:
-`import v1.a.b as _txraft_submodule, v1.a as a`.
+The placeholder name with which `raftctl copy-code` rewrites `import a.b` in an old class that it copies into a package
+such as `v1`: `import v1.a.b as _txraft_submodule, v1.a as a`.
 
-No plain statement does that. Both have the same fingerprint.
+No ordinary import statement has that effect. Both forms have the same fingerprint.
 """
 OPTIONAL = "_txraft_optional_migrations"
 """
 Marks the block in which a copied class imports what only its migrations need. The fingerprint ignores that block.
 
-It begins with `if _txraft_optional_migrations := {"Bank.from_version_1": 1}:`. The numbers are the versions that the
-methods read, so that such data can be refused after the old class has been deleted.
+The block begins with `if _txraft_optional_migrations := {"Bank.from_version_1": 1}:`. The numbers are the versions that
+the methods migrate from, so that data of those versions can be refused after the old class has been deleted.
 """
 OVERWRITTEN = "?"
 """
-Begins the hash of a data file in `Code.dependencies` if the file was saved between its import and the server's start.
+The prefix of a data file's hash in `Code.dependencies` if the file changed between the import and the server's start.
 
-The hash is then of the values that the import has got, so that this process doesn't pass for one with the new content.
-The source archive has only the new content, so a replay with it ends with a warning.
+The hash then covers the values that the import computed from the old content, so that this process isn't mistaken for
+one with the new content. The source archive has only the new content, so a replay with it ends with a warning.
 """
 
 _DIGITS = 12
 _NOT_BEHAVIOUR = {"ctx", "kind", "type_comment", "type_ignores", "str"}
-"""Fields of syntax trees that only repeat the context, or how something was written."""
+"""The syntax tree fields that the fingerprint ignores, since they only repeat the context or record the spelling."""
 _MAY_BE_FALSE = {"is_async", "level", "name", "simple", "value"}
 """
-The fields of Python 3.11 that count even if they are 0, False or "".
+The syntax tree fields of Python 3.11 that are hashed even if they are 0, False or "".
 
-Any other field counts only if it is set. A later Python may add one, and leaves it unset for today's syntax.
+Any other field is hashed only if it is set. So if a later Python adds a field and leaves it unset for existing syntax,
+fingerprints don't change.
 """
 _EAGER = "\0"
-"""In the text of a syntax tree, this stands for the field that only an alias has. A constant's text never has it."""
+"""
+In a serialized syntax tree, the placeholder for `is_lazy 0`, which only an alias includes. No serialized constant
+contains this character.
+"""
 _WITH_DOCSTRING = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
 _IMPORTS = (ast.Import, ast.ImportFrom)
 _SIMPLE = {ast.AnnAssign, ast.Assign, ast.AugAssign, ast.Expr, ast.Pass, ast.Raise, ast.Return}
-"""Frequent statements that are no imports and contain no statements."""
+"""Common statement types that aren't imports and contain no statements, so that a search for imports can skip them."""
 _BLOCKS = ("body", "handlers", "orelse", "finalbody", "cases")
-"""The fields of a statement that have further statements. Fingerprints depend on this order, which is the source's."""
+"""
+The fields of a statement that contain nested statements. They are in source order, and fingerprints depend on that.
+"""
 
 _parsing = threading.Lock()
 _source_hashes: dict[bytes, list[str]] = {}
-"""The results of `hash_of_source`, for the code and for its alias."""
+"""The cache of `hash_of_source`: maps source to its hash for the code, and for the code's alias."""
 _archived: dict[tuple[str, str], tuple[Recipe, dict[str, Module]]] = {}
-"""See `use_archive`. By the module and the name of a class."""
+"""The archived code that `use_archive` has registered, keyed by the module name and the name of the class."""
 
 
 @attrs.frozen
@@ -143,16 +150,18 @@ class Code:
     :ivar modules: a hash of each module, by name. Messages use them to say which module has changed.
     :ivar libraries: the version of each installed distribution that these modules import, by name. A new version counts
         as a change of the code, although the fingerprint stays the same.
-    :ivar files: the modules that the fingerprint was made from. The first one has the class.
+    :ivar files: the modules that the fingerprint was computed from. The first one defines the class.
     :ivar dependencies: a hash of each other module or data file that importing the class uses, by its relative path.
     :ivar builds: Python's minor version, and a hash of the files of each of `libraries`, by name.
-    :ivar release: the distribution that has the class, such as "shop 1.4.0", or empty. It is only shown to people.
-    :ivar changes_for_0_6: the unsalted hashes that txraft 0.6 has instead; "" for a file that it misses.
-    :ivar salt: another hash of what the fingerprint covers. It is never stored or sent, so only the source gives it.
+    :ivar release: the distribution that contains the class, such as "shop 1.4.0", or empty. It is only for display.
+    :ivar changes_for_0_6: the unsalted hashes that txraft 0.6 uses instead of `dependencies`; "" for a file that 0.6
+        doesn't find.
+    :ivar salt: a second hash of what the fingerprint covers. It is never stored or sent, so it can only be computed
+        from the source.
     :ivar alias: this code with the hashes that txraft 0.7 computes on Python 3.15; None if they are the same.
     :ivar is_alias: whether this is another code's `alias`.
-    :ivar keys: a salted hash of each of a plugin's keys, by name. Only the result of `with_keys` has them, since two
-        servers in one process share the cached `Code`.
+    :ivar keys: a salted hash of each of a plugin's configuration values, by key. Only the result of `with_keys` has
+        them, since two servers in one process share the cached `Code`.
     """
 
     fingerprint: str
@@ -171,7 +180,7 @@ class Code:
 
     @property
     def forms(self) -> tuple[Code, ...]:
-        """This code, and its alias if it has one."""
+        """This code, followed by its `alias` (the same code with txraft 0.7's hashes on Python 3.15) if it has one."""
         return (self,) if self.alias is None else (self, self.alias)
 
     def has_fingerprint(self, fingerprint: str) -> bool:
@@ -179,7 +188,7 @@ class Code:
         return self.as_named(fingerprint).fingerprint == fingerprint
 
     def as_named(self, fingerprint: str) -> Code:
-        """Return the alias if it has this fingerprint, and else this code."""
+        """Return this code's `alias` if that has the given fingerprint, and otherwise this code itself."""
         return self.alias if self.alias is not None and self.alias.fingerprint == fingerprint else self
 
     @property
@@ -268,7 +277,7 @@ def _keep_hashes(source: bytes, pruned: ast.Module | None) -> None:
 
 @functools.cache
 def imports_outside_functions(module: Module) -> frozenset[str]:
-    """Return those of a module's `running_imports` that aren't inside of a function."""
+    """Return those of a module's `running_imports` that aren't inside a function, and so run when it is imported."""
     if (tree := _tree_of(module.data)) is None:
         return frozenset()
     prune(tree)
@@ -311,7 +320,7 @@ def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
         return True
     if directory != directory_of(root):
         return False
-    # The user's program is installed there, too.
+    # The user's program is installed in the same directory as the libraries, so compare their distributions.
     owners = _distributions()
     return top not in owners or bool({*owners[top]} & {*owners.get(own, ())})
 
@@ -326,7 +335,7 @@ def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
     if not spec.has_location or is_platform(spec):
         return False
     directory = directory_of(spec)
-    # Python has modules that `sys.stdlib_module_names` lacks, and Debian has libraries without metadata.
+    # Some standard modules are missing from `sys.stdlib_module_names`, and Debian ships libraries without metadata.
     if directory == PYTHON_DIRECTORY or directory.endswith("/lib-dynload"):
         return False
     return is_users(spec, root) or not (directory.endswith("/dist-packages") or owner_of(spec))
@@ -342,7 +351,7 @@ def _libraries_among(names: Iterable[str], root: ModuleSpec) -> Iterator[ModuleS
     found = {}
     for name in names:
         if (top := name.partition(".")[0]) != "txraft" and top not in sys.stdlib_module_names:
-            # The last one counts, since several distributions may share a package.
+            # Use the innermost module that exists, since several distributions may share a parent package.
             spec = next(filter(None, map(locate, reversed(with_packages(name)))), None)
             if spec is not None and spec.has_location:
                 found[spec.name] = spec
@@ -376,7 +385,7 @@ class _Description(typing.NamedTuple):
     """
     What one module contributes to a fingerprint.
 
-    :ivar texts: its syntax tree, for the code and for its alias.
+    :ivar texts: its serialized syntax tree, for the code and for the code's alias.
     :ivar imports: the positions in `_Project.found` of the user's modules that it imports.
     """
 
@@ -407,7 +416,7 @@ class _Project:
         Hash the source of the modules in `roots` and of the user modules they import, for the class named `title`.
         """
         names = tuple(self.found[number].name for number in dict.fromkeys(map(self.add, roots)))
-        # `add` appends the modules that it finds.
+        # `self.found` grows during this loop, as `describe` discovers imported modules.
         described = [self.describe(spec) for spec in self.found]
         recipe = Recipe(title, names, dict(sorted(self._links.items())))
         code, alias = (self._hashed(recipe, described, is_alias) for is_alias in (False, True))
@@ -432,7 +441,7 @@ class _Project:
         return spec
 
     def read(self, spec: ModuleSpec) -> bytes:
-        """Return the bytes of a module."""
+        """Return the content of a module's file."""
         return _read(spec)
 
     def add(self, spec: ModuleSpec) -> int:
@@ -451,7 +460,9 @@ class _Project:
         return is_users(spec, self._root)
 
     def describe(self, spec: ModuleSpec) -> _Description:
-        """Read a module, add those that it imports, and return what it contributes to the fingerprint."""
+        """
+        Read a module, queue the user's modules that it imports, and return what it contributes to the fingerprint.
+        """
         source = self.read(spec)
         tree = _tree_of(source)
         self._files.append(_module(spec, source, tree))
@@ -524,7 +535,9 @@ def _tree_of(source: bytes) -> ast.Module | None:
 
 
 def _module(spec: ModuleSpec, source: bytes, tree: ast.Module | None) -> Module:
-    """Return a module with all that it imports. This prunes `tree`, so one parse also serves for the fingerprint."""
+    """
+    Build a `Module`, including its imports. This prunes `tree` in place, so that the caller can reuse it for hashing.
+    """
     module = Module(spec.name, os.path.abspath(spec.origin or ""), spec.submodule_search_locations is not None, source)
     if tree is None:
         return module
@@ -545,12 +558,16 @@ def _outline_of(tree: ast.Module) -> list[Any]:
 
 
 def _nested_in(node: ast.AST) -> list[ast.AST]:
-    """Return the statements and clauses, such as `except`, that are directly inside of a node. Omit the `_SIMPLE`."""
+    """Return the statements and clauses, such as `except`, directly inside a node, except for the `_SIMPLE` types."""
     return [each for field in _BLOCKS for each in getattr(node, field, ()) if type(each) not in _SIMPLE]
 
 
 def _imports_in(tree: ast.Module, importer: ModuleSpec, for_checkers: bool) -> Iterator[str]:
-    """Yield the dotted names that a module imports, also in functions. `from a import b` always gives "a.b"."""
+    """
+    Yield the dotted names that a module imports, even in functions. `from a import b` always yields "a.b".
+
+    :param for_checkers: whether to include the imports under `if TYPE_CHECKING`.
+    """
     stack: list[Any] = [node for node in tree.body if not _is_main(node)]
     while stack:
         node = stack.pop()
@@ -598,7 +615,7 @@ def _read(spec: ModuleSpec) -> bytes:
         with open(spec.origin or "", "rb") as file:
             return file.read()
     except NotADirectoryError:
-        # In a zip file.
+        # The module is in a zip file.
         return bytes(typing.cast(Any, spec.loader).get_data(spec.origin))
     except OSError:
         return b""
@@ -614,12 +631,13 @@ def has_libraries(directory: str) -> bool:
 
 @functools.cache
 def _distributions() -> typing.Mapping[str, list[str]]:
-    # Slow to import and to call.
+    # Imported lazily, since `importlib.metadata` is slow to import and to call.
     from importlib.metadata import distributions, packages_distributions
 
     with contextlib.suppress(FileNotFoundError), without_warnings():
         return packages_distributions()
-    # An interrupted pip can leave a directory without METADATA. From Python 3.15 on, that fails the whole list.
+    # An interrupted pip can leave a directory without METADATA. From Python 3.15 on, that makes
+    # `packages_distributions` fail, so build the mapping here.
     owners: dict[str, list[str]] = {}
     for each in distributions():
         name = ""
@@ -647,7 +665,7 @@ def prune(tree: ast.Module) -> list[ast.stmt]:
     imports = [node for node in tree.body if isinstance(node, _IMPORTS)]
     unused = {"migration", *names_in(migrations)} & {bound_by(alias) for node in imports for alias in node.names}
     if unused:
-        # This visits each node, and most modules don't need it.
+        # This visits every node, so skip it unless needed, as in most modules.
         unused -= names_in([tree])
     for node in imports:
         node.names = [alias for alias in node.names if bound_by(alias) not in unused]
@@ -707,13 +725,13 @@ def bound_by(alias: ast.alias) -> str:
 
 def _texts_of(tree: ast.AST) -> tuple[bytes, bytes]:
     """
-    Serialize a syntax tree for hashing, alike on all Pythons. The second text is for an alias.
+    Serialize a syntax tree for hashing, identically on all Python versions. The second result is for `Code.alias`.
 
     Fields and lists are written last to first: `f(1, 2)` gives "Call func Name id f ) args [ 0x2 0x1 ] )".
     """
     words = []
     fields_of = functools.cache(lambda kind: sorted({*kind._fields} - _NOT_BEHAVIOUR))
-    # No recursion: a long sum or a long chain of `elif` is a deep tree.
+    # Avoid recursion, because a long sum or a long chain of `elif` is a deep tree.
     stack: list[Any] = [tree]
     while stack:
         node = stack.pop()
@@ -721,10 +739,11 @@ def _texts_of(tree: ast.AST) -> tuple[bytes, bytes]:
         if kind is str:
             words.append(node)
         elif kind is ast.Constant:
-            # `repr` depends on the version of Unicode, and refuses long integers.
+            # Avoid `repr`, which depends on the Unicode version, and rejects very long integers.
             words.append(hex(node.value) if type(node.value) is int else ascii(node.value))
         elif isinstance(node, ast.AST):
-            # Each start runs this loop for all of the user's code. So adjacent words go onto the stack as one text.
+            # This loop runs over all of the user's code at each start. For speed, adjacent words are pushed as one
+            # string.
             text = f"{_EAGER} )" if kind in _IMPORTS and not getattr(node, "is_lazy", 0) else ")"
             for name in ("values",) if kind is ast.JoinedStr else fields_of(kind):
                 value = _joined(node) if type(node) is ast.JoinedStr else getattr(node, name, None)

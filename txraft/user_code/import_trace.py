@@ -1,8 +1,9 @@
 """
-Asks a fresh interpreter what the import of a machine loads and reads. `tracer` is that interpreter's program.
+Runs a trial import of a state machine in a fresh interpreter, to find the modules and files that it loads and reads.
+`tracer` is that interpreter's program.
 
-The server can't watch its own import. A program may have loaded half of the modules before it has imported txraft, and
-the answer must be the same however the server was launched.
+The server can't trace its own import, because a program may have loaded half of the modules before it imports txraft,
+and the result must not depend on how the server was launched.
 """
 
 from __future__ import annotations
@@ -26,11 +27,11 @@ from txraft.user_code.launching import child_command, search_path
 from txraft.user_code.references import Reference
 
 SILENCE_S = 30.0
-"""The child ends if it imports no further module for this long."""
+"""The trial import times out if it imports no further module for this long."""
 MAX_BYTES = 16 << 20
-"""The most bytes of data files in a source archive."""
+"""The maximum total size of the data files in a source archive."""
 NESTED = "txraft.import_trace"
-"""An audit event, by which the child notices that the import starts a server."""
+"""The name of the audit event by which the child detects that the import starts a server, and so a nested trace."""
 MISSING, PRESENT, DIRECTORY = "", "file", "directory"
 
 _PROGRAM = "from txraft.user_code.tracer import main; main()"
@@ -93,8 +94,8 @@ class ImportTrace(Struct):
     :ivar loads: the imported module names, by importer: a module's name, or the fingerprint of a machine being built.
     :ivar modules: the user's modules that were loaded, plus all other modules of the same packages.
     :ivar failure: why the import has failed; empty if it hasn't.
-    :ivar early: the trace up to the first refused side effect, and without databases; None if that is all of it. It is
-        what txraft 0.6 finds.
+    :ivar early: the trace that txraft 0.6 would find, which ends at the first blocked side effect and omits databases;
+        None if that is the whole trace.
     """
 
     loads: dict[str, set[str]] = {}
@@ -125,7 +126,7 @@ def trace_import(request: TraceRequest) -> ImportTrace:
     except (OSError, UnicodeError, ChildFailed) as error:
         return ImportTrace(failure=f"Python can't be started: {error}")
     except subprocess.TimeoutExpired:
-        # The import has replaced the child's alarm.
+        # The imported code has replaced the child's alarm, so the outer timeout expired instead.
         status = -signal.SIGALRM
     if status == -signal.SIGALRM:
         return ImportTrace(failure=f"it showed no progress for {SILENCE_S:g} s while it was imported")
@@ -140,8 +141,8 @@ def _read(scratch: str, name: str) -> ImportTrace | None:
 
 
 def _scratch(data_dir: str) -> tempfile.TemporaryDirectory[str]:
-    # A container's root may be read-only, and a disk may be full. A failed import trace would look like a change of the
-    # code.
+    # Try several directories, since a container's root may be read-only, and a disk may be full. A failed import trace
+    # would look like a code change.
     for wanted_bytes, place in product((2 * MAX_BYTES, 0), (None, data_dir, "/dev/shm")):
         with contextlib.suppress(OSError):
             if shutil.disk_usage(tempfile.gettempdir() if place is None else place or os.curdir).free >= wanted_bytes:

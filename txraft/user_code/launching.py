@@ -1,4 +1,4 @@
-"""Builds the command line of a child process that imports the user's code as this process does."""
+"""Builds the command line of a child process that imports the user's code the same way as this process."""
 
 from __future__ import annotations
 
@@ -32,7 +32,7 @@ def search_path() -> list[str]:
 
 def interpreter() -> str:
     """
-    Return the path of this Python's executable. Under uWSGI or mod_wsgi, `sys.executable` is another program.
+    Return the path of this Python's executable. Under uWSGI or mod_wsgi, `sys.executable` is a different program.
 
     :raises ChildFailed: no Python executable was found.
     """

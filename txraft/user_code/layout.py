@@ -1,4 +1,6 @@
-"""Says which files around a machine's modules are the user's, and gives each a name that is the same on all hosts."""
+"""
+Decides which files near a state machine's modules belong to the user's project, and gives each a host-independent name.
+"""
 
 from __future__ import annotations
 
@@ -22,9 +24,9 @@ from txraft.user_code.overlay import is_below
 from txraft.user_code.ownership import TXRAFT_DIRECTORY
 
 _MAX_ENTRIES = 2000
-"""A search ends after so many files, and skips larger directories."""
+"""A file search stops after this many files, and skips directories with more entries than this."""
 _NEVER = re.compile(r"(^|/)(\.(?!\.?(/|$))|__pycache__|dropin\.cache)|\.(dist|egg)-info(/|$)|[\ud800-\udfff]")
-"""Dot-files, caches, the metadata of installers, and names that aren't text."""
+"""Matches the paths that are never project files: dot-files, caches, installer metadata, and undecodable names."""
 
 
 def real_path(module: Module) -> str:
@@ -117,14 +119,15 @@ class ProjectLayout:
                 return root
         bases = [*self.roots, self._directory]
         if self.is_derived(path):
-            # With `src/shop`, a project has files above its root. They count whatever the working directory is.
+            # With a layout such as `src/shop`, a project has files above its import root. They count regardless of the
+            # working directory.
             parents = [each for each in map(os.path.dirname, self.roots) if is_below(path, [each])]
             bases += [each for each in parents if os.path.relpath(path, each).split("/")[0] in self._words]
-        # Below / lies the whole host.
+        # Exclude "/", which would make every file on the host a project file.
         return max((each for each in bases if each != "/" and is_below(path, [each])), key=len, default="")
 
     def is_in_package(self, path: str) -> bool:
-        """Return whether a file lies in one of the user's packages."""
+        """Return whether a file is inside one of the user's packages."""
         return is_below(path, self._packages)
 
     def is_derived(self, given: str) -> bool:
@@ -158,7 +161,7 @@ class ProjectLayout:
         return {directory: names for directory, names in found.items() if names}
 
     def hashes(self, known: Collection[str]) -> dict[str, str]:
-        """Hash the `named_files`, which a command may open, so that a replay can detect a change."""
+        """Hash the `named_files`, which a command may open, so that a replay can detect that they have changed."""
         return {path: hash_of_file(path) or "unreadable" for path in self.named_files(known)}
 
     def named_files(self, known: Collection[str]) -> Iterator[str]:

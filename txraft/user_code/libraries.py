@@ -1,8 +1,8 @@
 """
-Says where a module would be imported from, and which installed distribution has it. Nothing is imported for that.
+Finds where a module would be imported from, and which installed distribution provides it, without importing anything.
 
 `importlib.metadata.packages_distributions` takes seconds in a large environment, and can't tell the members of a
-namespace package apart. So this module searches the installers' lists of files, the likely ones first.
+namespace package apart. So this module searches the installers' file lists itself, starting with the most likely ones.
 """
 
 from __future__ import annotations
@@ -39,7 +39,7 @@ def locate(name: str) -> ModuleSpec | None:
 
 
 def namespace(name: str, directories: list[str]) -> ModuleSpec:
-    """Return the spec of a package without an `__init__.py`."""
+    """Return a spec for a namespace package, which has no `__init__.py`, in these directories."""
     spec = ModuleSpec(name, None)
     spec.submodule_search_locations = directories
     return spec
@@ -52,16 +52,17 @@ def directory_of(spec: ModuleSpec) -> str:
 
 
 def versions_of(modules: Iterable[ModuleSpec]) -> dict[str, str]:
-    """Return the version of each distribution that has one of these modules, by its normalized name."""
+    """Return the version of each distribution that provides one of these modules, keyed by its normalized name."""
     return dict(sorted(dict(filter(None, map(_name_and_version, _by_distribution(modules)))).items()))
 
 
 def builds_of(modules: Iterable[ModuleSpec]) -> dict[str, str]:
     """
-    Return Python's minor version, and a hash of the `.py` files of each distribution that has one of these modules.
+    Return Python's minor version, and a hash of the `.py` files of each distribution that provides one of these
+    modules.
 
     The hash detects a library whose code has changed under the same version number. It doesn't depend on where or by
-    which tool the library was installed. It leaves out compiled files, which differ between processors.
+    which tool the library was installed. It excludes compiled files, which differ between CPU architectures.
     """
     files: dict[str, dict[str, str]] = {}
     for info, specs in _by_distribution(modules).items():
@@ -113,7 +114,7 @@ def _installations(info: pathlib.Path) -> list[pathlib.Path]:
 def _listed_sources(info: pathlib.Path) -> Iterator[str]:
     for each in _installations(info):
         for name in re.findall(r'^"?(.*\.py)"?,', _read(each / "RECORD"), re.MULTILINE):
-            # The first line of a script has the path of this host's Python.
+            # Skip scripts, because their first line contains the path of this host's Python.
             if not name.startswith(("../", "/", "bin/")):
                 yield name
 
@@ -140,13 +141,14 @@ def _hash_of(paths: dict[str, str]) -> str:
 
 
 def _editable_of(spec: ModuleSpec) -> pathlib.Path | None:
-    """Return the metadata of the project that has a module, if `pip install -e` has installed that project."""
+    """Return the metadata directory of the project that contains a module, if it was installed by `pip install -e`."""
     directory, top = pathlib.Path(os.path.realpath(directory_of(spec))), spec.name.partition(".")[0]
     for info in (info for place in sys.path for info in _infos_in(place)):
         text = _read(info / "direct_url.json")
         url = re.search(r'"url": *"file://([^"]*)"', text) if re.search(r'"editable": *true', text) else None
         if url and directory.is_relative_to(os.path.realpath(urllib.parse.unquote(url[1]))):
-            # Examples and virtual environments lie in a project's directory, too.
+            # A project's directory may also contain examples and virtual environments, so check that the module is
+            # really the project's.
             links = re.findall(r"^(.*\.pth),", _read(info / "RECORD"), re.MULTILINE)
             places = [line for name in links for line in _read(info.parent / name).splitlines() if line]
             is_named = top in _read(info / "top_level.txt").split() or _normalized(top) == _name_in(info)
@@ -156,7 +158,7 @@ def _editable_of(spec: ModuleSpec) -> pathlib.Path | None:
 
 
 def _distribution_of(spec: ModuleSpec) -> pathlib.Path | None:
-    """Return the metadata of the distribution that has installed a module."""
+    """Return the metadata directory of the distribution that installed a module, or None."""
     directory, top = directory_of(spec), spec.name.partition(".")[0]
     infos = _infos_in(directory)
     infos.sort(key=lambda info: (_normalized(top) not in _normalized(info.name), info.name))
@@ -167,7 +169,7 @@ def _distribution_of(spec: ModuleSpec) -> pathlib.Path | None:
             unlisted.append(info)
         elif line in f"\n{files}":
             return info
-    # The packages of Linux distributions often have no list of files.
+    # The packages of Linux distributions often have no file list, so match them by name.
     steps = spec.name.split(".")
     for name in (_normalized("-".join(steps[:count])) for count in range(len(steps), 0, -1)):
         for info in unlisted:

@@ -2,7 +2,7 @@
 Records the source that this process has imported, so that `staleness` can compare it with the files later. A deployment
 may replace the files between the import and the server's start, as under `gunicorn --preload`.
 
-Each program with txraft imports this module, so it imports next to nothing.
+Every program that uses txraft imports this module, so it keeps its own imports to a minimum.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from typing import Any, NamedTuple
 from txraft.user_code.ownership import is_users_path
 
 STARTED_NS = time.time_ns()
-"""When txraft was imported. No machine is older."""
+"""When txraft was imported. No state machine can have been defined earlier."""
 
 _MAX_ITEMS = 1000
 

@@ -1,11 +1,11 @@
 """
-Lets the copy of an old class, which `raftctl copy-code` makes, read its old data files, such as `schema.sql`.
+Lets an old class that `raftctl copy-code` has copied for a migration read its old data files, such as `schema.sql`.
 
-The copy's source can't name other paths, since its fingerprint must stay the same. So the functions that read files are
-redirected while the copy is imported, and only for the copy. The bytes are in the copy's `__init__.py`, because a wheel
-has only those data files that its project lists.
+The paths in the copy's source can't be changed, since its fingerprint must stay the same. So the functions that read
+files are redirected while the copy is being imported, and only for the copy. The files' contents are embedded in the
+copy's `__init__.py`, because a wheel contains only those data files that its project lists.
 
-Users' repositories have such copies. So `Original` and `File` keep their import path and their arguments.
+Such copies exist in users' repositories, so `Original` and `File` must keep their import path and their arguments.
 """
 
 from __future__ import annotations
@@ -31,15 +31,15 @@ from txraft.user_code.overlay import split_database
 from txraft.util.system import IS_WINDOWS
 
 ATTRIBUTE = "_txraft_original"
-"""The name of the `Original` in a copy's package."""
+"""The name of the variable that holds the `Original` in the `__init__.py` of a package made by `raftctl copy-code`."""
 HEAD = '"""A copy by `raftctl copy-code`. Never edit it."""\n'
-"""How a copy's `__init__.py` begins."""
+"""The first line of the `__init__.py` that `raftctl copy-code` generates, by which such a file is recognized."""
 
 Content = bytes | list[str] | None
 """A file's bytes, or the names in a directory. None: the path didn't exist."""
 
 _INSTALLED = ("importlib.metadata", "importlib_metadata", "pkg_resources")
-"""These modules list directories to learn what is installed today."""
+"""Modules that are exempt from the redirection, because they list directories to find what is currently installed."""
 
 
 @attrs.frozen
@@ -64,10 +64,11 @@ class Original:
     The copy's `__init__.py` creates this object, with the data files and hashes that the old code had.
 
     :ivar package: the name of the package that contains the copy, such as "v1".
-    :ivar modules: the names that the copied modules and packages had before the copying.
-    :ivar further: the original hash of each module and data file that the old class depends on, by path. It is
-        empty for a secret, which the copy reads from today's project.
-    :ivar rewritten: the hashes of those modules after the copying rewrote their imports. They reveal later edits.
+    :ivar modules: the names that the copied modules and packages had before they were copied.
+    :ivar further: the original hash of each module and data file that the old class depends on, by path. The hash is
+        empty for a secret, which the copy reads from the current project.
+    :ivar rewritten: the hashes of those modules after their imports were rewritten for the copy. They reveal later
+        edits.
     """
 
     package: str
@@ -84,15 +85,16 @@ class Original:
     def dependency_hashes(self, hash_of: Callable[[str, bytes, bool], str], today: dict[str, str]) -> dict[str, str]:
         """
         Return the hashes that an old class's dependencies had before `raftctl copy-code` copied them for a migration.
-        With these hashes, servers recognize the copy as the old code, although its imports were rewritten.
 
-        A module that was edited or deleted after the copying gets a different hash. `today` has the secrets' hashes.
+        With these hashes, servers recognize the copy as the old code, although its imports were rewritten. A module
+        that was edited or deleted after it was copied gets a different hash. `today` has the current hashes, which are
+        used for secrets.
         """
         found = {name: digest or today.get(name, "missing") for name, digest in self.further.items()}
         for name, expected in self.rewritten.items():
             path = pathlib.Path(self.directory, name)
             data = path.read_bytes() if path.is_file() else b""
-            # On Python 3.15, txraft 0.7 has written the hashes of the code's alias.
+            # Accept the alias's hash too, which is what txraft 0.7 wrote on Python 3.15.
             if expected not in (digest := hash_of(name, data, False), hash_of(name, data, True)):
                 found[name] = hash_of("", digest.encode(), False)
         return found
@@ -107,7 +109,7 @@ class Original:
         files = {place: each.data for each in self.files for place in self._places_of(each)}
         with contextlib.ExitStack() as stack:
             if scripts := [path for path in files if path.endswith(".py")]:
-                # The code loads these by their paths. Their bytecode belongs to today's files.
+                # The code loads these scripts by path. Hide their cached bytecode, which belongs to the current files.
                 files |= dict.fromkeys(map(importlib.util.cache_from_source, scripts))
                 stack.callback(setattr, sys, "dont_write_bytecode", sys.dont_write_bytecode)
                 sys.dont_write_bytecode = True
@@ -116,11 +118,11 @@ class Original:
             redirects += [(sys.modules[name], "open", view.to_open) for name in ("builtins", "io", "_io")]
             redirects += [(os, name, view.to_find) for name in ("stat", "lstat", "access")]
             if IS_WINDOWS:
-                # There, these don't call `os.stat`.
+                # On Windows, these functions don't call `os.stat`.
                 redirects += [(os.path, name, view.to_find) for name in ("exists", "lexists", "isdir", "isfile")]
             with contextlib.suppress(ImportError):
                 redirects.append((importlib.import_module("sqlite3"), "connect", view.to_connect))
-            # `Path.glob` of Python 3.13 has its own reference.
+            # In Python 3.13, `Path.glob` keeps its own reference to these functions.
             globber = getattr(glob, "_StringGlobber", None) if sys.version_info[:2] == (3, 13) else None
             redirects += [(owner, name, view.to_find) for owner in (os, globber) for name in ("listdir", "scandir")]
             for owner, name, choose in redirects:
@@ -145,7 +147,7 @@ class Original:
         return os.path.join(pathlib.Path(self.directory).parents[self.package.count(".")], beside)
 
     def _module_for(self, name: str, *arguments: Any, **named: Any) -> str:
-        # `importlib.resources` keeps today's package, in which a command can still find files after the import.
+        # Give `importlib.resources` the current package, in which a command can still find files after the import.
         is_for_files = str(sys._getframe(2).f_globals.get("__name__")).startswith("importlib") and locate(name)
         return f"{self.package}.{name}" if name in self.modules and not is_for_files else name
 
@@ -178,7 +180,10 @@ def _scratch() -> tempfile.TemporaryDirectory[str]:
 
 
 def _link(target: str, path: str) -> None:
-    """Let `path` stand for `target` in a listing. On Windows, only administrators may make symbolic links."""
+    """
+    Create a placeholder for `target` at `path`, so that it appears in a directory listing. This is a symbolic link,
+    except on Windows, where only administrators may create those.
+    """
     if not IS_WINDOWS:
         os.symlink(target, path)
     elif os.path.isdir(target):

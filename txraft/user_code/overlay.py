@@ -1,10 +1,12 @@
 """
-Changes what a child process sees of the file system. A server's own process never uses this.
+A copy-on-write file system overlay for child processes. A server's own process never uses it.
 
-A child imports the user's code once more. That code must find its old files at their old paths, and it mustn't truncate
-the server's log file. So a private directory lies over the real ones: its files come first, and all writes go there.
+A child imports the user's code a second time. That code must find its old files at their old paths, and must not, for
+example, truncate the server's log file. So a private directory is layered over the real ones: its files take
+precedence, and all writes go there.
 
-This replaces Python's functions, and is no sandbox. A library in C that opens a file by itself gets the real one.
+The overlay monkeypatches Python's functions, and isn't a sandbox. A C library that opens a file itself gets the real
+one.
 """
 
 from __future__ import annotations
@@ -25,20 +27,20 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any, Self
 from urllib.parse import quote, unquote, urlsplit
 
-# Windows needs only `split_database`.
+# These modules don't exist on Windows, which needs only `split_database` from this module.
 with contextlib.suppress(ImportError):
     import fcntl
     import posix
 
 _MAX_COPIED_BYTES = 64 << 20
-"""A larger file that the code opens for writing, such as a log, seems empty."""
+"""The size limit for copying a file that the code opens for writing. A larger file, such as a log, appears empty."""
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
 _USERS = ("builtins", "io", "_io", "os", "tokenize", "bz2", "tarfile", "sqlite3", "sqlite3.dbapi2")
-"""The modules of Python that have the replaced functions."""
+"""The standard modules that hold references to the functions that the overlay patches."""
 
 
 def is_below(path: str, directories: Iterable[str]) -> bool:
-    """Return whether an absolute path is one of these directories, or lies in one."""
+    """Return whether an absolute path is one of these directories, or is inside one."""
     return any(f"{path}/".startswith(f"{each.rstrip('/')}/") for each in directories)
 
 
@@ -114,9 +116,9 @@ class Overlay:
             return self.private(path)
         if os.path.basename(os.path.dirname(path)) == "__pycache__":
             with contextlib.suppress(ValueError):
-                # Python then reads the source.
+                # If the bytecode is hidden, Python reads the source instead.
                 return self.nowhere if self.has_source(importlib.util.source_from_cache(path)) else given
-        # The directory before a ".." may be gone.
+        # The directory before a ".." may no longer exist, so fall back to the normalized path.
         return path if os.pardir in given and not mode_of(given) else given
 
     def has_source(self, path: str) -> bool:
@@ -147,7 +149,7 @@ class Overlay:
         for user in filter(None, [*map(sys.modules.get, _USERS), getattr(glob, "_StringGlobber", None)]):
             for name in [*vars(user)]:
                 if isinstance(real := getattr(user, name), types.BuiltinFunctionType) and real in methods:
-                    # Like the real function, a bound method gets no `self` if a class stores it.
+                    # Use a bound method, which like the real builtin gets no extra `self` if it is stored in a class.
                     setattr(user, name, types.MethodType(methods[real], real))
 
     def _path_of(self, given: Any, dir_fd: int | None = None) -> str:
@@ -205,7 +207,7 @@ class Overlay:
         return _call(real, path, self._to_read(path, False, named.get("dir_fd")), *rest, **named)
 
     def _change(self, real: Any, path: Any, *rest: Any, **named: Any) -> None:
-        # `shutil.rmtree` uses descriptors, which may be those of real directories.
+        # `shutil.rmtree` uses directory descriptors, which may refer to real directories. Ignore such calls.
         if (dir_fd := named.get("dir_fd")) is None or self._is_shared(dir_fd):
             place = self._to_write(path, dir_fd)
             _call(shutil.rmtree if real is posix.rmdir and place is not path else real, path, place, *rest, **named)
@@ -231,7 +233,7 @@ class Overlay:
         real(self._to_write(src), self._to_write(dst), **named)
 
     def _link(self, real: Any, src: Any, dst: Any, *rest: Any, **named: Any) -> None:
-        # A link to a real file would let a write through.
+        # Link to the overlay's copy, since a link to a real file would let writes reach that file.
         is_near = real is posix.symlink and not os.path.isabs(src)
         real(src if is_near else self._to_write(src), self._to_write(dst), *rest, **named)
 

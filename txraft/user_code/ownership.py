@@ -1,11 +1,11 @@
 """
-Tells the user's code from that of Python, txraft and libraries, by a file's path, a module or a stack frame.
+Distinguishes the user's code from that of Python, txraft and libraries, given a path, a module or a stack frame.
 
-These tests read no files, so they suit error messages and import hooks. What counts for a deployment is decided by
-`fingerprint.is_users`, which also reads the installers' metadata. It builds on `is_platform` and `is_framework`, so
-these two must never change.
+These tests read no files, so they are suitable for error messages and import hooks. What counts for a deployment is
+decided by `fingerprint.is_users`, which also reads the installers' metadata. That function builds on `is_platform` and
+`is_framework`, so these two must never change.
 
-Each program with txraft imports this module, so it imports next to nothing.
+Every program that uses txraft imports this module, so it keeps its own imports to a minimum.
 """
 
 from __future__ import annotations
@@ -25,12 +25,12 @@ def is_platform_path(path: str) -> bool:
 
 
 def is_library_path(path: str) -> bool:
-    """Return whether a file lies among the installed libraries, in `site-packages` or `dist-packages`."""
+    """Return whether a file is among the installed libraries, in `site-packages` or `dist-packages`."""
     return f"-packages{os.sep}" in path
 
 
 def is_users_path(path: str) -> bool:
-    """Return whether an absolute path lies outside of Python, txraft and the installed libraries."""
+    """Return whether an absolute path is outside of Python, txraft and the installed libraries."""
     return not (is_platform_path(path) or is_library_path(path))
 
 

@@ -1,7 +1,8 @@
 """
-Describes an exception of the user's code in a child process, without its text.
+Describes an exception from the user's code in a child process, without revealing its message.
 
-The text may quote a secret: pydantic-settings shows the value of each line of `.env` that old code doesn't know.
+The message may contain a secret. For example, pydantic-settings shows the value of each line of `.env` that the old
+code doesn't know.
 """
 
 from __future__ import annotations
@@ -13,14 +14,14 @@ from txraft.user_code.ownership import is_platform_frame, is_users_path, package
 
 def redacted(error: BaseException | None) -> str:
     """
-    Return an exception's class and place, such as "KeyError at /app/settings.py:12".
+    Return an exception's class and location without its message, such as "KeyError at /app/settings.py:12".
 
-    Return "" if only Python and txraft have raised the exception and its causes. Its text is then safe to show.
+    Return "" if the exception and its causes were raised only by Python and txraft. Its message is then safe to show.
     """
     seen = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
-        # Twisted's errors may quote a plugin's settings, too.
+        # Treat Twisted's frames like the user's, since its errors may quote a plugin's settings too.
         steps = traceback.walk_tb(error.__traceback__)
         if frames := [each for each in steps if package_of(each[0]) == "twisted" or not is_platform_frame(each[0])]:
             # The user's package may be installed among the libraries.

@@ -1,4 +1,4 @@
-"""Says how another process can import a class or a plugin."""
+"""References by which another process can import a state machine class or a plugin."""
 
 from __future__ import annotations
 

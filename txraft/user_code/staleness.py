@@ -1,8 +1,9 @@
 """
 Detects that the user's source files have changed since this process imported them.
 
-Such a server must not start. It would apply entries with the old code under the name of the new one, and a replay would
-give other results. A file that was only touched, or got a comment, is no reason to refuse.
+Such a server must not start. It would apply entries with the old code under the new code's fingerprint, and a replay
+would produce different results. A file that was only touched, or whose comments have changed, doesn't prevent the
+start.
 """
 
 from __future__ import annotations
@@ -57,7 +58,7 @@ def replaced(path: str) -> str:
 
 
 def overwritten(path: str) -> str:
-    """Return the warning for a data file that was saved between its import and the server's start."""
+    """Return the warning for a data file that was changed between the import and the server's start."""
     return (
         f"{path} has changed since the import read it, so a replay after a crash gets its new content; write it before "
         "the import"
@@ -65,7 +66,7 @@ def overwritten(path: str) -> str:
 
 
 def is_swapped(module: Module) -> bool:
-    """Return whether a module's path leads to another file than at its import, as after a deployment."""
+    """Return whether a module's path now refers to a different inode than at its import, as after a deployment."""
     record = import_record_of(module.name)
     try:
         return record is not None and os.stat(module.path).st_ino != record.inode
@@ -81,10 +82,10 @@ def may_be_newer(path: str, root: Module) -> bool:
     """
     record = import_record_of(root.name)
     while not os.path.exists(path):
-        # It is in a zip file, or was deleted.
+        # The file is in a zip file, or was deleted, so use the nearest existing parent.
         path = os.path.dirname(path)
     try:
-        # The clock of file systems lags by some milliseconds.
+        # Allow 10 ms of slack, since file system timestamps lag by a few milliseconds.
         return is_swapped(root) or os.stat(path).st_ctime_ns > (record.time_ns if record else STARTED_NS) - 10_000_000
     except OSError:
         return True
@@ -135,7 +136,7 @@ def _text_of(value: Any, depth: int = 0) -> str:
     elif fields := getattr(kind, "__match_args__", None):
         value = [getattr(value, name) for name in fields]
     elif (kind.__module__.startswith("txraft.") or import_record_of(kind.__module__)) and hasattr(value, "__dict__"):
-        # Such as the `Database` that has the text of a schema.
+        # For example, a `Database`, which holds the text of its schema.
         value = vars(value).items()
     elif not issubclass(kind, list | tuple | set | frozenset):
         return ""
@@ -152,7 +153,7 @@ def _steps_of(code: types.CodeType) -> Iterator[str]:
     """
     for each in dis.get_instructions(code):
         if each.argrepr == "''" or each.opname == "BUILD_STRING":
-            # Early releases of 3.12 add an empty text to some f-strings.
+            # Early releases of Python 3.12 add an empty string to some f-strings.
             continue
         if each.opcode in _WITH_OPERAND:
             value = code.co_consts[each.arg or 0] if each.opcode in dis.hasconst else each.argval

@@ -1,8 +1,9 @@
 """
-The child process of an import trace. It imports a state machine, and records which modules and files that uses.
+The child process of an import trace. It imports a state machine, and records which modules and files the import uses.
 
-It runs at each start, so the import's side effects mustn't happen again. Its writes go to an `Overlay`. If the user's
-code tries to reach another process, it gets a `PermissionError`. `sentry_sdk.init()`, for one, then does without git.
+It runs at each start, so it must not repeat the import's side effects. Its writes go to an `Overlay`. If the user's
+code tries to reach another process, it gets a `PermissionError`. For example, `sentry_sdk.init()` then continues
+without running git.
 """
 
 from __future__ import annotations
@@ -55,11 +56,11 @@ _EFFECTS = {
     **dict.fromkeys(("subprocess.Popen", "os.system", "os.posix_spawn", "os.exec", "os.fork"), "starts a process"),
     **dict.fromkeys(("os.kill", "os.killpg"), "sends a signal"),
 }
-"""Audit events."""
+"""Maps each audit event that the trial import blocks to its description in the warning."""
 _HARMLESS = ("platform", "uuid", "ctypes.util")
-"""These modules start processes only to learn about the host."""
+"""Modules that may start processes during the trial import, since they do so only to query the host."""
 _RETRY_S = 5.0
-"""Replaces `SILENCE_S` after a refused side effect, which the import may try again and again."""
+"""The timeout that replaces `SILENCE_S` once a side effect was blocked, since the import may retry it forever."""
 _WRITING = re.compile(r"^\s*(INSERT|UPDATE|DELETE|REPLACE|DROP|ALTER|CREATE(?! TEMP))\s", re.IGNORECASE | re.MULTILINE)
 
 
@@ -76,7 +77,8 @@ def main() -> NoReturn:
     signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGALRM])
     request = msgspec.msgpack.decode(read_real(f"{scratch}/request"), type=TraceRequest)
     if not request.compared:
-        # An import makes little garbage. But values that are compared with the parent's may depend on this setting.
+        # Collect less often, since an import creates little garbage. Don't do so if values are compared with the
+        # parent's, because they may depend on this setting.
         gc.set_threshold(100_000)
     tracer = _Tracer(scratch, request)
     try:
@@ -100,7 +102,7 @@ class _Tracer(Overlay):
         self._libraries = {"txraft"}
         self._zipped: set[str] = set()
         self._databases: dict[str, set[str]] = {}
-        """The readers of each SQLite file that no statement has tried to change."""
+        """Maps each SQLite file that no statement has tried to modify to the modules or machines that opened it."""
         self._is_suspended = self._has_refused = False
 
     def build(self) -> None:
@@ -110,7 +112,8 @@ class _Tracer(Overlay):
         self.install()
         sys.meta_path.insert(0, self)
         sys.addaudithook(self._audit)
-        # A finder doesn't hear of a module that is loaded already, perhaps only for a migration.
+        # Patch `import_module` too, since finders aren't called for a module that is already loaded, perhaps only for a
+        # migration.
         vars(importlib)["import_module"] = functools.partial(self._import_module, importlib.import_module)
         for fingerprint, reference in self._request.machines.items():
             machine = resolve(reference)
@@ -198,7 +201,8 @@ class _Tracer(Overlay):
                 or frame.f_code is self._save_early.__code__
                 or (frame.f_code.co_name == "<module>" and name != "__main__")
             ):
-                # A library may be unable to load without it: GitPython runs git at its own import.
+                # Allow the side effect, since a library may need it in order to load. For example, GitPython runs git
+                # on import.
                 return
             frame = frame.f_back
         where = f"{frame.f_code.co_filename}:{frame.f_lineno}" if frame else "a thread"
@@ -210,16 +214,19 @@ class _Tracer(Overlay):
                 "move the step out of the import"
             )
             if self._request.compared:
-                # Later values may differ because of the refusal.
+                # Stop here, since later values may differ merely because this side effect was blocked.
                 self.finish()
             self._save_early()
             signal.setitimer(signal.ITIMER_REAL, _RETRY_S)
         raise PermissionError("txraft's trial import repeats no side effects")
 
     def _save_early(self) -> None:
-        """Write `ImportTrace.early`. A fork does that, since the import goes on, also in other threads."""
+        """
+        Write the trace so far as `ImportTrace.early`. This forks, since the import continues, including in other
+        threads.
+        """
         with without_warnings():
-            # Python warns of these threads. From 3.15 on, `-W error` would make that fail the import.
+            # Python warns about forking with threads. From 3.15 on, `-W error` would make that warning fail the import.
             child = os.fork()
         if not child:
             self._databases.clear()
@@ -247,7 +254,8 @@ class _Tracer(Overlay):
         return super().find(path, given, is_read)
 
     def has_source(self, path: str) -> bool:
-        # A file that the code loads by its path is a data file, and must be read. An import keeps its bytecode.
+        # A Python file that the code loads by path is a data file, so its source must be read. A normal import may use
+        # its bytecode.
         frame: FrameType | None = sys._getframe()
         while frame is not None and frame.f_code.co_name != "exec_module":
             frame = frame.f_back
@@ -270,7 +278,7 @@ class _Tracer(Overlay):
             signal.setitimer(signal.ITIMER_REAL, SILENCE_S)
             if self._databases and not self._has_refused:
                 self._save_early()
-            # A replay is refused nothing, so it may well succeed.
+            # Don't report a failure after a blocked side effect. A replay blocks nothing, so it may well succeed.
             trace, failure = self._trace, "" if self._has_refused else failure
             trace.failure = " ".join(failure.split())[:1000].encode(errors="replace").decode()
             trace.values = {name: values_of(name) for name in self._request.compared}
@@ -287,13 +295,14 @@ class _Tracer(Overlay):
 
     def _collect_files(self, layout: ProjectLayout) -> None:
         for path, readers in self._databases.items():
-            # SQLite has worked on a copy. The newest rows may be in the write-ahead log.
+            # SQLite has worked on a copy, so read the real files. The newest rows may be in the write-ahead log.
             self.own -= {path, wal := f"{path}-wal"}
             for each in (path, wal) if mode_of(wal) and os.path.getsize(wal) else (path,):
                 self._reads[each] |= readers
                 self.written.discard(each)
         sizes = {}
-        # A command may read any file of a zipped package, and a child can't get that from today's archive.
+        # Archive all files of a zipped package. A command may read any of them, and a replay can't get the old content
+        # from the currently installed zip file.
         for path in {*self._reads, *self._zipped} - self.written - {*map(real_path, layout.modules)}:
             name = layout.name_of(path, self._given.get(path, path))
             if name and os.path.isfile(path) and posix.access(self.find(path, path, False), os.R_OK):
