@@ -1,9 +1,9 @@
 """
 The file `outcomes`, which stores result checksums, so that a replay after a crash can be verified.
 
-It has two slots of 1,024 bytes: this server's record, and one from another server. A slot has the record's length (2
-bytes), its CRC-32 (4 bytes), both big-endian, and the record. The file isn't synced, as it only has to outlive the
-process. Without a record, a replay is only less well checked, so errors of the disk are ignored.
+It has two slots of 1,024 bytes: one for this server's record, and one for a record from a peer. A slot contains the
+record's length (2 bytes), its CRC-32 (4 bytes), both big-endian, and the record. The file isn't synced, as it only has
+to outlive the process. Disk errors are ignored, because a missing record only makes the verification less complete.
 """
 
 from __future__ import annotations
@@ -49,7 +49,7 @@ class ChecksumFile:
             data = _HEAD.pack(len(record), crc32(record)) + record
             os.pwrite(self._descriptor, data[:_SLOT_BYTES], slot * _SLOT_BYTES)
         except OSError:
-            # The older record stays true for its entries.
+            # The previous record is still valid for the entries that it covers.
             return
 
     def close(self) -> None:

@@ -1,13 +1,14 @@
 """
-Checks that replayed calls have the same results and exceptions as the first time. It does no I/O.
+Verifies that replayed calls return the same results and raise the same exceptions as originally. It does no I/O.
 
-A digest of the state verifies a replay only up to the last check. For the calls after it, a typed machine keeps two
-running checksums: of which calls raised which class, and of the results (`MachineExtras.outcomes`). A *checkpoint* is
-their value after an entry. Each process counts from zero, so only the difference of two checkpoints can be compared.
+A digest of the state verifies a replay only up to the last check. For the calls after that, a typed machine keeps two
+running checksums: one of which calls raised which exception class, and one of the results (`MachineExtras.outcomes`). A
+*checkpoint* is the value of both after a given entry. Each process starts its checksums at zero, so only the difference
+between two checkpoints can be compared.
 
-A server adds a checkpoint at each check, activation and snapshot. It stores those since the last digest that it shared
-with a majority, and a replay pauses at each of them. For example, with checkpoints after the entries 40 and 57, the
-checksums must grow by the same amounts in the entries 41 to 57.
+A server adds a checkpoint at each check, activation and snapshot. It stores the checkpoints since the last digest on
+which it agreed with a majority, and a replay pauses at each of them. For example, with checkpoints after entries 40 and
+57, a replay of entries 41 to 57 must increase the checksums by the same amounts as the original execution.
 """
 
 from __future__ import annotations
@@ -22,10 +23,10 @@ import msgspec
 Sums = tuple[int, int]
 
 MAX_CHECKPOINTS = 16
-"""The most checkpoints that a record keeps. Without digests, it would otherwise grow with each snapshot."""
+"""The maximum number of checkpoints per record. Without digests, a record would otherwise grow with each snapshot."""
 
 RECENT_RUNS = 8192
-"""For how many batches of entries a server keeps its checksums, to compare them with a crashed server's record."""
+"""The number of recent batches of entries whose checksums are kept, to compare them with a crashed peer's record."""
 
 _MASK = 2**64 - 1
 
@@ -81,7 +82,7 @@ def verifiable_index(records: Sequence[Checkpoints], origin: int, digest_index: 
 
 class Mismatch(NamedTuple):
     """
-    A range of log entries whose replay gave other results, or another state, than their first execution.
+    A range of log entries whose replay produced different results, or a different state, than their first execution.
 
     :ivar is_of_exceptions: a call raises an exception that it didn't raise the first time, or the reverse.
     :ivar parts: the attributes of the state whose hashes differ; empty if only results or exceptions differ.
@@ -140,13 +141,14 @@ class ResultChecksums:
 
     def restored(self, origin: int) -> None:
         """
-        Begin to record result checksums anew from `origin`, the last entry of the snapshot that was just restored.
+        Restart the recording of result checksums at `origin`, the last entry of the snapshot that was just restored.
 
-        If the checksums from before the restart have a value for that entry, keep their earlier values, too.
+        If the checksums stored before the restart have a checkpoint at that entry, their earlier checkpoints are kept
+        too.
         """
         self._sums_at = {}
         self.forget(origin, origin)
-        # In place, since `State.stops` is the same list.
+        # Update the list in place, since `State.stops` refers to the same list.
         self.stops[:] = sorted({index for record in self._expected for index in record.sums_at if index > origin})
         for record in self._expected:
             if origin in record.sums_at:
@@ -157,9 +159,9 @@ class ResultChecksums:
 
     def forget(self, changed_index: int, index: int) -> None:
         """
-        Drop the checksums of all calls so far, which other code may have computed.
+        Drop the result checksums of all calls so far, because code other than the active code may have computed them.
 
-        `changed_index` is the entry of the last call, and `index` was just applied.
+        `changed_index` is the entry of the last call, and `index` is the entry that was just applied.
         """
         self._sums_at = {at: sums for at, sums in self._sums_at.items() if at >= changed_index}
         self._recent.clear()
@@ -172,7 +174,7 @@ class ResultChecksums:
             self._recent.append((index, sums))
 
     def remember(self, index: int) -> None:
-        """Keep the present checksums for a while, in case a peer sends its own for `index`, the entry just applied."""
+        """Cache the current checksums in memory, in case a peer sends its own for `index`, the entry just applied."""
         self._recent.append((index, self._read() or (0, 0)))
 
     def compare(self) -> Mismatch | None:
@@ -223,11 +225,13 @@ class ResultChecksums:
 
     def prune(self, digest_index: int) -> None:
         """
-        Drop the result checksums before entry `digest_index`, where a hash of the whole state has made them needless.
+        Drop the checkpoints before entry `digest_index`, because a hash of the whole state at that entry supersedes
+        them.
+
         Keep at most `MAX_CHECKPOINTS` of the rest.
         """
         kept = sorted(index for index in self._sums_at if index >= digest_index)
-        # The oldest checkpoint stays, since the other servers have it, too.
+        # Keep the oldest checkpoint, since the other servers have it too.
         self._sums_at = {index: self._sums_at[index] for index in kept[:1] + kept[1 - MAX_CHECKPOINTS :]}
 
 

@@ -1,12 +1,14 @@
 """
-Replays with the installed code in child processes, to learn whether a replay can be right at all.
+Control experiments that replay the log with the installed code in child processes, to test if replays are reliable.
 
-`are_random` finds commands that aren't deterministic. `run_control` is for a plugin without digests:
+`are_random` detects commands that aren't deterministic. `run_control` solves a problem of plugins without digests:
 
-A child only imports and builds the plugin. It lacks the *setup* that the service or the program adds, such as a table
-of prices, and no digest would show that. So a child first replays with the *installed* code, and must get the server's
-state. That shows which setup is harmless, such as `machine.node`. The child with the old code may lack only that.
-And if that child ends with the same snapshot, the edit was harmless, so the server keeps its own replay.
+A child process only imports and builds the plugin. It doesn't have the *setup* that the plugin's service or the
+surrounding program adds, such as a table of prices, and without digests nothing would reveal the resulting wrong state.
+So a child first replays the log with the *installed* code, and must arrive at the server's state. If it does, the setup
+that it was missing, such as `machine.node`, is harmless, and the child that runs the old code may be missing only that
+setup. If that second child ends with the same snapshot, the code change was harmless too, and the server keeps the
+state from its own replay.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from txraft.errors import ChildFailed
 from txraft.user_code.loaded import globals_of
 
 Setup = dict[str, dict[str, str]]
-"""An outline of each variable, by its module. The machine's attributes have the empty name."""
+"""Maps a module name to the `outline` of each of its globals. The key "" holds the state machine's attributes."""
 
 
 class ControlResult(NamedTuple):
@@ -32,7 +34,7 @@ class ControlResult(NamedTuple):
     What a child process reports after replaying the log only to compare states.
 
     :ivar hashes: the hash of each part of the child's state.
-    :ivar lacked: the variables that the child hasn't initialized as the server has. See `lacked_setup`.
+    :ivar lacked: the variables that are initialized differently in the child than in the server. See `lacked_setup`.
     :ivar exact: a plugin's `snapshot_hash`; empty if it wasn't computed.
     """
 
@@ -42,7 +44,7 @@ class ControlResult(NamedTuple):
 
 
 InChild = Callable[[bool], Deferred[ControlResult]]
-"""Replays in a child. It takes `ReplayRequest.has_fixed_seed`."""
+"""A function that replays the log in a child process. Its argument becomes `ReplayRequest.has_fixed_seed`."""
 
 
 async def are_random(parts: Iterable[str], in_child: InChild, clock: Any) -> bool:
@@ -57,7 +59,7 @@ async def are_random(parts: Iterable[str], in_child: InChild, clock: Any) -> boo
 
 
 async def _once_more(in_child: InChild, clock: Any) -> ControlResult:
-    # A command or a snapshot may have the time in whole seconds.
+    # Wait a second, because a command or a snapshot may use a timestamp in whole seconds.
     await deferLater(clock, 1.0)
     return await in_child(False)
 
@@ -105,19 +107,23 @@ async def run_control(digester: Digester, in_child: InChild, clock: Any) -> Cont
         own = await _own_hashes(digester)
         if (found := await in_child(True)).hashes == own:
             return found
-        # If two children differ, too, nothing is proved. The snapshot may be compressed, or have a time stamp.
+        # If two children also differ from each other, the difference proves nothing: the snapshot may be compressed, or
+        # contain a timestamp.
         return None if (await _once_more(in_child, clock)).hashes == found.hashes else found._replace(lacked=())
     except CancelledError:
         raise
     except FailedAtEntry:
         return None
     except Exception:
-        # The installed code has no archive, or its `snapshot` has failed.
+        # There is no archive of the installed code, or the plugin's `snapshot` has failed.
         return ControlResult({})
 
 
 async def _own_hashes(digester: Digester) -> dict[str, bytes]:
-    """Hash the state in a fork, since it may be large. If that fails, block: no server answers clients now anyway."""
+    """
+    Hash this server's state in a forked child, since it may be large. If the child fails, hash it in this process,
+    which blocks the reactor. That is acceptable because no server is answering clients anyway.
+    """
     try:
         return (await digester.digest(INLINE_BYTES + 1)).parts
     except ChildFailed:

@@ -1,4 +1,4 @@
-"""Runs a deployment on one server: gathers the facts, and does what `txraft.deploy.rules` decides."""
+"""Runs a deployment on one server: collects the inputs of `txraft.deploy.rules`, and acts on their decisions."""
 
 from __future__ import annotations
 
@@ -41,12 +41,14 @@ from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import NoActiveCode, encode
 
 IDLE_POLL_S = 0.1
-"""While all servers serve, a server evaluates the rules at this interval, and whenever a status arrives."""
+"""
+While no deployment is in progress, the rules are evaluated only at this interval, or when a peer's status arrives.
+"""
 
 _LEVELS = [each for each in reversed(Level) if Feature.ACTIVE_CODE <= each <= Feature.TIMED_CHECKS]
 """
-The feature levels that matter to deployments. Extend the range when a newer `Feature` does. Recording a later level
-than necessary would keep earlier releases out for nothing.
+The feature levels that affect deployments, newest first. Extend the range only for a new `Feature` that does too,
+because recording a higher level than necessary in the log would needlessly lock out earlier txraft releases.
 """
 
 _log = Logger("txraft.node.deployments.deployments.Deployments")
@@ -59,9 +61,11 @@ class Deployments:
 
     This class does nothing for the built-in key-value store, which has no user code.
 
-    :ivar is_wanted: whether the plugin wants the protection. None: only in a new cluster. Set it before `start`.
-    :ivar has_minority_code: whether this server has activated its code without a majority, and still lacks one.
-    :ivar is_busy: whether this server refuses or delays commands. Then call `evaluate` after each slice.
+    :ivar is_wanted: whether the plugin opts in to protected deployments. None: it is protected only in a new cluster.
+        Set it before `start`.
+    :ivar has_minority_code: whether this server activated its code without a majority, and no majority runs it yet.
+    :ivar is_busy: whether this server refuses or delays commands. While it does, call `evaluate` after applying each
+        slice of entries.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
     :ivar removable_snapshot: see `LogStore.removable_snapshot`.
     """
@@ -108,7 +112,7 @@ class Deployments:
         self._table_check = TableCheck(state)
         self.probation = Probation(server, state, verifier, self.statuses)
         self._appended: tuple[Leader | None, int] = None, 0
-        """The leadership that has last appended an entry for a switch, and the index of that entry."""
+        """The `Leader` role in which this server last appended a deployment entry, and that entry's index."""
         self._needs_snapshot = False
         self.changed_past = ""
         self._evaluated_trust: object = None
@@ -118,8 +122,9 @@ class Deployments:
     @property
     def is_enabled(self) -> bool:
         """
-        Whether this server guards against changes of the user's code: the log names the active code, or may yet do so.
-        That needs the state machine's source.
+        Whether deployments are protected on this server: the log names the active code, or may still come to name it.
+
+        Protection requires access to the state machine's source.
         """
         if self._table.code is not None:
             return True
@@ -127,9 +132,7 @@ class Deployments:
 
     @property
     def needs_opt_in(self) -> bool:
-        """
-        Whether the user must turn on safe deployments for this plugin, since its cluster is older than txraft 0.7.
-        """
+        """Whether the user must opt in to protected deployments, because this plugin's cluster predates txraft 0.7."""
         return self._is_old_cluster and self._is_undecided
 
     @property
@@ -139,8 +142,8 @@ class Deployments:
     @property
     def holds_state(self) -> bool:
         """
-        Whether to stop applying entries during a shutdown: the state is still right, but this server's code differs
-        from the cluster's and could spoil it.
+        Whether to stop applying entries during a shutdown: the state is still confirmed, but this server's code isn't
+        the active code, so further entries could make the state wrong.
         """
         return self.hand_over.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
 
@@ -152,8 +155,8 @@ class Deployments:
         raft = self._server.raft
         is_serving = raft is not None and raft.is_restored and self._state.is_trusted
         applied_index = raft.applied_index if raft is not None and is_serving else 0
-        # The snapshot of a clean stop may have entries that no client has seen. They count as served, since other
-        # servers may get that snapshot.
+        # The snapshot taken at a clean stop may include entries that no client has seen. They count as served, since
+        # other servers may receive that snapshot.
         return max(self._served_index, applied_index, self._snapshots.newest_index)
 
     def start(self, raft: Raft, served_index: int | None) -> None:
@@ -172,7 +175,7 @@ class Deployments:
         self.probation.start(raft)
         self.evaluate(raft)
 
-    # -- the facts
+    # -- inputs of the rules
 
     def receive(self, sender: str, payload: bytes) -> bool:
         """Store a peer's deployment status. Return False if the payload is another kind of message."""
@@ -233,7 +236,7 @@ class Deployments:
         """Return the other members that may be up. A follower can tell only whether its leader is."""
         if not isinstance(role := raft.role, Leader):
             return [raft.leader_id] if raft.leader_id else []
-        # A switch can't be undone. So even after a quick failover, each member gets a whole timeout to be heard.
+        # A switch can't be undone, so even after a quick failover, wait a full timeout for each member to answer.
         awaited = [each for each, peer in role.progress.items() if not (peer.has_answered or role.is_silent(each))]
         members = [each for each in role.progress if each in raft.membership.members]
         return [each for each in members if each in awaited or not self._server.is_down(role, each)]
@@ -253,12 +256,14 @@ class Deployments:
         return switch.is_near(self.facts(raft))
 
     def is_copying(self) -> bool:
-        """See `HandOver.is_copying`."""
+        """Return whether this stopping server is passing its state on by snapshot. See `HandOver.is_copying`."""
         return self.hand_over.is_copying
 
     def is_disputed(self, raft: Raft) -> bool:
         """
-        Return whether this server's replay went wrong, and peers may have the same fault (`recovery.is_disputed`).
+        Return whether this server's replay was wrong, and its peers may have made the same mistake unnoticed.
+
+        See `recovery.is_disputed`.
         """
         return recovery.is_disputed(self.facts(raft))
 
@@ -279,7 +284,7 @@ class Deployments:
         return not (self._state.is_trusted and all(each.serves for each in self.statuses.others(raft).values()))
 
     def has_standby(self, raft: Raft) -> bool:
-        """Return whether a peer has other code than the active one, or needs a snapshot to confirm its state."""
+        """Return whether a peer runs code other than the active code, or needs a snapshot to confirm its state."""
         peers = self.statuses.others(raft).values()
         return any(each.wanted_index or not peer_codes.is_active(self._table.code, each) for each in peers)
 
@@ -288,7 +293,8 @@ class Deployments:
         last = self.replicas.own.confirmation.result
         active = facts.active
         needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self.comparison.takes_snapshot)
-        # A new member with new code has applied the whole past with it, and has no archive to repair that.
+        # A new member with new code has applied the whole log with that code, and has no archive of the active code
+        # with which to repair its state.
         needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self.replays.why_no_copy)
         was_compared = self.comparison.was_compared
         rebuild_index = self.replicas.quarantine.rebuild_index
@@ -305,7 +311,7 @@ class Deployments:
             is_leaving=self.hand_over.is_leaving,
             served_index=0 if serves else facts.served_index,
             wants=request,
-            # A leader of release 0.4 sends no snapshot to a server that says `differs`.
+            # A txraft 0.4 leader sends no snapshot to a server that reports `differs`.
             differs=self.comparison.differs and not request,
             wanted_index=self.snapshot_requests.wanted_index,
             has_copy=has_copy,
@@ -328,23 +334,26 @@ class Deployments:
         self.comparison.keep_difference()
 
     def may_write_snapshot(self, raft: Raft) -> bool:
-        """Return whether each server can be expected to read a snapshot that this server's code writes."""
+        """
+        Return whether this server may write a snapshot, as far as the snapshot's format is concerned.
+
+        A plugin with inactive code normally may not, because the active code may be unable to read its format.
+        """
         return not self._state.has_inactive_plugin or switch.must_share_state(self.facts(raft))
 
     # -- what this server may do
 
     @property
     def has_trust_changed(self) -> bool:
-        """
-        Whether `evaluate` is due, since the state or the code has become more or less trusted after its last call.
-        """
+        """Whether `evaluate` must be called, because `TrackedState.trust` has changed since its last call."""
         return self._state.trust != self._evaluated_trust
 
     def evaluate(self, raft: Raft) -> None:
         """
-        Decide anew whether this server may answer clients and lead, so that it stops before it gives a wrong result.
+        Re-evaluate whether this server may answer clients and lead, so that it never returns a wrong result.
 
-        Call this when the Raft role changes. `Protection.on_applied` decides when applied entries need it.
+        Call this when the Raft role changes. After entries are applied, `Protection.on_applied` decides whether to call
+        it.
         """
         if self._table.no_code is not None:
             self._upgrades.found(Feature.PROTECTED_PLUGINS)
@@ -361,7 +370,7 @@ class Deployments:
             self.verifier.check_tentative(raft, [each.dispute for each in others if each.dispute])
 
     def _stop_enforcing(self, raft: Raft) -> None:
-        """Let the server answer clients and lead, since the log has shown that code changes aren't tracked here."""
+        """Lift all deployment restrictions, since the log shows that this cluster doesn't track code changes."""
         server = self._server
         self.is_busy = False
         server.refuses_clients = False
@@ -382,10 +391,11 @@ class Deployments:
             self.replays.forget()
         if state.is_trusted:
             if self._served_under is not None and self._served_under != facts.active:
-                # More files may be tracked than under txraft 0.6. A replay of older entries would lack their content.
+                # More files may be tracked now than under txraft 0.6. Take a snapshot, because a replay of older
+                # entries wouldn't have the old content of those files.
                 before = own_code.id_of(state.code, self._served_under)
                 self._needs_snapshot |= state.code_id.dependencies.keys() != before.dependencies.keys()
-                # That replay would also lack the old values of the plugin's keys that weren't tracked then.
+                # Nor would that replay have the old values of the plugin's keys that weren't tracked at the time.
                 self._needs_snapshot |= facts.active is not None and facts.active.keys != self._served_under.keys
             self._served_index = facts.served_index
             self._served_under = self._table.code
@@ -400,7 +410,8 @@ class Deployments:
         server.refuses_clients = not (may.serve or server.refuses_commands)
         server.must_not_lead = not may.lead
         self.is_busy = not may.serve or (server.must_not_append and leader is not None)
-        # After a replay that differs only in results, take no snapshot: the old environment can bring them back.
+        # Don't take a snapshot after a replay that differs only in results, because a restart in the old environment
+        # can still restore the original results.
         self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
         if server.refuses_clients and not was_on_standby:
             server.stop_answering(server.extension.refusal(raft))
@@ -408,7 +419,7 @@ class Deployments:
             server.arm_flush()
 
     def is_starting(self, raft: Raft) -> bool:
-        """Return whether no leader can take commands yet, as far as this server knows."""
+        """Return whether no leader accepts commands yet, as far as this server knows."""
         leader = self.statuses.others(raft).get(raft.leader_id or "")
         if raft.leader_id == raft.server_id:
             return self._server.must_not_append
@@ -426,7 +437,7 @@ class Deployments:
             return
         reason = recovery.override_reason(facts) if facts.unconfirmed else None
         if reason not in (None, OverrideReason.UNSERVED):
-            # The followers must take this state, whatever their evidence says.
+            # Mark the state as verified, so that the followers adopt it even if their own checksums contradict it.
             self.verifier.record_verified(leader.raft.applied_index)
         if step is Step.GO_ON:
             self.warn(texts.CAUSES.get(facts.unconfirmed, texts.OTHER_REPLAY))
@@ -449,11 +460,12 @@ class Deployments:
         elif step is Step.PROTECT or facts.has_migrated:
             self._activate(leader, facts, next_index)
         elif self._state.has_inactive_plugin:
-            # A plugin's new `restore` or `digest` may differ from the old one, so its check must count as new code's.
+            # A plugin's new `restore` or `digest` may differ from the old one, so append the check after the
+            # activation, where it belongs to the new code.
             self._activate(leader, facts, next_index)
             self.replicas.check_copied_state(leader)
         else:
-            # The last server with the old code may have been killed, or have lost the leadership, before this check.
+            # The last server with the old code may have been killed, or have lost leadership, before this check.
             self.replicas.check_copied_state(leader)
             self._activate(leader, facts, leader.raft.log.last_index + 1)
         self._appended = leader, leader.raft.log.last_index
@@ -519,7 +531,8 @@ class Deployments:
     @property
     def is_idle(self) -> bool:
         """
-        Whether the node may skip ticks for now. Otherwise `tick` needs each of them, since it counts time in ticks.
+        Whether the node may skip calls of `tick` for now. Otherwise every tick is needed, since `tick` measures time by
+        counting its calls.
         """
         return not self.is_enabled or self._clock.seconds() < self._due_at
 
@@ -572,7 +585,8 @@ class Deployments:
 
     def _settle_mismatch(self, facts: Facts) -> None:
         """
-        If this server's replay gave other results than before its restart, warn unless a peer had the right state.
+        Resolve a mismatch between this server's replay and its original results: clear the mismatch if a peer with a
+        verified state has repaired it, and otherwise warn the operator. Do nothing while that is still undecided.
         """
         verifier = self.verifier
         if verifier.mismatch is None:
@@ -617,9 +631,10 @@ def _has_history(raft: Raft) -> bool:
 
 def _is_old_cluster(raft: Raft) -> bool:
     """
-    Return whether the cluster began before txraft tracked a plugin's code: it has commands, but no entry about code.
+    Return whether the cluster was created before txraft tracked plugin code: it has commands, but no entry about code.
 
-    A newer cluster logs such an entry first. Only unapplied entries are searched, so call this only if none is applied.
+    A newer cluster logs such an entry before its first command. Only unapplied entries are searched, so call this only
+    if no such entry has been applied.
     """
     if not (raft.is_restored and _has_history(raft)):
         return False

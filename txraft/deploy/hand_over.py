@@ -77,15 +77,17 @@ _deployment_log = Logger("txraft.node.deployments.deployments.Deployments")
 
 
 class State(Enum):
-    """How far a server's clean stop has come. See the table above. No state of a hand-over is entered twice."""
+    """The stage of a server's clean stop. See the table in the module docstring. A hand-over enters no state twice."""
 
     RUNNING = auto()
     WAITING_FOR_PEERS = auto()
-    """The server finds out whether it must hand over, which depends on which of its peers are stopping, too."""
+    """The server determines whether it must hand its state over, which depends on which peers are also stopping."""
     COMPARING = auto()
     """All servers hash their states at a check. A standby with an equal digest is confirmed."""
     PREPARING_COPY = auto()
-    """A copy is preferred, unless a standby is already confirmed or something prevents the final snapshot."""
+    """
+    The server is about to send its final snapshot, unless a standby is already confirmed or no snapshot can be taken.
+    """
     APPLYING = auto()
     """The server applies its remaining entries. From now on, it also refuses the commands that peers forward."""
     SAVING = auto()
@@ -103,31 +105,31 @@ FINAL = State.LEAVING, State.ORDINARY_STOP
 # -- the transitions
 
 HAND_OVER_S = 15.0
-"""The timeout for a comparison, for applying the remaining entries, and for a transfer that doesn't advance."""
+"""The timeout for comparing states, for applying the remaining entries, and for a stalled snapshot transfer."""
 
 OFFER_S = 1.0
 """How long the transfer of the final snapshot may take to start."""
 
 SLOW_LINK_S = 5.0
-"""If no voter has that snapshot after this time, a comparison may be quicker after all."""
+"""If no voter has received the final snapshot after this long, the server also compares states, which may be faster."""
 
 LONGEST_WAIT_S = 75.0
-"""A server waits for no peer beyond this time after SIGTERM. The shipped manifests allow 90 s for the whole stop."""
+"""A stopping server stops waiting for peers this long after SIGTERM. The shipped manifests allow 90 s for the stop."""
 
 
 class Observed(NamedTuple):
     """
-    What a stopping server observes in one tick.
+    The inputs of `next_state`, which a stopping server collects in each tick.
 
-    :ivar may_leave: there is a successor, or none is needed.
-    :ivar must_hand_over: this server leads, and no other voter with the active code stays.
-    :ivar prefers_copy: a copy should be tried before a comparison.
+    :ivar may_leave: a successor has this server's state, or no successor is needed.
+    :ivar must_hand_over: this server is the leader, and no other voter with the active code will keep running.
+    :ivar prefers_copy: sending a snapshot should be tried before comparing digests.
     :ivar may_snapshot: no obstacle prevents the final snapshot.
     :ivar is_idle: all entries that this server has accepted are applied.
     :ivar is_saved: whether the final snapshot was written successfully; None until that is known.
-    :ivar progress_at: when a voter last came closer to having this server's state; minus infinity if none has. A
-        transfer that is too slow to end within `LONGEST_WAIT_S` counts as stalled since its start.
-    :ivar may_outrun_copy: no voter has the final snapshot yet, and a check would fit into `HAND_OVER_S`.
+    :ivar progress_at: when a voter last made progress in receiving or restoring the snapshot; minus infinity if none
+        has. A transfer that is too slow to finish within `LONGEST_WAIT_S` counts as stalled since its start.
+    :ivar may_outrun_copy: no voter has the final snapshot yet, and a check would take at most `HAND_OVER_S`.
     """
 
     may_leave: bool = False
@@ -141,7 +143,7 @@ class Observed(NamedTuple):
 
 
 def next_state(state: State, entered_at: Mapping[State, float], seen: Observed, now: float) -> State:
-    """Return the state that follows `state`, or `state` itself. `entered_at` has the start of each state so far."""
+    """Return the hand-over's next state, or `state` to stay. `entered_at` maps each state so far to its start time."""
     signalled_at = entered_at[State.WAITING_FOR_PEERS]
     has_compared = State.COMPARING in entered_at
     copy_failed = State.LEAVING if has_compared else State.COMPARING_INSTEAD
@@ -183,18 +185,21 @@ def next_state(state: State, entered_at: Mapping[State, float], seen: Observed, 
 
 
 class Duty(Enum):
-    """What a stopping server owes to its cluster before it may give up leadership."""
+    """What a stopping server must do before it may give up leadership."""
 
     NONE = auto()
     WAIT_BRIEFLY = auto()
     """Wait two heartbeats. The other servers with the active code may be stopping too, and one must hand over."""
     REGAIN_LEADERSHIP = auto()
-    """It must hand over, but doesn't lead. The standbys will transfer leadership back to it."""
+    """The server must hand over, but isn't the leader. The standbys will transfer leadership back to it."""
     HAND_OVER = auto()
 
 
 def duty_of(facts: Facts) -> Duty:
-    """Return whether this stopping server must pass its state on, as the last voter with the active code."""
+    """
+    Return what this stopping server must do before it leaves, such as pass its state on if it is the last voter with
+    the active code.
+    """
     if all(is_alike(facts, each) for each in facts.staying.values()) or not facts.is_trusted:
         return Duty.NONE
     if facts.leader_id == facts.server_id:
@@ -205,10 +210,10 @@ def duty_of(facts: Facts) -> Duty:
 
 def has_successor(facts: Facts, ready: Collection[str], changed_index: int, compared: Collection[str]) -> bool:
     """
-    Return whether a voter that is `ready` to lead is confirmed to have this server's state.
+    Return whether one of the `ready` voters, which could become the leader, is confirmed to have this server's state.
 
-    Its status may date from before `changed_index`, the last entry that has changed that state. So the voter must also
-    have a snapshot with that entry, or be among those `compared` by a digest after it.
+    A voter's status may predate `changed_index`, the last entry that changed the state. So the voter must also have a
+    snapshot that includes that entry, or be among the servers `compared` by digest after it.
     """
     confirmed = {name: each for name, each in facts.staying.items() if each.is_confirmed and name in ready}
     return any(each.served_index >= changed_index or name in compared for name, each in confirmed.items())
@@ -221,9 +226,10 @@ TakeSnapshot = Callable[[Raft], Coroutine[Any, Any, bool]]
 
 class HandOver:
     """
-    Takes a stopping server through the states. Other components read the properties, and store no copy of them.
+    Drives a stopping server through the hand-over's states (see the module docstring). Other components read its
+    properties each time, instead of caching them.
 
-    :ivar state: the current state, which is the last key of `_entered_at` from the signal on.
+    :ivar state: the current state. After SIGTERM, it is the last key of `_entered_at`.
     """
 
     def __init__(
@@ -243,13 +249,13 @@ class HandOver:
         self._has_unappended = has_unappended
         self._entered_at: dict[State, float] = {}
         self._readable_index = math.inf
-        """Queries may see entries up to this one, which the stop has recorded as the last served entry."""
+        """The last entry whose effect queries may see. The stop has recorded it as the last served entry."""
         self._is_saved: bool | None = None
         self._restoring_at = -math.inf
 
     @property
     def is_leaving(self) -> bool:
-        """Whether this server's stop has started, in any state. Peers get this in its status."""
+        """Whether this server has started to shut down. Its deployment status reports this to the peers."""
         return self.state is not State.RUNNING
 
     @property
@@ -259,7 +265,10 @@ class HandOver:
 
     @property
     def is_copying(self) -> bool:
-        """Whether the last chosen method is a copy. No periodic check starts then, since it would compete for CPU."""
+        """
+        Whether the hand-over last chose to send a snapshot, rather than to compare digests. Periodic checks are then
+        suspended, since they would compete for CPU.
+        """
         entered = self._entered_at
         return (State.PREPARING_COPY in entered or State.APPLYING in entered) and State.COMPARING_INSTEAD not in entered
 
@@ -271,7 +280,10 @@ class HandOver:
         return tracked.extras.running_class is not None and is_readable and self.state is not State.LEAVING
 
     def must_return(self, raft: Raft) -> bool:
-        """Return whether this server is about to exit, and no code can be served until it or another voter starts."""
+        """
+        Return whether this server is about to exit, and the cluster can't answer clients until this server or another
+        voter starts again, because no code has a majority.
+        """
         if self.state not in FINAL:
             return False
         facts = self._deployments.facts(raft)
@@ -279,7 +291,7 @@ class HandOver:
 
     async def run(self, take_final_snapshot: TakeSnapshot) -> None:
         """
-        Start the stop, and return in a final state, or as soon as the server isn't running. This never fails.
+        Run the hand-over until it reaches a final state, or the server is no longer running. This never fails.
 
         A second call after an `ORDINARY_STOP` starts over, since the other servers may have stopped in between.
         """
@@ -323,7 +335,8 @@ class HandOver:
                 if not seen.may_leave:
                     _log.warn(texts.NO_SUCCESSOR)
                 elif self._server.refuses_commands and isinstance(raft.role, Leader) and raft.role.may_append:
-                    # A successor on txraft 0.10 wouldn't append this check. That of a plugin must follow the switch.
+                    # A successor on txraft 0.10 wouldn't append this check. Plugins are excluded here, because their
+                    # check must come after the switch.
                     self._replicas.check_copied_state(raft.role)
                 self._deployments.evaluate(raft)
 
@@ -333,7 +346,9 @@ class HandOver:
     # -- observing
 
     def _observe(self, raft: Raft) -> Observed:
-        """Collect the inputs of `next_state`. This also sends this server's status, and requests any check."""
+        """
+        Collect the inputs of `next_state`. As side effects, send this server's status, and propose a check if needed.
+        """
         if self._tracked.sessions.comparisons.code is None:
             return Observed(may_leave=True)
         deployments = self._deployments
@@ -363,13 +378,17 @@ class HandOver:
         """
         Return whether a voter is probably up although its status has expired.
 
-        A restore can block a standby until its link drops, and all statuses expire while this server stalls.
+        Restoring a snapshot can block a standby until its connection drops, and all statuses expire while this server
+        itself is stalled.
         """
         expected = [*self._deployments.statuses.connected(), *self._voters_with_snapshot(facts)]
         return any(each not in facts.others for each in filter(facts.membership.is_voter, expected))
 
     def _seek_successor(self, raft: Raft, facts: Facts) -> bool:
-        """Return whether there is a successor, or can never be one. While comparing, this also proposes the check."""
+        """
+        Return whether to stop waiting for a successor, because one exists or none ever can. While the hand-over is
+        comparing states, this also proposes the check.
+        """
         compares = not (self.is_copying or lacks_evidence(facts.active))
         changed_index = self._tracked.changed_index
         compared = {each.server_id for each in self._replicas.digests_after(changed_index)}
@@ -379,26 +398,26 @@ class HandOver:
         if not (compares and self._replicas.check_at_once(raft)):
             return False
         if all(each.differs and each.needs_rebuild_entry for each in facts.staying.values()):
-            # Such a server accepts no snapshot once its state has differed, so waiting is useless.
+            # A txraft 0.4 server accepts no snapshot once its state has differed, so waiting is useless.
             _deployment_log.warn(texts.LAST_CONFIRMED_STATE)
             return True
         return is_found
 
     def _prefers_copy(self, facts: Facts) -> bool:
-        """Return whether to send a snapshot immediately, because a slow check would be useless or take longer."""
+        """Return whether to send a snapshot right away, because a slow comparison would be useless or take longer."""
         findings = self._tracked.sessions.comparisons.last
         if findings is None or not self._avoids_check(facts):
             return False
         all_differ = all(each.differs or name in findings.changed for name, each in facts.staying.items())
-        # A supervisor may cut a copy short, so an optional one needs a standby that can replay instead.
+        # A supervisor may kill this server during the transfer. So choose a copy just for speed only if a standby could
+        # replay the log instead.
         can_replay = any(each.has_copy for each in facts.staying.values())
         return all_differ or self._replicas.check_s > HAND_OVER_S or (self._is_cheap_to_copy() and can_replay)
 
     def _is_cheap_to_copy(self) -> bool:
         """
-        Return whether the state is mostly a typed class's attributes, and quicker to write and restore than to hash.
-
-        That is so for records, but not for stored files.
+        Return whether the state consists mostly of a typed class's attributes, and is faster to snapshot and restore
+        than to hash. That is the case for records, but not for stored files.
         """
         extras = self._tracked.extras
         database_bytes = extras.txraft_files.used_bytes if extras.txraft_files else 0
@@ -406,7 +425,10 @@ class HandOver:
         return is_attributes and 2 * self._snapshots.taker.cost_s < self._replicas.check_s
 
     def _avoids_check(self, facts: Facts) -> bool:
-        """Return whether a check is slow, and isn't needed to decide which of several differing states is right."""
+        """
+        Return whether to avoid comparing digests: the comparison is slow, and isn't needed to decide which of several
+        differing states is correct.
+        """
         findings = self._tracked.sessions.comparisons.last
         has_alarm = findings is not None and findings.has_difference
         return self._replicas.check_s > SLOW_CHECK_S and not (has_alarm or lacks_evidence(facts.active))
@@ -415,7 +437,9 @@ class HandOver:
         return raft.applied_index == raft.log.last_index and not self._has_unappended()
 
     def _transfers(self, facts: Facts) -> dict[str, Reached]:
-        """During a copy, return how far each voter has received this server's snapshot."""
+        """
+        Return each voter's progress in receiving this server's snapshot; empty unless the hand-over is sending it.
+        """
         reached = self._replicas.quarantine.sender.reached if self.is_copying else {}
         return {name: each for name, each in reached.items() if facts.membership.is_voter(name)}
 
@@ -424,7 +448,7 @@ class HandOver:
 
     def _progress_at(self, facts: Facts) -> float:
         if self.answers_queries and any(each.is_restoring for each in facts.staying.values()):
-            # A restore counts as progress, because only this server can answer queries until it has ended.
+            # A voter's restore counts as progress, because only this server can answer queries until it has finished.
             self._restoring_at = self._server.clock.seconds()
         signalled_at = self._entered_at[State.WAITING_FOR_PEERS]
         period = signalled_at, signalled_at + LONGEST_WAIT_S

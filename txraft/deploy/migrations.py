@@ -1,14 +1,14 @@
 """
-Switches a cluster from an old class to a new one. `txraft.typed.versions.migration_entries` has the entries, and what
-they do.
+Migrates a cluster's state from an old typed class to a new one. `txraft.typed.versions.migration_entries` defines the
+log entries and their effects.
 
-The leader appends the first entry when all members offer the same migration, and holds commands back from then on. Each
-member migrates its state in a forked child, and reads the result in slices. So the member still handles heartbeats and
-queries, and can kill a method that never returns. The leader switches to the new class only if all members have the
-same result. Otherwise, the old class goes on.
+When all members offer the same migration, the leader appends the entry that begins it, and holds back commands from
+then on. Each member migrates its state in a forked child, and loads the result incrementally. The member thus keeps
+handling heartbeats and queries, and can kill a migration method that never returns. The leader switches to the new
+class only if all members have the same result. Otherwise, the cluster continues with the old class.
 
-Members report their progress to each other in a `MigrationStatus`. A lost or old status can only delay a switch. It
-can't cause a wrong one, since each result names the entry of the log that it belongs to.
+Members report their progress to each other in a `MigrationStatus`. A lost or outdated status can only delay the switch.
+It can't cause a wrong switch, since each result names the log entry that it belongs to.
 """
 
 from __future__ import annotations
@@ -41,14 +41,18 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 _log = Logger("txraft.node.deployments.migrations")
 
 SILENCE_S = FRESH_S
-"""Commands wait this long for a member that has failed. By then, its last status has expired."""
+"""How long a running migration, and so all commands, wait for a silent member. By then its last status has expired."""
 MAX_PAUSE_S = 60.0
-"""If a member stops during a migration, the leader tries again after 1 s. That pause doubles, up to this limit."""
+"""
+The maximum delay before the leader retries a migration that a member has left. The delay starts at 1 s and doubles.
+"""
 MAX_LAG = 1000
 """A member with more unapplied entries than this isn't ready to migrate, since commands would wait for it."""
 MAX_FORKS = 3
 REFORK_S = 5.0
-"""If a child dies within this time after the attempt began, the server forks again, up to `MAX_FORKS` in all."""
+"""
+If the migration's child dies within this time of the attempt's start, it is forked again, up to `MAX_FORKS` in all.
+"""
 
 
 class MigrationStatus(msgspec.Struct, frozen=True, omit_defaults=True):
@@ -99,10 +103,10 @@ class Migrations:
         self._begin_at = 0.0
         self._pause_s = 1.0
         self._pending: tuple[int, float] = 0, 0.0
-        """The pending entry, and when this server has applied it."""
+        """The index of the entry that began the running migration (0 if none), and when this server applied it."""
         self._logged_problem = ""
         self._appended: tuple[Leader | None, int] = None, 0
-        """The leadership that has last appended an entry of a migration, and the index of that entry."""
+        """The `Leader` role in which this server last appended a migration entry, and that entry's index."""
 
     def tick(self, raft: Raft, switching: Switching) -> None:
         """Advance a migration: run it on this server, report the progress, and as the leader begin or end it."""
@@ -143,12 +147,13 @@ class Migrations:
 
     def _compact_after_switch(self, raft: Raft, index: int) -> None:
         """
-        After a migration, take a snapshot and drop the earlier log, so that this server can do without the old class.
+        After a migration, take a snapshot and drop the earlier log, so that this server no longer needs the old class.
         """
         if index != self._switched_index:
             self._switched_index = index
             self._snapshots.compaction.keep_nothing_before(raft, index)
-        # Wait until the new code is active. Its activation needs a snapshot, too, and one is enough for both.
+        # Wait until the new code is active. Activating it also requires a snapshot, and one snapshot serves both
+        # purposes.
         is_serving = self._server.may_lead and self._server.may_answer
         if raft.log.base_index < index and is_serving and self._snapshots.timed.regular_index < index:
             self._snapshots.begin(MIGRATION)
@@ -164,7 +169,8 @@ class Migrations:
 
     def _send_status(self, raft: Raft, switching: Switching) -> None:
         status = self._sent = self._own_status(raft, switching)
-        # A server without old classes only answers, so that a cluster without any sends nothing.
+        # A server without old classes sends its status only on request, so that such a cluster has no migration
+        # traffic.
         is_asked = status.asks or status.index or any(each.asks for each in self._statuses.fresh().values())
         self._statuses.tell(status, status, None if is_asked else ())
 
@@ -194,7 +200,7 @@ class Migrations:
 
     @property
     def is_running(self) -> bool:
-        """Whether commands must wait for a migration. A leader waits as soon as it has appended a migration entry."""
+        """Whether commands must wait for a migration. On the leader, this begins when it appends a migration entry."""
         is_pending = self.switching is not None and self.switching.pending_index
         return bool(is_pending) or (self._appended[0] is not None and self._awaits_own_entry())
 
@@ -315,7 +321,7 @@ class Migrations:
             yield Reason(reason_codes.OLD_CLASS_NEEDED, sentence, grace_s=math.inf)
 
     def _why_not_begun(self, raft: Raft, switching: Switching) -> Reason:
-        # Don't report the failure while the members' code differs: a correction or a rollback is being deployed.
+        # Don't report the failure while the members' code differs, because a fix or a rollback is being deployed.
         is_changing = any(status and status.offer != switching.offer for status in self._members(raft).values())
         if switching.problem and not is_changing:
             return Reason(
@@ -355,8 +361,7 @@ def _differing(digests: dict[str, str]) -> str:
 
 class _Work:
     """
-    Migrates a copy of the state in a child process, and loads the result in slices, so that the server stays
-    responsive.
+    Migrates a copy of the state in a child process, and loads the result incrementally to keep the server responsive.
 
     :ivar result: the hash of the migrated state, and an error message if it failed. Both are empty until the end.
     """
@@ -377,7 +382,7 @@ class _Work:
         self._child.cancel()
 
     def release(self) -> None:
-        """Cancel the migration, and free its memory in steps. Doing that at once could outlast an election timeout."""
+        """Cancel the migration, and free its memory incrementally, since one step could outlast an election timeout."""
         self.cancel()
         self._take(self._attempt.release())
 

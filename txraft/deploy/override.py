@@ -1,4 +1,8 @@
-"""Tracks what may let a cluster go on with an unverified state. `rules.recovery.override_reason` decides."""
+"""
+Tracks the conditions under which a cluster may continue with an unverified state: operator approval, or a timeout.
+
+The decision itself is made by `rules.recovery.override_reason`.
+"""
 
 from __future__ import annotations
 
@@ -10,10 +14,10 @@ from txraft.node.local_server import LocalServer
 
 class Override:
     """
-    The operator's permission to serve an unverified state (`accept_changed_code`), and the time spent waiting for a
-    server with a verified one.
+    Holds the operator's permission to serve an unverified state (`accept_changed_code`), and the time spent waiting for
+    a server with a verified state.
 
-    :ivar waited_s: how long no server has answered clients, or this server's replay has been disputed.
+    :ivar waited_s: for how long no server has answered clients, or this server's replay has been disputed.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState) -> None:
@@ -25,7 +29,7 @@ class Override:
         self._accepted_index = 0
 
     def start(self, last_index: int) -> None:
-        """Limit the operator's permission to the entries that the log has at the start."""
+        """Limit `accept_changed_code` to the entries that are already in the log at startup."""
         self._accepted_index = last_index if self._server.settings.accept_changed_code else 0
 
     @property
@@ -48,12 +52,13 @@ class Override:
         Add a tick to `waited_s` during an outage. If the cluster answers clients instead, reset `waited_s`, let the
         operator's permission expire, and return True.
         """
-        # Count the wait only with a current leader. A server that is paused or cut off can't tell whether another
-        # one serves.
+        # Count the wait only while this server is up to date with a leader. A server that is paused or partitioned
+        # can't tell whether another server is answering clients.
         if not facts.is_current:
             return False
         if (self._state.is_trusted or peer_codes.is_served(facts)) and not recovery.is_disputed(facts):
-            # New commands may come now. `accept_changed_code` was only meant for the entries before the start.
+            # New commands may arrive now, but `accept_changed_code` was meant only for the entries from before the
+            # start.
             self._accepted_index = 0
             self.waited_s = 0.0
             return True

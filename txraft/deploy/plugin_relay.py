@@ -1,15 +1,16 @@
 """
-A standby passes its plugin's calls to the leader, so that clients get the results of the active code.
+Forwards a plugin's calls from a standby to the leader, so that clients get the results of the active code.
 
-The ports of typed machines do that themselves. A plugin's service knows nothing of standby, so the node's intake
-diverts its calls to `PluginRelay`. They form one queue, and each goes through these steps:
+The ports of typed machines do that themselves. A plugin's service is unaware of standby mode, so the node's intake
+diverts its calls to `PluginRelay`. The calls form one queue, and each goes through these steps:
 
-1. It waits until a leader serves. If this server serves first, the call goes back to the intake.
-2. It travels through a tunnel, at most once. The leader submits it like a call of its own (`_Responder`).
+1. It waits until a leader is answering clients. If this server can answer first, the call returns to the intake.
+2. It is sent through a tunnel to the leader, which submits it like a local call (`_Responder`). A command is executed
+   at most once.
 3. It fires with the leader's result, once this server has applied the same entries.
 
-A server that can't serve *declines* a call, and all later ones in that tunnel. The standby sends them again, in order,
-when it has all replies of that tunnel. It never repeats a command that has no reply.
+A server that can't answer a call *declines* it, along with all later calls in that tunnel. Once the standby has all
+replies from that tunnel, it resends the declined calls in order. It never resends a command that got no reply.
 """
 
 from __future__ import annotations
@@ -40,7 +41,7 @@ from txraft.node.requests.waiters import OnlyHere, Waiter, tell
 from txraft.node.requests.watches import Watches
 
 MAX_REPLY_BYTES = 4 * FULL_BYTES
-"""How many bytes of results may wait for one standby, on either side of its tunnel."""
+"""The maximum size of the results buffered for one standby, at either end of its tunnel."""
 
 _log = Logger()
 
@@ -62,7 +63,8 @@ class _Reply(msgspec.Struct, array_like=True):
     The leader's answer to a forwarded `_Request`.
 
     :ivar index: the entry of the last command, or the last entry that the queries have seen. 0 without `results`.
-    :ivar results: each encoded result, or why it can't travel. None: the request was declined, or has an `error`.
+    :ivar results: for each item, the encoded result, or the reason why it can't be serialized. None: the request was
+        declined, or has an `error`.
     """
 
     id: int
@@ -80,7 +82,7 @@ class _Call:
     """
     A plugin's request that waits on a standby for the leader's result.
 
-    :ivar after_index: the applied index when the call was sent. Its entries come later.
+    :ivar after_index: this server's applied index when the call was sent. The call's entries have higher indexes.
     """
 
     request: _Request
@@ -130,13 +132,15 @@ class PluginRelay:
         self._tunnels.accept = lambda tunnel: _Responder(server, intake, proposals, tunnel)
         self.receive = self._tunnels.receive
         self._tunnel: Tunnel | None = None
-        # The three parts of the queue, from the oldest call to the newest.
+        # The queue has three sections, listed from the oldest calls to the newest.
         self._declined = deque[_Call]()
         self._sent = deque[_Call]()
         self._waiting = deque[_Call]()
         self._unanswered: dict[int, _Call] = {}
         self._own_results: deque[tuple[int, Sequence[object]]] = deque()
-        """The first index and the results of each run that this server has applied while calls were in the tunnel."""
+        """
+        (first index, results) for each batch of entries that this server applied while forwarded calls were pending.
+        """
         self._ids = count()
         self._warned = set[str]()
         self._bytes = 0
@@ -175,7 +179,7 @@ class PluginRelay:
         server = self._server
         if raft.is_outside or self._tunnels.is_too_old(raft.leader_id or ""):
             return False
-        # The switch doesn't wait for learners. So it may come between a learner's command and its result.
+        # The switch doesn't wait for learners, so it could happen between a learner's command and its result.
         is_learner = not raft.membership.is_voter(raft.server_id) and raft.leader_id != raft.server_id
         may_miss_switch = is_learner and not server.restrictions and self._deployments.is_rolling(raft)
         return server.refuses_clients or may_miss_switch
@@ -263,11 +267,11 @@ class PluginRelay:
         elif not self._sent and (raft.is_outside or not self._replay_index):
             self._release(raft)
         if self._replay_index and raft.leader_id == raft.server_id and not server.refuses_clients:
-            # A leader's own calls outlast its replay.
+            # On the leader, queued calls don't time out during the replay.
             return
         must_fail_now = server.phase is not Phase.RUNNING and self._tunnels.other_leader_id is None
         if self._waiting and self._deployments.hand_over.must_return(raft):
-            # The switch waits for this server to return, so these calls must not delay its stop.
+            # The switch waits for this server to restart, so these calls must not delay its shutdown.
             must_fail_now = True
         while self._waiting and (must_fail_now or self._waiting[0].deadline <= now):
             self._fail(self._pop(self._waiting), self._refusal(raft))
@@ -288,7 +292,7 @@ class PluginRelay:
                 _submit(self._intake, call.request, call.is_many, call.waiter)
             except Refusal as refusal:
                 refused.append((call.waiter.errback, refusal))
-        # Only now, since an errback may submit a call, which must not overtake the others.
+        # Run the errbacks last, because an errback may submit a new call, which must not overtake the queued ones.
         for errback, error in refused:
             tell(errback, error)
 
@@ -318,7 +322,7 @@ class PluginRelay:
         leader_id = self._reporter.refusal(raft).leader_id if self._waiting else None
         if leader_id is None or self._declined or self._server.transport.link_status(leader_id) != "connected":
             return
-        # Commands from before the diversion come first.
+        # Commands that were submitted before forwarding began must be appended first.
         if self._tunnel is None and self._clock.seconds() >= self._open_at and not self._intake.has_unappended:
             self._tunnel = self._tunnels.open(leader_id)
             self._tunnel.on_message = self._on_reply
@@ -353,7 +357,10 @@ class PluginRelay:
             self._arm()
 
     def _finish_sent(self, raft: Raft, now: float) -> None:
-        """Give the callers of forwarded calls their results or errors, in order, as far as those are known."""
+        """
+        Complete the oldest forwarded calls whose result or error is known, in order. Set declined calls aside to
+        resend.
+        """
         sent = self._sent
         own = self._own_results
         while sent:
@@ -369,7 +376,7 @@ class PluginRelay:
                 break
             self._pop(sent)
             if not call.is_read and not all(each.is_read for each in self._declined):
-                # This command may have run, so it is too late to repeat earlier ones.
+                # This command may have been executed, so resending the earlier, declined commands would reorder them.
                 while self._declined:
                     self._fail(self._pop(self._declined), self._refusal(raft))
             if reply is not None and is_due:
@@ -408,7 +415,7 @@ class PluginRelay:
         state = self._state
         items = call.request.items
         results = [*map(self._decoded, reply.results or ())]
-        # With the active code, an unconfirmed state is the outcome of a wrong replay.
+        # If this server runs the active code and its state is still unconfirmed, its replay was wrong.
         is_fit = (state.has_inactive_code or state.is_trusted) and not self._server.restrictions
         has_own = is_fit and state.failure is None and raft.is_restored and reply.index <= raft.applied_index
         for number, result in enumerate(results):
@@ -422,7 +429,7 @@ class PluginRelay:
                 if not isinstance(own, Exception):
                     self._warn(result)
                     if len(items) > 1 and not isinstance(call.waiter, Separate):
-                        # All answers of `read_many` come from one state.
+                        # All answers of one `read_many` must come from the same state.
                         return [answer_of(self._query, item) for item in items]
         return results
 
@@ -437,7 +444,7 @@ class PluginRelay:
         """
         Return this server's result for the command at `index`, as a substitute for the leader's.
 
-        :raises CannotTravel: a snapshot has skipped this entry.
+        :raises CannotTravel: this server never applied that entry, because it restored a snapshot that includes it.
         """
         for first_index, results in self._own_results:
             if 0 <= index - first_index < len(results):
@@ -476,8 +483,8 @@ def _submit(intake: Intake, request: _Request, is_many: bool, waiter: Waiter) ->
 @attrs.define(eq=False)
 class _Responder:
     """
-    Executes the calls that one standby forwards. If this server stops leading, they are handled like any call that is
-    made on a follower.
+    On the leader, executes the calls that one standby forwards. If this server loses leadership, they are handled like
+    any call that is made on a follower.
     """
 
     server: LocalServer
@@ -509,7 +516,9 @@ class _Responder:
 
 @attrs.define(eq=False)
 class _Answer:
-    """Sends a forwarded call's results to the standby. It encodes them at once, before a command can change them."""
+    """
+    Sends a forwarded call's results to the standby. It encodes them immediately, before a command can mutate them.
+    """
 
     responder: _Responder
     id: int

@@ -1,15 +1,15 @@
 """
-Lets an operator take back a start in the wrong environment, although `max_replay_time` causes frequent snapshots.
+Delays timed snapshots after a restart, so that an operator can still undo a start in the wrong environment.
 
-A command that reads the environment may have another effect in a replay. Until a snapshot keeps that state, a start in
-the right environment repairs it. So a server with the user's code starts on *probation*, and takes no timed snapshot
-until one of these events:
+A command that reads the environment may have a different effect in a replay. Until a snapshot persists the resulting
+state, a restart in the right environment repairs it, but `max_replay_time` causes frequent snapshots. So a server that
+runs the user's code starts on *probation*, and takes no timed snapshot until one of these happens:
 
 - A digest from before the restart has verified its whole replay. Equal results aren't enough, since a command may store
   a wrong price and still return the same id.
-- A new check has agreed with a server that isn't on probation.
-- It has been a standby, and its code has become active. That takes a regular snapshot anyway.
-- `RESTART_DELAY_S` have passed since it began to serve.
+- In a new check, its digest has matched that of a server that isn't on probation.
+- It has been a standby, and its code has become active. That causes a regular snapshot anyway.
+- `RESTART_DELAY_S` have passed since it began to answer clients.
 """
 
 from __future__ import annotations
@@ -30,7 +30,8 @@ class Probation:
     """
     Delays the timed snapshots of `max_replay_time` after a restart, since they would make a wrong replay permanent.
 
-    :ivar is_on: whether the delay lasts, since nothing has verified the replay yet. Then call `tick`.
+    :ivar is_on: whether timed snapshots are still delayed, because nothing has verified the replay yet. Call `tick`
+        while this is true.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, verifier: ReplayVerifier, peers: PeerStatuses) -> None:
@@ -44,7 +45,7 @@ class Probation:
         """The term and the index of the log's last entry at the start."""
         self._was_standby = False
         self._evidence_index = 0
-        """Up to this entry, the server had digests or checksums at its start."""
+        """The last entry covered by the digests or result checksums that the server had at startup."""
         self._agreeing: Collection[str] = ()
 
     def start(self, raft: Raft) -> None:
@@ -65,7 +66,8 @@ class Probation:
         has_differed = not state.is_trusted or verifier.has_differed
         if has_differed or verifier.is_verifying or raft.term <= self._last_entry[0]:
             return
-        # An earlier election may have followed a wrong start, whose digests and checksums prove nothing.
+        # If there was an earlier election, it may have followed a start in the wrong environment, whose digests and
+        # checksums prove nothing.
         first_term, _ = self._first_command(raft)
         if first_term < (raft.log.term(raft.applied_index - 1) or 0):
             return
@@ -103,7 +105,9 @@ class Probation:
             self.is_on = False
 
     def _has_replayed(self, raft: Raft) -> bool:
-        """Return whether this server has applied commands from before its start, or from an earlier leader."""
+        """
+        Return whether the log after the restored snapshot has commands from before this start, or from an earlier term.
+        """
         term, index = self._first_command(raft)
         return term < raft.term or (term, index) <= self._last_entry
 
@@ -115,6 +119,7 @@ class Probation:
 
     def _is_verified_peer(self, peer: DeploymentStatus) -> bool:
         if peer.is_on_probation is None:
-            # An earlier release counts if it has been running since before this server stopped.
+            # A peer on an earlier txraft release reports no probation. It counts as verified if it has been running
+            # since before this server stopped.
             return 0 < peer.unproven[1] <= self._evidence_index
         return not peer.is_on_probation

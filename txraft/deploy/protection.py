@@ -123,12 +123,12 @@ class Protection(Extension):
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
         if is_trusted and not is_check and not self.deployments.is_busy:
             return False
-        # The new leader's first entry is the last chance to compare tentative entries with the peers' evidence.
+        # The new leader's first entry is the last chance to verify tentative entries against the peers' checksums.
         ends_replay = self.verifier.is_starting and run.term == raft.term
         if is_check or ends_replay or self.deployments.has_trust_changed:
             self.deployments.evaluate(raft)
             return self.holds_state()
-        # An evaluation takes longer than most commands.
+        # An evaluation takes longer than most commands, so do it once per slice of entries.
         self.needs_after_slice = True
         return False
 
@@ -145,7 +145,7 @@ class Protection(Extension):
         return self.deployments.is_idle and not (self.holds_state() or self.migrations.is_running)
 
     def holds_state(self) -> bool:
-        # Testing the hand-over's state first saves calls for each request.
+        # This runs for each request. Testing the hand-over's state first saves some function calls.
         deployments = self.deployments
         return self.replicas.holds_state or (deployments.hand_over.state is not _RUNNING and deployments.holds_state)
 
@@ -176,7 +176,7 @@ class Protection(Extension):
         return {
             rows.REBUILDING: lambda _: self.replicas.quarantine.rebuild_index,
             rows.UNCONFIRMED: lambda _: state.unconfirmed_index,
-            # A replay that is being verified is refused anyway, and needn't search the rest of its log each time.
+            # While a replay is being verified, snapshots are refused anyway, so skip the search of the remaining log.
             rows.AWAITS_OTHER_CODE: lambda raft: not self.verifier.is_verifying and awaits_other_code(raft, state),
             rows.OTHER_FORMAT: lambda raft: not deployments.may_write_snapshot(raft),
             rows.BEFORE_SKIPPED: lambda raft: raft.applied_index < self.timed_start.skipped_index,
@@ -237,14 +237,14 @@ class Protection(Extension):
     def codes(self, raft: Raft) -> Mapping[str, MemberCode]:
         return self.reporter.codes(raft)
 
-    # -- a stop
+    # -- shutdown
 
     def before_leaving(self) -> Deferred[None]:
         self.replicas.timed.stop()
         return Deferred.fromCoroutine(self.deployments.hand_over.run(self.stopping.take_final_snapshot))
 
     def end(self, stopped: Stopped) -> None:
-        # The children must end even if an earlier step raises.
+        # Kill the child processes even if an earlier step raises.
         with ExitStack() as afterwards:
             afterwards.callback(self.deployments.replays.stop)
             afterwards.callback(self.migrations.stop)

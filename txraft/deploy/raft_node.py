@@ -21,7 +21,7 @@ from txraft.user_code.fingerprint import Code, code_of
 
 
 class DeploymentInspector(Inspector):
-    """Adds the facts about deployments to the view of a server that monitoring and operators have."""
+    """Extends `Inspector`, the view of a server for monitoring and operators, with information about deployments."""
 
     @property
     def _protection(self) -> Protection:
@@ -29,7 +29,8 @@ class DeploymentInspector(Inspector):
 
     def is_fit_for_clients(self) -> bool:
         """Return whether a load balancer may send clients here, once this server has caught up."""
-        # On standby, each write after a check leaves the state unconfirmed again. Clients go to the leader anyway.
+        # On a standby, each write after a check makes the state unconfirmed again. That doesn't matter here, since its
+        # clients get their results from the leader.
         return self._server.may_lead or (self._protection.reporter.is_proven and not self._server.restrictions)
 
     @property
@@ -83,8 +84,9 @@ class RaftNode(Node):
         self.rollout = made.reporter
         self.timed_start = made.timed_start
         self.replays = deployments.replays
-        self.kept_code: ISourceArchive | None = None  # Set it before the start.
-        self.keyed_code: Code | None = None  # Likewise: a plugin's code, with the hashes of this server's keys.
+        self.kept_code: ISourceArchive | None = None  # Set this before the node starts.
+        # A plugin's code, including the hashes of this server's keys. Set this before the node starts, too.
+        self.keyed_code: Code | None = None
         self.belonging: ClusterIdentity | None = None
         return made
 
@@ -92,7 +94,7 @@ class RaftNode(Node):
         super()._wire()
         state = self._state
         if state.extras.running_class is None and not isinstance(self.machine, MachineExtras):
-            # Imported only now, since txraft's own machines need none of its modules.
+            # Imported lazily, since txraft's own state machines don't need the relay's modules.
             from txraft.deploy.plugin_relay import PluginRelay
 
             self._diversion = self._protection.relay = PluginRelay(
@@ -108,7 +110,7 @@ class RaftNode(Node):
         if (relay := self._protection.relay) is not None and self._server.refuses_clients:
             relay.enter_standby(refusal)
             return
-        # First, since a client leaves at any refusal, and then can't know what became of its commands.
+        # Refuse the waiting commands first. A client disconnects at any refusal, and then wouldn't learn their outcome.
         self.admission.refuse_all(refusal)
         self.end_reads(refusal)
 
@@ -119,7 +121,7 @@ class RaftNode(Node):
         """At shutdown, wait for the results of calls that a deployment has delayed, before the plugin's ports close."""
         if (relay := self._protection.relay) is None or not relay.is_busy or self.tunnels.other_leader_id is None:
             return None
-        # The relay answers in order.
+        # The relay answers in order, so this empty read completes after all earlier calls.
         return self._within_timeout(self.read_many(()))
 
     def startService(self) -> None:

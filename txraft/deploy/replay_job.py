@@ -1,9 +1,9 @@
 """
-Replays entries with old code, which is the job of a child process. This module has no I/O.
+The work of a child process that replays log entries with old code. This module does no I/O.
 
-A restarted server may lack the code that its log needs. So a fresh interpreter imports that code from an archive,
-applies the entries, and makes a snapshot. `txraft.deploy.replays` decides when, and `txraft.deploy.source_archive` has
-the files and the processes.
+A restarted server may no longer have the code that its log needs. So a fresh interpreter imports that code from an
+archive, applies the entries, and makes a snapshot. `txraft.deploy.replays` decides when this happens, and
+`txraft.deploy.source_archive` manages the files and the processes.
 """
 
 from __future__ import annotations
@@ -75,7 +75,7 @@ class OtherExceptions(WrongVersion):
 
 
 class OtherResults(WrongVersion):
-    """In a replay, a call has returned another result than the first time. The exceptions were the same."""
+    """In a replay, a call has returned a different result than the first time. The exceptions were the same."""
 
 
 class FailedAtEntry(ChildFailed):
@@ -98,7 +98,7 @@ class ISourceArchive(Interface):
     """
 
     def has(code: Activate) -> bool:
-        """Return whether an archive has this code. It is called in each tick, so it must not touch the disk."""
+        """Return whether an archive contains this code. This is called in each tick, so it must not access the disk."""
 
     def keep_only(codes: Collection[Activate]) -> None:
         """Delete, in the background, all source archives except those of `codes` and of the running code."""
@@ -147,7 +147,7 @@ def first_state(
     :param alive: called after each piece, to show that the child doesn't hang.
     """
     state = TrackedState(machine, code=code_of(type(machine)))
-    # The server has chosen the archive by its dependencies.
+    # Ignore differences in dependencies, since the server has already selected the archive by them.
     state.ignored = [Unconfirmed.FILES, *[Unconfirmed.LIBRARIES] * request.ignores_libraries]
     if request.is_substitute:
         state.ignored = [*Unconfirmed]
@@ -173,7 +173,7 @@ def _cut(runs: Iterable[EntryRun], checksums: ResultChecksums) -> Iterator[Entry
 
 def _require_checksums(state: TrackedState, request: ReplayRequest) -> None:
     found = state.checksums.compare()
-    # Up to the entry of the expected state hash, that hash decides, and the checksums don't.
+    # Up to the entry of the expected state hash, that hash takes precedence over the checksums.
     if found is None or (request.expected is not None and found.last_index <= request.expected.index):
         return
     if found.is_of_exceptions or not request.ignores_results:

@@ -1,17 +1,18 @@
 """
-Repairs an unconfirmed state by replaying the log with the source archive. `replay_job` has what the child does.
+Repairs an unconfirmed state by replaying the log with the source archive. `replay_job` has the child process's side.
 
-A child process begins at the newest snapshot, and applies the entries for which one code was active. It writes a
-snapshot, which counts as confirmed, and the server restores that. If the log has entries of several codes, one child
-runs after the other.
+A child process starts from the newest snapshot, and applies the entries for which one version of the code was active.
+It writes a snapshot, which counts as confirmed, and the server restores that snapshot. If the log spans several
+versions of the code, one child runs for each, in order.
 
-The old code may crash or hang at an entry, such as the one that has stopped all servers. The next child then ends
-before that entry, so all earlier results are confirmed. The rest needs an `OverrideReason`, because a child's timeout
-or lack of memory doesn't prove that no server has applied the entry.
+The old code may crash or hang at an entry, such as the entry that stopped all servers. The next child then stops before
+that entry, so that all earlier results are confirmed. Continuing with the remaining entries requires an
+`OverrideReason`, because a child that times out or runs out of memory doesn't prove that no server has applied the
+entry.
 
-A child compares its replay with the last digest and the result checksums. If it fails, and no voter can do better, the
-next child may get a `Tolerance`. For code without digests, `control_run` comes first. It may show that the
-server's own replay can stay.
+A child verifies its replay against the last digest and the result checksums. If the verification fails, and no other
+voter can do better, the next child may run with a `Tolerance`. For code without digests, `control_run` runs first, and
+may show that the server can keep the state from its own replay.
 """
 
 from __future__ import annotations
@@ -80,7 +81,9 @@ class Replays:
         digester: Digester,
         warn: Callable[[str], None],
     ) -> None:
-        """`warn` gets the cause for the operator if a replay has succeeded only under relaxed rules (`Tolerance`)."""
+        """
+        `warn` is called with a message for the operator if a replay succeeds only under relaxed rules (`Tolerance`).
+        """
         self.archive: ISourceArchive | None = None
         self.problem = ""
         self.fatal_index = 0
@@ -91,20 +94,23 @@ class Replays:
         self._digester = digester
         self._controlled: ControlResult | None = None
         self._controlled_at = 0, 0
-        """The `TrackedState.position` at which the control run has ended."""
+        """The server's `TrackedState.position` at the start of the control run, which replays up to that point."""
         self._server = server
         self._state = state
         self._store = store
         self._snapshots = snapshots
         self._child: Deferred[Any] | None = None
         self._tolerance = Tolerance.NONE
-        """What the next child may accept."""
+        """Which differences the next replay may accept."""
         self._stop_index = 0
-        """The entry at which a child has crashed or hung. A child that begins before it also ends before it."""
+        """
+        The entry at which a child crashed or hung; 0 if none. A later replay that starts before it also stops before
+        it.
+        """
         self._probe: Deferred[Any] = succeed(None)
-        """The last probe. Cancelling one that has ended does nothing."""
+        """The last test import of a source archive. Cancelling it after it has finished does nothing."""
         self._probed: tuple[Activate | None, str | None] = None, None
-        """The code of the last probe, and why it has failed. None while it runs."""
+        """The code of the last test import, and its error message: empty on success, and None while it is running."""
         self._pruned: object = None
 
     @property
@@ -137,7 +143,9 @@ class Replays:
         return self._probed[1] if active is not None and active == self._probed[0] else None
 
     def lacks_libraries_of(self, code: Activate) -> bool:
-        """Return whether a library on this host is known to have another version than the entry `code` records."""
+        """
+        Return whether a library on this host is known to differ in version or build from what the entry `code` records.
+        """
         installed = self._state.code_id
         pairs = (code.libraries or {}, installed.libraries or {}), (code.builds or {}, installed.builds)
         return any(name in old and name in own for old, own in pairs for name in differing_names(old, own))
@@ -158,7 +166,9 @@ class Replays:
             self._prune(raft, self.archive, active)
 
     def forget(self) -> None:
-        """Cancel the running replay and forget earlier failures, since the right state comes in another way."""
+        """
+        Cancel the running replay and forget earlier failures, since the correct state is being obtained another way.
+        """
         if self._child is not None:
             self._child.cancel()
         self.problem = ""
@@ -316,7 +326,7 @@ class Replays:
         """
         state = self._state
         if (code := self._codes_from(first_index)[0]).has_source(id_of(state.code, code)):
-            # This server's own code was active, so the entries at which timers fired aren't known.
+            # This server's own code was active here, so it hasn't tracked at which entries timers changed the state.
             return first_index
         unconfirmed_index = max(first_index, state.unconfirmed_index)
         runs = raft.log.runs(first_index, unconfirmed_index)
@@ -359,7 +369,8 @@ class Replays:
 
     def _record_failing_entry(self, index: int, request: ReplayRequest) -> None:
         if index <= request.proven_index:
-            # A server has applied the entry before. So the child differs, and its earlier results may differ, too.
+            # A server has applied this entry successfully before. So the child behaves differently, and its earlier
+            # results can't be trusted either.
             return
         if self._state.unconfirmed_index < index:
             self.problem = ""
@@ -386,7 +397,7 @@ def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
 
 
 def _lacks_old_content(code: Activate) -> bool:
-    """Return whether a file was overwritten after this code had read it, so that its archive has other content."""
+    """Return whether a data file was overwritten after this code read it, so that the archive has the wrong content."""
     return any(each.startswith(OVERWRITTEN) for each in (code.dependencies or {}).values())
 
 

@@ -1,4 +1,4 @@
-"""Tells operators how a deployment goes: in the status, the health and the log. `texts` has the sentences."""
+"""Reports a deployment's progress to operators, in the status, the health and the log. The messages are in `texts`."""
 
 from __future__ import annotations
 
@@ -24,13 +24,15 @@ from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.sessions.active_code import Activate, uncounted
 
 STATUS_WAIT_S = 2.0
-"""How long a change of the members waits for a new member to show its keys."""
+"""How long a membership change waits for a new member to report its plugin's configuration keys."""
 
 _log = Logger("txraft.node.deployments.reporter.Reporter")
 
 
 class Reporter:
-    """Tells operators how a code deployment goes on this server, in its status, health and log, without repeats."""
+    """
+    Reports the progress of a code deployment on this server in its status, health and log, logging each message once.
+    """
 
     def __init__(self, server: LocalServer, state: TrackedState, deployments: Deployments) -> None:
         self._server = server
@@ -43,11 +45,16 @@ class Reporter:
         self._warned = set[str]()
         self._announced: Activate | None = None
         self._told: tuple[str, float, bool] = "", 0.0, False
-        """The code of the last reason for not serving, the time when it began, and whether it was logged."""
+        """
+        The last reason for not answering clients: its code, when it first applied, and whether it has been logged.
+        """
         self._last_active: Activate | None = None
-        """The active entry when this server was last up to date."""
+        """The `Activate` entry that was in effect when this server was last up to date."""
         self._minority_keys: list[str] | None = None
-        """`peer_codes.keys_without_majority`, from a switch until a majority has the keys; else None."""
+        """
+        The result of `peer_codes.keys_without_majority`, from a switch until a majority has the active values; else
+        None.
+        """
 
     def refusal(self, raft: Raft) -> Quarantined:
         """
@@ -126,7 +133,7 @@ class Reporter:
         while (raft := self._server.live) is not None:
             facts = self._deployments.facts(raft)
             if facts.knows_members or self._clock.seconds() >= deadline:
-                # The entry that records these keys may be yet to come.
+                # The entry that records these keys may not have been appended yet, so compute what it will contain.
                 keys = sorted({*uncounted(recording.keys_to_record(facts)[0])} - {*before.uncounted_keys})
                 return [texts.uncounted_keys(keys)] if keys else []
             await deferLater(self._clock, self._server.settings.tick_s)
@@ -136,7 +143,7 @@ class Reporter:
         """
         Return how many voters may fail without an outage during this deployment, and the voters that answer clients.
 
-        :param fault_tolerance: how many may fail as far as Raft is concerned.
+        :param fault_tolerance: the number of failures that Raft alone would tolerate.
         """
         raft = self._server.live
         if raft is None or self._table.code is None:
@@ -219,8 +226,8 @@ class Reporter:
         """
         Detect that the cluster has switched to plugin settings (keys) that no majority has, to warn of a possible typo.
 
-        Each server must remember that it saw the switch. The present `facts` can't show it, since in the middle of any
-        rollout, too, most servers have other settings than the active ones.
+        Each server must remember that it saw the switch. The current `facts` alone can't show it, since most servers
+        also differ from the active settings in the middle of a normal rollout.
         """
         if not facts.is_current:
             return
@@ -259,7 +266,8 @@ class Reporter:
             raise WrongVersion(reason.sentence[0].lower() + reason.sentence[1:].rstrip("."))
         if reason.code != self._told[0]:
             self._told = reason.code, now, False
-        # Wait before logging an error. When all servers start, the one with the newest snapshot may come last.
+        # Wait before logging an error, because when all servers start, the one with the newest snapshot may come up
+        # last.
         wait_s = USUAL_WAIT_S if reason.is_out and reason.code != reason_codes.CODE_DIFFERS else 0.0
         if not self._told[2] and now >= self._told[1] + wait_s:
             self._told = reason.code, now, True

@@ -1,15 +1,15 @@
 """
-Encodes a plugin's results with their exact types, so that a standby can give its clients the leader's.
+Serializes a plugin's results with their exact types, so that a standby can return the leader's results to its clients.
 
 `pickle` would let the sender call any function. This decoder only looks up classes that are already imported, creates
 instances without their constructors, and fills in the attributes. So it imports nothing, and runs none of the user's
 code. An object that occurs twice arrives as two copies.
 
-A release may move a class to another module. So if a class is missing, and exactly one of the receiver's own modules
-defines a class of that name, the decoder takes that one.
+A release may move a class to a different module. So if a class is missing, and exactly one of the receiver's user
+modules defines a class of that name, the decoder uses that class.
 
-The format is MessagePack. None, booleans, numbers, texts and bytes stand for themselves. Any other value is an array
-that begins with its kind. A class is written as `module:name`.
+The format is MessagePack. None, booleans, numbers, strings and bytes are encoded as they are. Any other value is an
+array whose first item is its kind. A class is written as `module:name`.
 
     ["object", class, content, attributes]    content: what its built-in base holds, such as the items of a tuple
     ["constant", class, name]                 an instance that callers compare by identity, such as a sentinel
@@ -47,8 +47,8 @@ MAX_BYTES = 16 << 20
 MAX_DEPTH = 64
 MAX_OBJECTS = 20_000
 """
-The limits of one result. The leader sends no heartbeat while it encodes, so that must take less than an election
-timeout. A collection that has only numbers, texts and bytes is quick, and counts as one object.
+The limits on one result. The leader sends no heartbeats while it is encoding, so encoding must take less than an
+election timeout. A collection of only numbers, strings and bytes is fast to encode, and counts as one object.
 """
 
 _MAX_EQUAL_HASHES = 256
@@ -62,7 +62,7 @@ _TIME = ("hour", "minute", "second", "microsecond", "tzinfo", "fold")
 
 
 class CannotTravel(ValueError):
-    """A result can't be sent to another server, or can't be rebuilt there. The message has none of its data."""
+    """A result can't be serialized for another server, or deserialized there. The message contains none of its data."""
 
 
 def encode_result(result: object) -> bytes:
@@ -126,7 +126,7 @@ def _new_dict(base: Any, kind: type, items: list[Any]) -> Any:
 
 
 def _new_zone(base: Any, kind: type, items: list[Any]) -> Any:
-    # For any other zone, `ZoneInfo` would import the package tzdata.
+    # For a zone that the system doesn't have, `ZoneInfo` would import the tzdata package.
     if not any(os.path.isfile(os.path.join(path, items[0])) for path in zoneinfo.TZPATH):
         raise CannotTravel("the system lacks its time zone")
     return base(items[0])
@@ -170,17 +170,22 @@ _BASES: dict[type, tuple[Callable[[Any], Collection[Any]], Callable[[Any, type, 
     timezone: (lambda value: value.__getinitargs__(), _from_arguments),
     zoneinfo.ZoneInfo: (lambda value: [value.key], _new_zone),
 }
-"""For each built-in type: how to get a value's content, and how to make the value or a subclass from that."""
+"""
+Maps each supported built-in type to two functions: one extracts a value's content, and the other rebuilds an instance
+of the type, or of a subclass, from that content.
+"""
 
 _OF_NUMBERS = {float, complex, range, date, time, datetime, timedelta}
-"""Types that take only plain values, since their constructors would call a user's methods, such as `__index__`."""
+"""Types whose constructors may be given only plain values, because they would call user methods such as `__index__`."""
 
 
 # -- classes
 
 
 def _find(name: str) -> Any:
-    """Return what `module:name` stands for, or None. A module's `__getattr__` isn't asked, since it may import."""
+    """
+    Resolve `module:name` among the imported modules, or return None. This bypasses `__getattr__`, which may import.
+    """
     module, _, path = name.partition(":")
     return reduce(lambda owner, part: getattr_static(owner, part, None), path.split("."), sys.modules.get(module))
 
@@ -189,7 +194,7 @@ def _present_name(name: str, code: Code | None) -> str:
     """
     Return the local `module:name` of a class that the sender has named, since a release may have moved the class.
 
-    :raises CannotTravel: several classes fit.
+    :raises CannotTravel: several classes match.
     """
     if code is None or issubclass(type(_find(name)), type):
         return name
@@ -199,7 +204,7 @@ def _present_name(name: str, code: Code | None) -> str:
     found = {
         id(kind): f"{module}:{title}"
         for module in sorted(modules)
-        # A module may merely import the class, from another one of these or from a library.
+        # A module may merely import the class, from another user module or from a library.
         if issubclass(type(kind := _find(f"{module}:{title}")), type) and kind.__module__ in modules
     }
     if len(found) > 1:
@@ -208,7 +213,9 @@ def _present_name(name: str, code: Code | None) -> str:
 
 
 def _is_native(kind: type) -> bool:
-    """Return whether a class is written in C. It may then have a state that its attributes don't show."""
+    """
+    Return whether a class is implemented in C. Its instances may then have state that their attributes don't show.
+    """
     is_immutable = kind.__flags__ & (1 << 8)
     return bool(is_immutable) or isinstance(vars(kind).get("__new__"), BuiltinFunctionType)
 
@@ -270,7 +277,7 @@ class _Class:
         module = self.kind.__module__
         if getattr_static(kind, "__del__", None) is not None:
             return f"{self.name} has the method __del__"
-        # `Record` gets around a struct's last step of construction with a subclass.
+        # `Record` bypasses a struct's `__post_init__` by creating a subclass, which would run `__init_subclass__`.
         if self.is_struct and post_init_of(kind) and not isinstance(kind.__init_subclass__, BuiltinFunctionType):
             return f"{self.name} has the method __init_subclass__"
         is_record = self.base in _BASES and (kind is self.base or module in _RECORD_MODULES or not is_stdlib(module))
@@ -319,7 +326,8 @@ class _Class:
         if (slot := self.slots.get(name)) is None:
             if self.kind.__dictoffset__:
                 object.__getattribute__(made, "__dict__")[name] = value
-        # An `OSError` reads None for a missing file name, but would print one that was set to None.
+        # Leave a native slot unset instead of storing None. For example, an `OSError` returns None for an unset file
+        # name, but prints a file name that was explicitly set to None.
         elif value is not None or not _is_native(slot.__objclass__):
             slot.__set__(made, value)
 
@@ -355,7 +363,7 @@ class _Codec:
         """Encode `plain` in one fast call, if MessagePack supports all of its `items` natively. Else return None."""
         if not {*map(type, items)} <= _PLAIN:
             return None
-        # Check the size first, since a short list can hold the same long text many times.
+        # Check the size first, since a short list can contain the same long string many times.
         self._bytes += len(items) + sum(map(length_hint, items))
         _require_size(self._bytes)
         try:
@@ -392,7 +400,7 @@ class _Codec:
         return ["object", of.name, items, {name: self.encode(item, depth + 1) for name, item in attributes.items()}]
 
     def _encode_each(self, content: Collection[object], depth: int) -> list[object]:
-        # Beside other objects, plain values take time, too.
+        # In a collection that mixes them with objects, plain values are encoded one by one too, so limit their number.
         if len(content) > 2 * MAX_OBJECTS:
             raise CannotTravel(f"it has more than {MAX_OBJECTS:,} objects")
         return [self.encode(item, depth) for item in content]
@@ -441,7 +449,7 @@ class _Codec:
             return content
         key_count = len(content) if base in (set, frozenset) else len(content) // 2 if issubclass(base, dict) else 0
         items = [self.decode(item, depth, is_key or number < key_count) for number, item in enumerate(content)]
-        # Keys with equal hashes take quadratic time.
+        # Inserting keys with colliding hashes takes quadratic time.
         if key_count > _MAX_EQUAL_HASHES and max(Counter(map(hash, items[:key_count])).values()) > _MAX_EQUAL_HASHES:
             raise CannotTravel("too many of its keys have the same hash")
         return items

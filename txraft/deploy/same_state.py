@@ -1,8 +1,9 @@
 """
-Recognizes a state that a harmless edit has left as it was, by the bytes of its snapshot.
+Detects that changed code has computed the same state as the old code, by comparing the bytes of their snapshots.
 
-Replacing a plugin's state has risks of its own: `restore` may expect a new machine, and a child lacks what the service
-sets up. So a server keeps its state if the old code's is the same. Other bytes prove nothing, and it is then replaced.
+Replacing a plugin's state has its own risks: `restore` may expect a new machine, and a child process doesn't have what
+the service sets up. So a server keeps its state if the old code produces an identical snapshot. Different bytes prove
+nothing, but the state is then replaced.
 """
 
 from __future__ import annotations
@@ -56,7 +57,8 @@ async def comparer(state: TrackedState, snapshot: Snapshot, forker: IForker | No
     """
     machine = state.machine
     position = state.position
-    # A digest would have confirmed an equal state, and a prepared restore begins with a new one.
+    # Skip the comparison. With digests, an equal state would already be confirmed, and a prepared restore builds a new
+    # state anyway.
     if IComparedMachine.providedBy(machine) or IPreparedRestore.providedBy(machine):
         return None
     if state.unconfirmed in (Unconfirmed.NONE, Unconfirmed.SKIPPED) or state.changed_index > snapshot.meta.last_index:

@@ -1,4 +1,4 @@
-"""What a server with inactive code tracks: whether its state is right, and which snapshot it needs."""
+"""The bookkeeping of a standby: whether its state matches the active code's, and which snapshot it needs."""
 
 from __future__ import annotations
 
@@ -33,9 +33,12 @@ class StandbyComparison:
         self._has_digests = replicas.digester.machine is not None
         self._override = override
         self._equal_s = 0.0
-        """How long this server has had other data files, yet the same state. Minus infinity once it has differed."""
+        """
+        For how long this server has had different data files but the same state. Minus infinity once its state has
+        differed.
+        """
         self._is_new = False
-        """Whether this server has started empty, and has yet to get the cluster's state."""
+        """Whether this server started with an empty log, and its state hasn't yet passed a comparison."""
 
     def start(self, last_index: int) -> None:
         """Record whether this server is a new member, given the end of its log at the start."""
@@ -100,14 +103,15 @@ class StandbyComparison:
         elif facts.is_current and peer_codes.is_served(facts) and self._equal_s < recording.HOST_FILES_S:
             self._equal_s += self._server.settings.tick_s
             if self._equal_s >= recording.HOST_FILES_S:
-                # The last check may be old, so ask for another one.
+                # The last comparison may be outdated, so require a new one.
                 self.was_compared = False
                 self._own.forget_confirmation()
 
 
 class SnapshotRequests:
     """
-    Tracks which snapshot this server needs from the leader, since its state may be wrong or its code may write none.
+    Tracks which snapshot this server needs from the leader, because its state may be wrong or its inactive code isn't
+    allowed to write snapshots.
 
     :ivar wanted_index: the entry that the leader's snapshot must include; 0 if this server needs no snapshot.
     """
@@ -117,7 +121,7 @@ class SnapshotRequests:
         self._state = state
         self._snapshots = snapshots
         self._asked_index = 0
-        """The entry that a snapshot must include for an operator's request."""
+        """The entry that a snapshot must include to satisfy an operator's request."""
 
     @property
     def lacks_snapshot(self) -> bool:
@@ -127,7 +131,9 @@ class SnapshotRequests:
         return self._state.has_inactive_plugin and self._snapshots.is_due
 
     def wants(self, offer: Snapshot) -> bool:
-        """Return whether to accept the leader's snapshot: this server has asked for it, as its code may write none."""
+        """
+        Return whether to accept the leader's snapshot, because this server asked for it instead of writing its own.
+        """
         return self._state.has_inactive_plugin and 0 < self.wanted_index <= offer.meta.last_index
 
     def ask(self, index: int) -> None:
@@ -140,5 +146,5 @@ class SnapshotRequests:
         if not switch.takes_snapshot(facts, request):
             self.wanted_index = 0
         elif self.wanted_index <= (kept_index := max(state.origin, self._snapshots.newest_index)):
-            # Keep the index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
+            # Keep this index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
             self.wanted_index = max(state.changed_index, state.unconfirmed_index, self._asked_index, kept_index + 1)

@@ -1,4 +1,4 @@
-"""Sends this server's `DeploymentStatus` to the other members, and keeps theirs."""
+"""Sends this server's `DeploymentStatus` to the other members, and stores the statuses received from them."""
 
 from __future__ import annotations
 

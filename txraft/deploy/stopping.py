@@ -1,8 +1,9 @@
 """
-Saves the state at a clean stop of a server with a user's state machine, so that changed code has nothing to replay.
+Saves the state when a server with a user's state machine stops cleanly, so that changed code has nothing to replay.
 
-After its last answer to a client, the server records how far it has served, applies the entries that it has, and takes
-a snapshot. If these steps fail or are cut short, the stop counts as a crash. `hand_over` has the steps before that.
+After its last answer to a client, the server records the last entry that it has served, applies its remaining entries,
+and takes a snapshot. If these steps fail or are interrupted, the stop counts as a crash. `hand_over` implements the
+steps before these.
 """
 
 from __future__ import annotations
@@ -25,7 +26,10 @@ _log = Logger("txraft.node.deployments.stopping")
 
 
 class Stopping:
-    """Prepares a clean stop, so that the server can restart with changed code. No step fails; errors are logged."""
+    """
+    Saves the state at a clean stop, so that the server can restart with changed code. Errors are logged, not raised,
+    except by `take_final_snapshot`.
+    """
 
     def __init__(
         self,
@@ -68,7 +72,8 @@ class Stopping:
         self._deployments.hand_over.skip()
         await self.record_served()
         if len(raft.membership.members) > 1:
-            # If all servers stop at once, a heartbeat must still tell each of them what is committed.
+            # Wait two heartbeats, so that every server still learns the commit index if all of them stop at the same
+            # time.
             await self._until(lambda: False, 2 * settings.heartbeat_rate / 1000)
         last_index = raft.log.last_index
         await self._until(
@@ -82,9 +87,12 @@ class Stopping:
                 _log.error("stopping without a snapshot, so the next start replays the log: {why}", why=error)
 
     async def take_final_snapshot(self, raft: Raft) -> bool:
-        """Have the present state in a regular snapshot, and return whether it is. Fails like `SnapshotKeeper.take`."""
+        """
+        Ensure that a regular snapshot contains the current state, and return whether one does. Fails like
+        `SnapshotKeeper.take`.
+        """
         await self.record_served()
-        # Try twice: the first call may join a snapshot that had begun earlier, and lacks the last entries.
+        # Try twice, because the first call may join a snapshot that is already in progress and misses the last entries.
         for _ in range(2):
             changed_index = self._state.changed_index
             if self._snapshots.first_of(CLEAN_STOP.obstacles_to_begin, raft):
@@ -98,9 +106,10 @@ class Stopping:
 
     async def _promote_timed_snapshot(self, raft: Raft) -> None:
         """
-        Make a timed snapshot a regular one if no command follows it, so that `backup --before` can begin at this stop.
+        Turn the newest timed snapshot into a regular one if no command follows it, so that `backup --before` can start
+        from this stop.
 
-        Writing the state again would take longer, and would keep the effect of a faulty `restore`.
+        Writing the state again would take longer, and would persist the effect of a faulty `restore`.
         """
         if raft.log.first_command_after(raft.applied_index) is None:
             await self._snapshots.timed.promote_marked()

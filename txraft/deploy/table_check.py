@@ -1,8 +1,8 @@
 """
-Stops a server whose class declares other SQL tables than the database has.
+Stops a server whose class declares different SQL tables than the database has.
 
-The start can't check that, since the log may have an operator's script that changes the tables. So the server first
-catches up.
+This can't be checked at startup, since the log may contain an operator's script that changes the tables. So the server
+catches up first.
 """
 
 from __future__ import annotations
@@ -16,12 +16,15 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import WrongVersion
 
 LEADERLESS_S = 5.0
-"""How long to wait for a leader that may have a script. The other servers may have stopped for the same class."""
+"""
+How long to wait for a leader, whose log may contain a script that changes the tables. The wait is limited because the
+other servers may have stopped for the same reason.
+"""
 
 
 class TableCheck:
     """
-    Stops this server with `WrongVersion` if its class declares another SQL schema than the replicated database has.
+    Stops this server with `WrongVersion` if its class declares a different SQL schema than the replicated database.
     """
 
     def __init__(self, state: TrackedState) -> None:
@@ -37,7 +40,8 @@ class TableCheck:
         """
         if not (self._extras.table_refusal and facts.is_current and _has_caught_up(raft)):
             return
-        # New code may turn old commands into other rows, on which an SQL script fails. So wait for a confirmed state.
+        # New code may produce different rows from old commands, and an SQL script may fail on those. So wait for a
+        # confirmed state.
         is_unsure = self._state.unconfirmed and self._extras.has_failed_script
         if not is_unsure or next_step(facts) is not Step.NOTHING:
             raise WrongVersion(self._extras.table_refusal)
@@ -60,5 +64,5 @@ class TableCheck:
 
 
 def _has_caught_up(raft: Raft) -> bool:
-    """Return whether this server has applied all that its leader has committed."""
+    """Return whether this server has applied all entries that its leader has committed."""
     return not isinstance(raft.role, Follower) or 0 < raft.role.leader_commit <= raft.applied_index

@@ -1,4 +1,4 @@
-"""What a server tells operators about changed code. `txraft.deploy.rules` has the rules."""
+"""The messages for operators about deployments and changed code. The decisions are made in `txraft.deploy.rules`."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ from txraft.user_code.fingerprint import Code
 from txraft.user_code.redaction import redacted
 
 USUAL_ROLLOUT_S = 600.0
-"""A cluster that runs different code for longer than this isn't "Healthy"."""
+"""If the servers run different code for longer than this, the cluster is no longer reported as "Healthy"."""
 
 _MAX_NAMES = 5
 _PAGE = "See docs/deploy-reference.md."
@@ -30,7 +30,7 @@ FOR_CLIENTS = {
     reason_codes.CODE_DIFFERS: "the changed code has failed, and no server has the active code",
     reason_codes.NO_COMMON_CODE: "no majority of the servers has the same code",
 }
-"""Why nobody serves, by the code of the reason."""
+"""Maps a health reason code to the explanation that clients get for why no server is answering."""
 
 STANDBY_AS_LEADER = (
     "it is on standby: its code differs from the active code, and `raftctl why` on that server says in what. Undo the "
@@ -67,7 +67,7 @@ MINORITY_CODE = (
 )
 
 CAUSES = {Unconfirmed.LIBRARIES: OTHER_LIBRARIES, Unconfirmed.FILES: OTHER_FILES}
-"""Causes for `changed_past`, by why the state was unconfirmed."""
+"""Maps the reason why a state was unconfirmed to the `cause` sentence for `changed_past`."""
 
 
 class Found(NamedTuple):
@@ -130,7 +130,9 @@ def failed(facts: Facts, changed: str, error: MachineError) -> Reason:
 
 
 def _outage(facts: Facts, found: Found) -> Reason | None:
-    """Return why no server can answer clients until an operator acts; None if the cluster will soon recover alone."""
+    """
+    Return why no server can answer clients until an operator acts; None if the cluster will soon recover by itself.
+    """
     if own_code.lacks_evidence(facts.active):
         return None
     if peer_codes.lacks_majority(facts):
@@ -145,8 +147,9 @@ def _outage(facts: Facts, found: Found) -> Reason | None:
 
 
 def changes(own: Code | None, active: Activate) -> str:
-    """Return the modules and libraries in which `own` differs from the active code, in parentheses; else empty."""
-    # If the source has changed, only its unchanged modules can tell whether the entry has the hashes of an alias.
+    """Return a text such as " (in shop.bank)" that lists where `own` differs from the active code; empty if nowhere."""
+    # If the source has changed, only its unchanged modules show whether the entry uses the hashes of `Code.alias`. So
+    # choose the form with the fewest differences.
     forms = own.forms if own else ()
     fitting = [form for form in forms if form.fingerprint == active.fingerprint] or forms
     names = min((_changed_names(form, active) for form in fitting), key=len, default=[])
@@ -162,13 +165,13 @@ def _changed_names(own: Code, active: Activate) -> list[str]:
         names += _other_libraries(own.libraries, active.libraries)
     files = differing_names(active.dependencies, code.dependencies)
     if code.fingerprint != active.fingerprint and not active.is_of_0_6:
-        # The source salts the hashes of data files, so those of different sources can't be compared.
+        # The hashes of data files are salted with the source, so they aren't comparable between different fingerprints.
         shared = code.dependencies.keys() & (active.dependencies or {})
         files = [name for name in files if name.endswith(".py") or name not in shared]
     keys = active.differing_keys(code)
     if code.fingerprint != active.fingerprint:
         keys = [name for name in keys if name not in (code.keys or {}).keys() & (active.keys or {})]
-    # Such a key may be unchanged in raft.conf, and new in `service_keys`.
+    # Such a key may be unchanged in raft.conf, but newly listed in `service_keys`.
     keys = [name if name in (code.keys or {}) else f"{name} that `build` no longer gets" for name in keys]
     return [*names, *files, *_as_keys(keys), *_other_builds(own, active)]
 
@@ -331,7 +334,7 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     cause = f"The libraries have changed{found.changes}, so install the old ones. " if found.changes else ""
     start = "Start"
     if found.removable_snapshot and not cause:
-        # A snapshot doesn't keep the order of a set, but a replay from the previous snapshot may repeat it.
+        # A snapshot doesn't preserve the order of a set, but a replay from the previous snapshot may reproduce it.
         cause = f"If nothing has changed, move the timed snapshot {found.removable_snapshot} away, and restart. "
         start = "If it refuses again, put that file back. Then, or if something has changed, start"
     return (

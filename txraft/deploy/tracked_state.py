@@ -1,4 +1,4 @@
-"""Tracks which code has computed a server's state. `txraft.deploy.rules` decides what follows from that."""
+"""Tracks which code has computed a server's state. `txraft.deploy.rules` decides the consequences."""
 
 from __future__ import annotations
 
@@ -71,7 +71,9 @@ class TrackedState(State):
         """How `code` differs from the active code."""
         self._compared: tuple[Code | None, Activate | None] = None, None
         self._since_equal = UnconfirmedRange()
-        """The entries that would be unconfirmed if an equal digest sufficed, although it ignores the order of dicts."""
+        """
+        The entries that would still be unconfirmed if the regular digest, which ignores dict order, were sufficient.
+        """
         self.has_inactive_code = False
         self.is_trusted = True
         self.extras.defer_table_check()
@@ -117,14 +119,14 @@ class TrackedState(State):
 
     @property
     def has_new_versions(self) -> bool:
-        """Whether the user's class, or a component in it, declares another `version` here than the cluster uses."""
+        """Whether the user's class, or one of its parts, declares a different `version` here than the cluster uses."""
         own = self.extras.class_versions
         return bool(own) and self.extras.versions() not in ({}, own)
 
     def lacks_versions_of(self, code: Activate | None) -> bool:
         """
-        Return whether the state has yet to be raised to the `version` that both the log entry `code` and this server's
-        class declare.
+        Return whether the state still has to be upgraded to the `version` that both the log entry `code` and this
+        server's class declare.
         """
         return code is not None and code.versions == self.extras.class_versions and self.has_new_versions
 
@@ -139,9 +141,9 @@ class TrackedState(State):
     @property
     def keeps_writes(self) -> bool:
         """
-        Whether writes to newly added attributes wait in a buffer, to take effect with the class's new `version`.
+        Whether writes to newly added attributes are being buffered, to take effect with the class's new `version`.
 
-        A snapshot would lose these writes, so none may be taken meanwhile.
+        A snapshot would lose these writes, so none may be taken while this is true.
         """
         active = self._comparisons.code
         return active is not None and active.keeps_writes and self.lacks_versions_of(active)
@@ -201,7 +203,7 @@ class TrackedState(State):
     def mark_equal(self, index: int) -> None:
         """Record that the state at entry `index` is `==` to a trusted peer's. The order of dicts may still differ."""
         if self._since_equal.cause is Unconfirmed.SKIPPED:
-            # Even if the digests are equal, the sessions lack the results of the skipped commands.
+            # Even if the digests are equal, the sessions are missing the results of the skipped commands.
             return
         self._since_equal = UnconfirmedRange()
         self.other_state = None
@@ -243,10 +245,10 @@ class TrackedState(State):
         Peers may have made the same mistake; see `dispute`.
         """
         if self.dispute is None and found.is_of_state and self.changed_index and self._comparisons.code is not None:
-            # The entries after the last call need no evidence.
+            # Limit the range to the last call, since later entries need no verification.
             self.dispute = found._replace(last_index=min(found.last_index, self.changed_index))
 
-    # -- what `State` calls
+    # -- hooks that `State` calls
 
     def restored(self, snapshot: Snapshot) -> None:
         super().restored(snapshot)
@@ -289,7 +291,8 @@ class TrackedState(State):
         if (active := self._comparisons.code) is not before and active is not None:
             self._on_activation(at.index, active)
         elif active is not before:
-            # Without active code, each server's state counts, and nothing would repair one that lacks commands.
+            # Protection was turned off, so every server's state is trusted from now on. A state that has skipped
+            # commands would never be repaired, so raise its failure.
             self.activations = []
             self.confirm(at.index)
             if self.failure is not None:
@@ -299,8 +302,8 @@ class TrackedState(State):
 
     def _on_activation(self, index: int, code: Activate) -> None:
         """
-        Decide anew whether the state can be trusted, now that entry `index` has made `code` the cluster's code. That
-        can be retroactive, so entries that were already applied may turn out right or wrong.
+        Re-evaluate whether the state can be trusted, now that entry `index` has made `code` the active code. An
+        activation can be retroactive, so entries that were already applied may turn out to be correct or wrong.
         """
         is_first = not self.activations
         if not is_first and self.extras.txraft_files is not None:

@@ -1,14 +1,15 @@
 """
-Stores and shares result checksums, so that a wrong replay is noticed. `txraft.deploy.checksums` compares them.
+Stores and shares result checksums, so that a wrong replay is detected. `txraft.deploy.checksums` compares them.
 
 A confirmed server stores its checksums before it answers a client, so they survive `kill -9`. During a rollout, it also
-sends them first, because a standby would have to replay those calls without this server.
+sends them to its peers first, because if this server crashed, a standby would have to replay those calls without it.
 
-A restarted server keeps its old checksums until its replay has passed them. An unconfirmed server passes on the newest
-ones that it knows, so that all servers verify their replays against the same.
+A restarted server keeps its old checksums until its replay has passed them. An unconfirmed server forwards the newest
+checksums that it knows, so that all servers verify their replays against the same ones.
 
-After a crash of all servers, a follower may apply the last calls for the first time. These entries are *tentative*: the
-server stores no checksums for them until the leader takes commands again, since a peer's may yet prove them wrong.
+After all servers have crashed, a follower may apply the last calls for the first time. These entries are *tentative*:
+the server stores no checksums for them until the leader accepts commands again, since a peer's checksums may still
+prove them wrong.
 """
 
 from __future__ import annotations
@@ -31,7 +32,7 @@ from txraft.node.report_kinds import ReportKind
 
 OWN = 0
 RECEIVED = 1
-"""The slots of a `ChecksumStore`."""
+"""The slots of a `ChecksumStore`: one for this server's checksums, and one for those received from a peer."""
 
 _KIND = NoticeKind(ReportKind.CHECKSUMS, repeat_s=1.0, decode=decode)
 _NO_END = 2**63
@@ -56,9 +57,10 @@ class ReplayVerifier:
     :ivar store: keeps the checksums on disk; set it before `start`. None: they are kept only in memory.
     :ivar is_enabled: whether the machine has result checksums and known source. Only then call `applied`.
     :ivar is_rolling: whether a rollout is under way. New checksums are then sent to the peers, too.
-    :ivar is_starting: whether the current leader has yet to take a command or a check, as far as this process has seen.
+    :ivar is_starting: whether this process hasn't yet seen the current leader append a command or a check.
     :ivar mismatch: how the last replay differed; None if it didn't, or once that is repaired or reported.
-    :ivar has_differed: whether this server's own replay has ever differed. Unlike `mismatch`, this outlasts a repair.
+    :ivar has_differed: whether this server's own replay has ever differed. Unlike `mismatch`, this stays set after a
+        repair.
     :ivar disputed: the checksums from before a replay that differed, for the peers to compare with their own. None if
         they cover no command since the replicas' states were last found equal.
     :ivar unproven: the range (after, last) of entries that this server caught up on without checksums to verify them.
@@ -123,7 +125,7 @@ class ReplayVerifier:
 
     @property
     def is_verifying(self) -> bool:
-        """Whether this server's replay has yet to reach the last digest or checksums from before its restart."""
+        """Whether this server's replay hasn't yet reached the last digest or checksums from before its restart."""
         return bool(self._checksums.stops or self._state.unchecked_index)
 
     @property
@@ -131,7 +133,7 @@ class ReplayVerifier:
         """
         The first entry that this server has applied since its restart without a checksum to verify it; 0 if none.
 
-        Until the leader takes commands again, a peer's checksums may yet prove such *tentative* entries wrong.
+        Until the leader accepts commands again, a peer's checksums may still prove such *tentative* entries wrong.
         """
         return self.unproven[0] + 1 if self.is_starting and self._state.changed_index > self.unproven[0] else 0
 
@@ -198,7 +200,9 @@ class ReplayVerifier:
             self.disputed = self._own
 
     def record_child_mismatch(self, found: Mismatch) -> None:
-        """Remember that a replay in a child process gave other results than the first time, for a later warning."""
+        """
+        Remember, for a later warning, that a replay in a child process gave different results than the first time.
+        """
         self.mismatch = self.mismatch or found
         self._state.mark_disputed(found)
 
@@ -234,7 +238,7 @@ class ReplayVerifier:
         state = self._state
         found = self._checksums.compare()
         is_worse = found is not None and found.is_of_state and state.dispute is None
-        # Other code is expected to have other outcomes.
+        # Changed code is expected to produce different outcomes, so reject only the active code's replay.
         if found is not None and (state.is_equal or (is_worse and state.unconfirmed is Unconfirmed.DIGEST)):
             self._reject(found)
         if not self._checksums.stops:
@@ -300,7 +304,8 @@ class ReplayVerifier:
         if not self._notices.receive(sender, payload):
             return False
         record = self._notices.fresh().get(sender)
-        # In a dispute, a peer's newer checksums may come from the same mistake, and would reject the right replay.
+        # Ignore a peer's newer checksums during a dispute. They may stem from the same mistake, and would reject a
+        # correct replay.
         if record is not None and not self._state.dispute and all(each.index < record.index for each in self._known()):
             self._received = record
             if self.store is not None:

@@ -1,4 +1,6 @@
-"""Decides up to which entry a server's state may get into a timed snapshot. See `node.snapshots.replay_limit`."""
+"""
+Decides up to which entry a server's state is verified enough for a timed snapshot. See `node.snapshots.replay_limit`.
+"""
 
 from __future__ import annotations
 
@@ -10,7 +12,10 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 
 LEAD_SHARE = 0.1
-"""A snapshot begins in this last share of the pause between two checks. An earlier one would only age as it waits."""
+"""
+A timed snapshot starts only in this final fraction of the interval between two checks. An earlier snapshot would just
+become outdated while it waits for the next check to verify it.
+"""
 
 
 class Vouching:
@@ -36,7 +41,7 @@ class Vouching:
         own = self._replicas.own.report
         if findings is None or own is None or own.problem:
             return
-        # The log may have a report from before a restart, so compare with the digest of this process.
+        # The log may contain a report from before a restart, so compare with the digest that this process computed.
         current = findings.current
         agreeing = current.like(own)
         if raft.server_id not in agreeing or raft.server_id in findings.alarms:

@@ -1,8 +1,8 @@
 """
-Puts checks and reports into the log. `txraft.sessions.comparisons` has these entries.
+Proposes the log entries that compare replicas: checks and reports. `txraft.sessions.comparisons` defines them.
 
-The leader appends a check soon after the state has changed, as far as the cost of a digest allows. Each member then
-proposes its report. A protected machine without digests gets the checks of `timed_checks` instead.
+The leader appends a check soon after the state has changed, subject to the CPU budget for digests. Each member then
+proposes a report with its digest. A protected machine without digests gets the checks of `timed_checks` instead.
 """
 
 from __future__ import annotations
@@ -35,13 +35,13 @@ POLL_S = 0.1
 """The interval at which a server checks whether a report, a check or a rebuild is due."""
 
 DELAY_S = 2.0
-"""A check comes this long after the first change of the state, if its cost allows that."""
+"""The delay from the first change of the state to the next check, unless the CPU budget requires a longer one."""
 
 RETRY_S = 1.0
-"""How long a server waits before it repeats an entry that was refused."""
+"""How long a server waits before it proposes an entry again after a failed proposal."""
 
 HURRIED_S = 0.5
-"""The shortest pause between two checks while an unconfirmed server waits for a check."""
+"""The minimum interval between two checks while a server is waiting for a check to confirm its state."""
 
 _REBUILT_FIRST = "a deployment could spread the differing state of {servers}, so the majority's state replaces it now"
 
@@ -53,7 +53,7 @@ class Checks:
     Schedules the comparisons of replicas, and proposes their entries one at a time: the leader's *check*, which makes
     all members hash their states, and this server's *report* of its hash.
 
-    :ivar stale_since: since when a new check is needed, in seconds of the clock; None if none is.
+    :ivar stale_since: the clock time since which a new check has been needed; None if none is needed.
     """
 
     def __init__(
@@ -85,7 +85,7 @@ class Checks:
         self._has_checked_at_once = False
         self._reported = 0, 0
         """The index of the check that this process has last reported on, and `State.origin` at that time."""
-        # In seconds of the clock.
+        # These two are clock times in seconds.
         self._propose_at = 0.0
         self._hurried_until = 0.0
 
@@ -104,13 +104,13 @@ class Checks:
         known = current.reports.get(raft.server_id)
         own = self._own.report
         if own is not None and not own.problem and 0 < self._state.unequal_index <= own.index:
-            # An entry after the check has shown that this code wasn't the active one.
+            # An entry after the check has shown that the hashed state was computed by inactive code.
             own = None
         if own is not None and not own.problem and self._own.uses_sums and current.is_scan:
-            # Sums have confirmed this state, but must not raise or clear an alarm.
+            # This digest used running sums. It may confirm this server's state, but must not raise or clear an alarm.
             own = None
-        # After a restore, ask for a new check. The restored state was never compared, whatever this server has reported
-        # before.
+        # After a restore, ask for a new check. The restored state has never been compared, regardless of what this
+        # server reported earlier.
         if own is None and (known is None or self._reported != (current.at.index, self._state.origin)):
             own = self._own.new_report(current.at.index, problem="it has missed that entry", asks_again=True)
         if own is None or (known is not None and known.says_same(own) and not own.asks_again):
@@ -126,9 +126,12 @@ class Checks:
             self.propose_quietly(self._own.new_report(index, problem="it has a newer snapshot", asks_again=True))
 
     def awaited(self, raft: Raft, findings: Findings) -> list[str]:
-        """Return the running members that have yet to report the hash of their state for the last comparison."""
+        """
+        Return the running members that haven't yet reported their state hash for the last check; empty after a timeout.
+        """
         own = self._own
-        # Not every peer says that it is still hashing: earlier releases and built-in machines don't.
+        # Extend the timeout by the cost of hashing, because earlier releases and built-in machines don't announce that
+        # they are still hashing.
         patience_s = REPORT_TIMEOUT_S + 2 * max(own.digest_s, findings.current.cost_ms / 1000, self.cost_s(findings))
         if own.digesting is None and self._clock.seconds() >= own.hashed_at + patience_s:
             return []
@@ -163,7 +166,11 @@ class Checks:
         return pause_s is not None and now >= self._own.checked_at + pause_s
 
     def _is_scan_due(self, raft: Raft, findings: Findings | None, now: float) -> bool:
-        """Return whether to read all rows of a `Database`. That stays due until a scan follows the last change."""
+        """
+        Return whether the next check should read all rows of a `Database`, instead of using its running sums.
+
+        Such a scan remains pending until one has run after the last change of the state.
+        """
         if findings is not None and not findings.current.is_scan:
             is_urgent, is_owed = self._scans.is_urgent(findings), now >= self._own.checked_at + DELAY_S
         else:
@@ -174,16 +181,17 @@ class Checks:
 
     def _may_check(self, leader: Leader, findings: Findings | None, now: float) -> bool:
         raft = leader.raft
-        # With active code, check even a cluster of one server. Its digests confirm its replay if it restarts with
-        # changed code after a crash.
+        # If the log names active code, run checks even in a single-server cluster. The digests can confirm the server's
+        # replay if it restarts with changed code after a crash.
         if not self._server.may_append_own_entries or (self._table.code is None and self.why_not(raft, findings)):
             return False
         if not self.may_propose(raft):
             return False
-        # Only the last check takes reports. Without this wait, a slow server would never be compared.
+        # Only the last check accepts reports. Without this wait, a slow server would never be compared.
         awaited = {*self.awaited(raft, findings)} if findings else set()
         if self._server.settings.max_replay_time and now >= self._hurried_until:
-            # A server that replays is compared afterwards. The others' snapshots must not wait that long.
+            # Don't wait for a server that is replaying, because that would delay the other servers' timed snapshots. It
+            # is compared afterwards.
             awaited -= {name for name, peer in leader.progress.items() if peer.readiness == Readiness.REPLAYING}
         return not awaited
 
@@ -214,7 +222,10 @@ class Checks:
         self._hurried_until = self._clock.seconds() + POLL_S
 
     def at_once(self, raft: Raft, findings: Findings | None) -> bool:
-        """As the leader, put a hash of the state into the log for peers to compare. Repeat until it returns True."""
+        """
+        As the leader, start a check immediately. Call this repeatedly until it returns True, which means that the log
+        has this server's report on its current state.
+        """
         if self._is_proposing:
             return False
         if self._has_checked_at_once and findings is not None and findings.current.at.index > self._state.changed_index:
@@ -235,7 +246,9 @@ class Checks:
         return max(self.cost_s(findings), self._timed.disk_s) * 100 / percent if percent else None
 
     def cost_s(self, findings: Findings | None) -> float:
-        """Return the most seconds that a server took for a digest in the last two comparisons, apart from scans."""
+        """
+        Return the longest time in seconds that any server took for a digest in the last two checks, excluding scans.
+        """
         rounds = [*filter(None, (findings.current, findings.previous))] if findings is not None else []
         if self._scans.are_on:
             return max([self._digester.cost_ms, *(each.cost_ms for each in rounds if not each.is_scan)]) / 1000
@@ -261,8 +274,8 @@ class Checks:
 
     def may_propose(self, raft: Raft) -> bool:
         """
-        Return whether this server may propose an entry about a comparison: it has caught up, and its previous proposal
-        is neither pending nor has just failed.
+        Return whether this server may propose an entry about a comparison: it has caught up, no proposal is pending,
+        and the retry delay after a failed proposal is over.
         """
         is_free = not self._is_proposing and self._clock.seconds() >= self._propose_at
         return is_free and is_up_to_date(raft)

@@ -1,6 +1,6 @@
 """
-`Replicas` is what the rest of a server sees of this package. It passes on the node's events, in the right order, and
-answers what deployments and operators ask.
+`Replicas`, the facade of this package. It dispatches the node's events to the components in the right order, and
+handles requests from deployments and operators.
 """
 
 from __future__ import annotations
@@ -79,7 +79,7 @@ class Replicas:
         self._logged: list[str] = []
         self._waiters: list[Deferred[ComparisonStatus]] = []
         self._due_at = 0.0
-        """When to poll next, in seconds of the clock."""
+        """The clock time of the next poll, in seconds."""
 
     @property
     def is_quarantined(self) -> bool:
@@ -93,7 +93,7 @@ class Replicas:
 
     @property
     def findings(self) -> Findings | None:
-        """What this cluster's comparisons have found; None before its first check."""
+        """The results of this cluster's replica comparisons; None before its first check."""
         return self._table.of(self._server.identity.cluster_id)
 
     @property
@@ -122,7 +122,7 @@ class Replicas:
         Call this before the next entry changes the state.
         """
         self.quarantine.update(raft)
-        # After a recovery, the cluster has a new id. The digests from under the old id can still confirm a replay.
+        # After a recovery, the cluster has a new id. The digests recorded under the old id can still confirm a replay.
         findings = self._table.last if self._state.unconfirmed or self._state.unchecked_index else self.findings
         if findings is not None:
             self.scans.applied(findings, is_check=findings.current.at.index >= run.first_index)
@@ -193,7 +193,7 @@ class Replicas:
         rebuilds = rebuilds_in(findings).items()
         if not any(can_take(leader, server_id, index) for server_id, index in rebuilds) or not findings.has_difference:
             return None
-        # The reports that are on their way may yet confirm this server's state.
+        # Pending reports may still confirm this server's state.
         is_decided = raft.server_id in findings.sources or not self.checks.awaited(raft, findings)
         return findings.sources if is_decided else None
 
@@ -217,18 +217,21 @@ class Replicas:
         self.quarantine.shared = wanted
 
     def check_at_once(self, raft: Raft) -> bool:
-        """As the leader, put a hash of the state into the log for peers to compare. Repeat until it returns True."""
+        """
+        As the leader, start a check immediately. Call this repeatedly until it returns True, which means that the log
+        has this server's report on its current state.
+        """
         self._poll_soon()
         return self.checks.at_once(raft, self.findings)
 
     def digests_after(self, index: int) -> list[Report]:
-        """Return the reports with a digest from the last two checks, as far as these came after entry `index`."""
+        """Return the reports that contain a digest, from those of the last two checks that came after entry `index`."""
         rounds = (findings.current, findings.previous) if (findings := self.findings) is not None else ()
         return [report for each in rounds if each and each.at.index > index for report in each.compared]
 
     @property
     def check_s(self) -> float:
-        """How long the next check will take, judging by the last ones; 0 if that is unknown."""
+        """The estimated duration of the next check in seconds, based on the last ones; 0 if unknown."""
         if self.scans.are_on:
             return max(self.own.quick_s, self.checks.cost_s(self.findings)) + self.scans.learning_s(self.findings)
         return max([self.own.digest_s, *(each.cost_ms / 1000 for each in self.digests_after(0))])
@@ -239,9 +242,11 @@ class Replicas:
 
     def check_copied_state(self, leader: Leader) -> None:
         """
-        At a switch, append a check if the state that the old code leaves has had none, since that would have been slow.
+        At a switch to new code, append a check if the old code's final state hasn't been compared because hashing is
+        slow.
 
-        Nobody waits for the reports. But `backup --before` verifies by them, and so does a server that returns late.
+        The switch doesn't wait for the reports, but `backup --before` and any server that rejoins later use them for
+        verification.
         """
         if self.digester.machine is not None and self.check_s > SLOW_CHECK_S and self._table.is_stale:
             leader.append_unreserved(EntryKind.CHECK, encode(self.checks.entry(leader.raft)))
@@ -281,7 +286,8 @@ class Replicas:
         findings, active = self.findings, self._table.code
         is_of_switch = findings and active and findings.current.at.index <= active.first_index + 1
         if findings and is_of_switch and raft.server_id in self.checks.awaited(raft, findings):
-            # A new check would end this one, and no digest would tell what the old code has left.
+            # Wait for the switch's check. A new check would supersede it, leaving no digest of the old code's final
+            # state.
             return self._wait().addCallback(lambda _: self.check())
         return self.append_check(raft, scans=True).addCallback(lambda _: self._wait())
 
@@ -370,7 +376,7 @@ class Replicas:
         stale_s = self._clock.seconds() - self.checks.stale_since if self.checks.stale_since is not None else 0.0
         is_pending = bool(self.checks.awaited(raft, findings))
         if self.scans.are_on:
-            # With running sums, the pause is short, and a check that reads the rows may outlast it.
+            # With running sums, checks are frequent, and a check that reads all rows may take longer than the interval.
             stale_s = 0.0 if is_pending else min(stale_s, self._clock.seconds() - self.own.hashed_at)
         if not why and not is_fresh and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + REPORT_TIMEOUT_S):
             why = only_asked or "the state has changed since the last check"
@@ -388,7 +394,7 @@ class Replicas:
 
     def _log_alarms(self, raft: Raft, findings: Findings) -> None:
         has_news = findings.alarms or findings.outliers(findings.current.check.members) or self._logged
-        # While reports are on their way, a majority may still come about.
+        # Wait for pending reports, since they may still produce a majority.
         if not has_news or self.checks.awaited(raft, findings):
             return
         sentences = alarm_of(self.status())

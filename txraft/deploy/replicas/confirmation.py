@@ -1,13 +1,13 @@
 """
-Confirms a state that changed code has made, by comparing its digest with that of a server whose state is confirmed (a
-*verified replica*).
+Confirms a state that changed code has computed, by comparing its digest with that of a server whose state is already
+confirmed (a *verified replica*).
 
-The unconfirmed server pauses at a check, digests its state, and looks ahead in its log for the reports on that check.
-It serves no clients anyway, so the pause delays none. A server reports only a confirmed state's digest. So each
-digest in a log can confirm another server, even years later.
+The unconfirmed server pauses at a check, hashes its state, and looks ahead in its log for the reports on that check.
+The pause delays no clients, since the server isn't answering any. Servers report only the digests of confirmed states,
+so any digest in a log can confirm another server, even years later.
 
-The regular digest compares like `==`. But a command can also see the order of a dict, for example. So during a rollout,
-reports have a second, *exact* digest, which must be equal, too.
+The regular digest compares states like `==`. But a command can observe more than that, such as the order of a dict. So
+during a rollout, reports contain a second, *exact* digest, which must also be equal.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import Check, Entry, Findings, Report, decode, differing_parts
 
 SLOW_CHECK_S = 2.0
-"""If a digest takes longer than this, servers avoid the comparisons that they can do without."""
+"""A digest that takes longer than this counts as slow. Servers then skip the comparisons that aren't essential."""
 
 
 class Result(Enum):
@@ -34,9 +34,11 @@ class Result(Enum):
     EQUAL = "equal"
     DIFFERS = "differs"
     INCOMPARABLE = "incomparable"
-    """The digests have different methods, or this server's machine has none. Or they are equal only in part."""
+    """
+    The digests use different methods, this server's machine has no digest, or the states are only partly known equal.
+    """
     FAILED = "failed"
-    """This server's digest has failed, or those of the others. The next one may work."""
+    """Computing the digest has failed on this server, or on the reference servers. The next check may succeed."""
     NO_REFERENCE = "no reference"
     """No server with a confirmed state has reported, or none with an exact digest."""
 
@@ -71,7 +73,7 @@ def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
     switch_index = math.inf
     for at, entry in unapplied(raft):
         if isinstance(entry, Activate):
-            # The reports on the last check before a switch may come after it.
+            # The reports on the last check before a switch may follow the switch in the log.
             switch_index = min(switch_index, at)
         is_last &= not isinstance(entry, Check)
         if isinstance(entry, Report) and not entry.problem:

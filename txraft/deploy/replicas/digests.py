@@ -1,8 +1,8 @@
 """
 Computes a digest of this server's state, for the comparison of replicas.
 
-A small state takes one turn of the reactor. A large one is hashed by a forked child, which sees the state as it was at
-the fork, while the server goes on.
+A small state is hashed within one reactor turn. A large state is hashed by a forked child, which sees the state as it
+was at the fork, while the server keeps running.
 """
 
 from __future__ import annotations
@@ -26,16 +26,18 @@ from txraft.node.machine.state import State, chunks_of
 from txraft.sessions.idempotency import PART
 
 INLINE_MS = 10
-"""If the last digest took longer than this, a child computes the next one."""
+"""If the last digest took longer than this, the next one is computed in a forked child instead of on the reactor."""
 
 INLINE_VALUES = 10_000
-"""A state with more values than this is left to a child, too. See `progress` in `IComparedMachine.digest`."""
+"""A state with more values than this is hashed in a forked child. See `progress` in `IComparedMachine.digest`."""
 
 INLINE_BYTES = 256 << 10
-"""A child is also used if log and snapshots have this many new bytes since the last digest: the state may be large."""
+"""
+Hash in a forked child if log and snapshots have grown by more than this since the last digest: the state may be large.
+"""
 
 MAX_PARTS = 64
-"""Parts beyond this number share one hash, so that entries and snapshots stay small."""
+"""The maximum number of separately hashed parts of the state. The rest share one hash, to keep reports small."""
 
 _MAX_NAME_CHARACTERS = 80
 
@@ -44,9 +46,9 @@ class Digest(msgspec.Struct, frozen=True):
     """
     The hashes by which replicas are compared: one for each named part of the state, with the CPU time that they took.
 
-    :ivar is_partial: whether the hashes leave out data, in new fields that the cluster's version of the class lacks.
+    :ivar is_partial: whether the hashes omit data in new fields, which the cluster's version of the class doesn't have.
     :ivar exact: a hash of what `==` ignores, such as the order of dicts; empty if it wasn't computed.
-    :ivar scanned: the SQL tables that were read although they can have running sums.
+    :ivar scanned: the SQL tables whose rows were read, although they support running sums.
     """
 
     parts: dict[str, bytes]
@@ -57,7 +59,7 @@ class Digest(msgspec.Struct, frozen=True):
 
     @property
     def quick_ms(self) -> int:
-        """What this digest would have cost if it had used a running sum for each of those tables."""
+        """What this digest would have cost if it had used running sums instead of reading the `scanned` tables."""
         return max(0, self.cost_ms - round(1000 * sum(each.cost_s for each in self.scanned.values())))
 
 
@@ -153,7 +155,8 @@ class Digester:
         """
         Hash the snapshot of a machine that has no `digest` method.
 
-        Unless `is_exact`, ignore the order of the bytes, since a set has another one in each process.
+        Unless `is_exact`, ignore the order of the bytes, since a set is serialized in a different order in each
+        process.
         """
         hashed = hashlib.blake2b()
         counts = Counter[int]()

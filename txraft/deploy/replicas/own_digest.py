@@ -1,12 +1,15 @@
 """
-This server's part in a check: it hashes its state, and confirms that state by its peers' digests.
+What this server does at a check: it hashes its state, and if necessary confirms that state against its peers' digests.
 
 A server with an unconfirmed state pauses at the check, and reports its digest only if another server's digest confirms
-it. See `txraft.deploy.replicas.confirmation`. After a restart, a server with the user's code also pauses at the last
-check for which its log has its own digest, and at a later one that only its peers have reported on. A command that
-reads the environment may give another result in a replay.
+it. See `txraft.deploy.replicas.confirmation`.
 
-When an operator checks a machine without digests, its snapshots are hashed, and raise no alarm.
+After a restart, a server that runs the user's code also verifies its replay, because a command that reads the
+environment may behave differently than before. It pauses at the last check for which the log has its own digest, and at
+a later check on which only its peers have reported.
+
+When an operator requests a check of a machine without digests, its snapshots are hashed instead, and a difference
+raises no alarm.
 """
 
 from __future__ import annotations
@@ -49,7 +52,9 @@ from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import Check, Findings, Report, Round, differing_parts
 
 REPORT_TIMEOUT_S = 30.0
-"""How long a server waits for the report of a member that is up, after the last digest that it knows of has ended."""
+"""
+How long to wait for a running member's report, counted from the last time that any server was known to be hashing.
+"""
 
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
 _MAX_PROBLEM_CHARACTERS = 300
@@ -113,17 +118,17 @@ class OwnDigest:
 
     @property
     def is_slow(self) -> bool:
-        """Whether the last digest took so long that the next one is worth avoiding."""
+        """Whether the last digest took longer than `SLOW_CHECK_S`, so that further digests should be avoided."""
         return self.digest_s > SLOW_CHECK_S
 
     @property
     def is_hashing(self) -> bool:
-        """Whether a digest is running, and has already taken long."""
+        """Whether a digest is being computed, and has already taken longer than `SLOW_CHECK_S`."""
         return self.digesting is not None and self._clock.seconds() > self.checked_at + SLOW_CHECK_S
 
     @property
     def awaits_restore(self) -> bool:
-        """Whether checks must wait, since this state is slow to hash, and a snapshot is about to replace it."""
+        """Whether to skip checks, because the state is slow to hash and a snapshot is about to replace it."""
         return (self.is_slow or self.is_hashing) and self._state.is_confirmed_by(self._snapshots.newest_index)
 
     @property
@@ -149,7 +154,8 @@ class OwnDigest:
         elif self._quarantine.rebuild_index or self.awaits_restore:
             return
         elif self.is_slow and has_differed:
-            # This state needs a snapshot. Another comparison would only pause the server, and interrupt the transfer.
+            # This state must be replaced by a snapshot. Another comparison would only pause the server, and interrupt
+            # the transfer.
             self.report = self.new_report(index, problem=_UNCONFIRMED, changed_parts=self.confirmation.parts)
         elif is_replayed or self._needs_digest(raft, findings):
             if is_replayed or self._state.unconfirmed_index:
@@ -159,9 +165,10 @@ class OwnDigest:
 
     def _must_scan(self, raft: Raft, round_: Round) -> bool:
         """
-        Return whether to read all rows of a `Database`. A server that pauses for its digest prefers the running sums.
+        Return whether this digest must read all rows of a `Database`, instead of using its running sums.
 
-        But a standby's first comparison reads them, so that a wrong sum doesn't confirm the new code.
+        A server that stops applying entries during its digest prefers the sums. But a standby's first comparison reads
+        the rows, so that a wrong sum can't confirm the new code.
         """
         if self.confirming is None or not self._scans.are_on:
             return round_.is_scan
@@ -183,7 +190,7 @@ class OwnDigest:
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
         if self._state.unconfirmed_index:
             return is_worth_a_digest(raft, findings)
-        # Skip a check if a later one is in the log. Otherwise a server that replays or catches up would digest its
+        # Skip a check if a later one is in the log. Otherwise a server that is replaying or catching up would hash its
         # state many times.
         is_over = any(isinstance(entry, Check) for _, entry in unapplied(raft))
         return not is_over and raft.server_id in findings.current.check.members
@@ -224,11 +231,12 @@ class OwnDigest:
                 exact=outcome.exact or msgspec.UNSET,
             )
         elif self.report is not None:
-            # This scan was to test sums that differ. Without its result, they count, and it isn't repeated.
+            # This scan was meant to double-check differing sums, but gave no result. Keep the report based on the sums,
+            # and don't repeat the scan.
             self.uses_sums = self._has_scanned = True
         elif not outcome.check(CancelledError):
             problem = f"{DIGEST_FAILED}{type(outcome.value).__name__}: {outcome.value}"
-            # The text may have a lone surrogate, which msgpack refuses.
+            # The text may contain a lone surrogate, which msgpack rejects.
             problem = problem[:_MAX_PROBLEM_CHARACTERS].encode(errors="replace").decode()
             # Count the time of a failed digest as its cost. A child that ran out of memory or time was expensive, too.
             cost_ms = int((self._clock.seconds() - self.checked_at) * 1000)
@@ -278,9 +286,9 @@ class OwnDigest:
 
     def drop_useless_digest(self, raft: Raft) -> None:
         """
-        End the pause for a slow comparison, if a snapshot has come meanwhile, or no peer will report a digest.
+        Abandon a slow digest and resume applying entries, if a snapshot has arrived or no peer will report a digest.
 
-        At a switch, compare a database's running sums instead of finishing its scan.
+        If a switch to new code is imminent, replace a running scan of a database with a comparison of its running sums.
         """
         findings = self._table.last
         is_scanning = self._scans.are_on and not self.uses_sums
@@ -303,8 +311,7 @@ class OwnDigest:
         begun = self.confirming
         if begun is None or own is None or findings is None or self.digesting:
             return False
-        # A leader doesn't wait. It holds commands back while it is unconfirmed, and so also the reports that it would
-        # wait for.
+        # A leader doesn't wait for reports. While unconfirmed, it holds back all proposals, including those reports.
         is_waiting = self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
         state = self._state
         verified = self._deployment.verified_replicas(raft)
@@ -313,7 +320,7 @@ class OwnDigest:
             return False
         may_be_wrong_sum = found.result is Result.DIFFERS and self.uses_sums and not self._has_scanned
         if may_be_wrong_sum and not self._deployment.is_switch_near(raft):
-            # The snapshot may have had a wrong sum, so let the rows decide.
+            # The snapshot may have contained a wrong running sum, so compare again by reading all rows.
             self._digest(raft, findings.current, scans=True)
             return False
         self.confirming = None
@@ -326,7 +333,8 @@ class OwnDigest:
         differs = found.result is Result.DIFFERS
         if differs:
             if not state.unconfirmed:
-                # Ask for a new check before a snapshot. It shows whether the others have the same wrong state.
+                # Request a new check before a snapshot. The check shows whether the other servers have the same wrong
+                # state.
                 found = attrs.evolve(found, result=Result.NO_REFERENCE)
             state.mark_unconfirmed(own.index, Unconfirmed.DIGEST)
         if not state.unconfirmed:
@@ -335,9 +343,13 @@ class OwnDigest:
         return differs or found.result is Result.EQUAL
 
     def _settle(self, raft: Raft, own: Report, found: Confirmation, is_live: bool) -> None:
-        """Record how an unconfirmed state has compared. Confirm it if it is equal, or else limit its report `own`."""
+        """
+        Record the result of comparing this server's unconfirmed state. If the state is equal, confirm it. Otherwise,
+        remove the hashes from the report `own` that must not be used to confirm other servers.
+        """
         state = self._state
-        # A replay compares at the newest check, unless a switch follows. If that was slow, it isn't worth repeating.
+        # A replay compares at the newest check, unless a switch follows. If that comparison was slow, count it as live,
+        # so that it isn't repeated.
         is_recent = self.is_slow and not any(isinstance(entry, Activate) for _, entry in unapplied(raft))
         self.confirmation = attrs.evolve(found, is_live=is_live or is_recent)
         if found.is_equal:
@@ -366,7 +378,7 @@ class OwnDigest:
         mismatch = Mismatch(False, state.origin + 1, own.index, found.parts or differing_parts(own, earlier))
         if is_replay and (differing_parts(own, earlier) if earlier else found.parts):
             self._verifier.record_own_mismatch(mismatch)
-        # Without a call since the snapshot, nothing was replayed. The machine hashes in another way.
+        # If no call was applied since the snapshot, the replay can't be at fault. The machine just hashes differently.
         if found.result is Result.DIFFERS and state.changed_index and state.other_state is None:
             state.other_state = mismatch
             if is_replay:

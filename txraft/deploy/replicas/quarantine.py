@@ -1,8 +1,8 @@
 """
-Keeps a server whose state differs away from clients, until a rebuild has replaced that state.
+Keeps clients away from a server whose state has diverged, until a rebuild has replaced that state.
 
-The replicated table of comparisons lists quarantined servers. Such a server refuses its clients and transfers the
-leadership. It still votes, and still stores entries. `rebuilding` has the steps of a rebuild.
+The replicated comparison table lists the quarantined servers. Such a server refuses its clients and transfers
+leadership, but still votes and stores entries. `rebuilding` implements the steps of a rebuild.
 """
 
 from __future__ import annotations
@@ -43,12 +43,16 @@ class Quarantine:
         self._server = server
         self._state = state
         self._table = state.sessions.comparisons
-        # No reason here, because each server reports all differences from the table of comparisons.
+        # The restriction has no health reason, because each server already reports all differences from the comparison
+        # table.
         self._restriction = Restriction(self.refusal, "the state of this server differs from the others'", reason=None)
         self.rebuilder = rebuilder
         self.sender = sender
         self._outlier_origin: int | None = None
-        """`State.origin` when this server's snapshots were last known to differ. None: a check has agreed since."""
+        """
+        The `State.origin` at which this server's snapshots last differed from the majority's; None if it has passed a
+        check since.
+        """
 
     @property
     def _findings(self) -> Findings | None:
@@ -119,7 +123,7 @@ class Quarantine:
             at for at, entry in unapplied(raft) if isinstance(entry, Rebuild) and raft.server_id in entry.servers
         ]
         alarm = self._own_alarm
-        # An unconfirmed state isn't worth saving, since no client has seen it.
+        # Don't save a state that is merely unconfirmed, since no client has seen it.
         if (alarm is None and not indexes) or (self._state.unconfirmed_index and not (alarm and alarm.parts)):
             return succeed(None)
         return self.rebuilder.save(offer, max(indexes, default=self.rebuild_index))
@@ -135,7 +139,8 @@ class Quarantine:
         """Yield a message for operators if a disk error delays this server's rebuild, or if it may have failed."""
         if self.rebuild_index and self.rebuilder.problem:
             yield Reason(reason_codes.DIVERGED, f"The rebuild of this server has to wait: {self.rebuilder.problem}.")
-        # A standby has had its restart, and won't be the last old server, whose state all others get.
+        # Don't warn on a standby. It has already been restarted, and won't be the last old server, whose state is
+        # copied to all others.
         if self._state.has_unverified_rebuild and not self._state.has_inactive_code:
             server_id = self._server.identity.server_id
             yield Reason(reason_codes.DIVERGED, _UNVERIFIED.format(server_id), server_id)
@@ -155,7 +160,7 @@ class Quarantine:
         self.sender.advance(leader if is_source else None, {**self.shared, **rebuilds_in(findings)})
 
     def stop(self) -> None:
-        """End the child that saves the old state, and the transfers of snapshots."""
+        """Kill the child process that is saving the old state, and cancel all snapshot transfers."""
         self.rebuilder.stop()
         self.sender.advance(None, {})
 

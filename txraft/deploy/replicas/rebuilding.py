@@ -1,19 +1,20 @@
 """
-Replaces the state of a server that differs by a snapshot of the leader's. See `txraft.sessions.comparisons.Rebuild`.
+Replaces a diverged server's state with the leader's snapshot. See `txraft.sessions.comparisons.Rebuild`.
 
-The server keeps its log, its term and its vote, so it counts for the quorum all the time. Only its state changes:
+The server keeps its log, its term and its vote, so it counts toward the quorum throughout. Only its state changes:
 
-1. From the `Rebuild` entry on, the server takes no snapshot. So any snapshot on its disk that includes that entry is
-   another server's, and its log reaches back to that snapshot.
+1. From the `Rebuild` entry on, the server takes no snapshot. So any snapshot on its disk that includes that entry came
+   from another server, and its log reaches back to that snapshot.
 2. The leader offers a snapshot repeatedly, until the server's next report says that it has one.
-3. Before the server accepts the snapshot, it saves its present state in a separate directory. Its old snapshots move
-   there when the new one is durable.
+3. Before the server accepts the snapshot, it saves its current state in a separate directory. Its old snapshots are
+   moved there once the new snapshot is durable.
 4. The server restores the new snapshot, and applies the later entries again.
 
-Each step follows from the replicated table and the disk. So a rebuild continues after a restart of either server.
+Each step can be derived from the replicated comparison table and the disk, so a rebuild continues after a restart of
+either server.
 
-An unconfirmed server needs no `Rebuild` entry, since it takes no snapshots anyway. It doesn't save its state, which no
-client has seen.
+A server that is merely unconfirmed needs no `Rebuild` entry, since it takes no snapshots anyway. It doesn't save its
+old state, which no client has seen.
 """
 
 from __future__ import annotations
@@ -73,7 +74,9 @@ class Rebuilder:
         self._keeper = keeper
         self._forker = forker
         self._saved: tuple[int, int] | None = None
-        """The origin of the state that was saved last, and the rebuild that it was saved for."""
+        """
+        The `State.origin` of the state that was last saved, and the index of the `Rebuild` entry that it was saved for.
+        """
         self._saving = DeferredLock()
         self.taker: SnapshotTaker | None = None
         self._is_restoring = False
@@ -99,7 +102,7 @@ class Rebuilder:
         name = f"before-rebuild-{index}" if (index := key[1]) else f"before-snapshot-{offer.meta.last_index}"
         try:
             aside = await archive.set_aside(name, offer.meta.last_index)
-            # Just after a start there is nothing more to save: the old snapshots have the whole state.
+            # Right after startup, there is nothing more to save, because the old snapshots contain the whole state.
             if raft.is_restored and raft.applied_index:
                 settings = self._server.settings
                 describe = self._keeper.describe
@@ -109,7 +112,8 @@ class Rebuilder:
             self._wait(error)
             raise
         except Exception as error:
-            # Go on. That the state can't be saved may be the very fault that the rebuild is to repair.
+            # Continue with the rebuild. The failure to save the state may be the very fault that the rebuild will
+            # repair.
             _log.warn("only the old snapshots are kept, since the state can't be saved: {why}", why=error)
         self._saved = key
         self.problem = ""
@@ -127,9 +131,9 @@ class Rebuilder:
 
     def advance(self, raft: Raft, index: int, is_needed: Callable[[], bool]) -> None:
         """
-        Begin to replace this server's state by its newest snapshot, if that includes the entry at `index`.
+        Start to replace this server's state with its newest snapshot, if that includes the entry at `index`.
 
-        Reading the snapshot takes time. If `is_needed` returns False afterwards, the state stays.
+        Reading the snapshot takes time. If `is_needed` returns False afterwards, the state is left unchanged.
         """
         newest = next(iter(self._store.kept()), None)
         if newest is None or self._is_restoring or self._clock.seconds() < self._retry_at:
@@ -151,12 +155,12 @@ class Rebuilder:
         try:
             restore = await prepare(self._store, self._state, snapshot, has_state)
         except StorageError:
-            # The check drops the snapshot if the disk has damaged it. Then the leader sends it again.
+            # `check` discards the snapshot if it is corrupted on disk. The leader then sends it again.
             await self._store.check(snapshot)
             raise
         raft = self._server.live
         index = snapshot.meta.last_index
-        # A newer snapshot may have come meanwhile.
+        # A newer snapshot may have arrived while this one was being read.
         if raft is not None and index > self._state.origin and index >= raft.log.base_index and is_needed():
             raft.rewind(index)
             self._keeper.become(restore)
@@ -164,7 +168,7 @@ class Rebuilder:
             _log.info("the state was rebuilt from the snapshot at entry {index}", index=index)
 
     def stop(self) -> None:
-        """End the child process that saves the old state, if there is one."""
+        """Kill the child process that is saving the old state, if there is one."""
         if self.taker is not None:
             self.taker.stop()
 
@@ -190,7 +194,7 @@ class _Sending:
 
 class Reached(NamedTuple):
     """
-    The highest offset that a follower has stored of the newest snapshot sent to it.
+    A follower's progress in receiving the newest snapshot sent to it: the highest offset that it has stored.
 
     :ivar at: when it reached that offset.
     :ivar began_at: when the first attempt to send this snapshot started.
@@ -205,14 +209,14 @@ class Reached(NamedTuple):
         """
         Return when the transfer last advanced, or when it started if its average rate wouldn't meet the `deadline`.
 
-        Time before `since` doesn't count, because an attempt may have broken off long ago.
+        Time before `since` doesn't count, because an earlier attempt may have been interrupted long ago.
         """
         began_at = max(self.began_at, since)
         is_on_time = (self.at - began_at) * self.snapshot.size <= (deadline - began_at) * self.offset
         return self.at if is_on_time else began_at
 
     def includes(self, index: int) -> bool:
-        """Return whether the follower has all of a snapshot with the entry at `index`."""
+        """Return whether the follower has received the whole snapshot, and the snapshot includes entry `index`."""
         return self.offset == self.snapshot.size and self.snapshot.meta.last_index >= index
 
 
@@ -296,7 +300,7 @@ class RebuildSender:
         problem = failure.getErrorMessage() if failure is not None else ""
         if problem and problem != self._problems.get(server_id):
             _log.warn("the snapshot for the rebuild did not reach {server_id}: {why}", server_id=server_id, why=problem)
-            # If our disk has damaged the snapshot, this drops it, and the next attempt takes another one.
+            # If the snapshot is corrupted on our disk, this discards it, and the next attempt uses a different one.
             self._store.check(sending.snapshot).addErrback(lambda _: None)
         self._problems[server_id] = problem
 

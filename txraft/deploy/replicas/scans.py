@@ -1,8 +1,9 @@
 """
-When a check reads all rows of a `Database`, and what follows if they don't fit their running sum.
+Decides when a check reads all rows of a `Database`, and handles rows that don't match their table's running checksum.
 
-Most checks compare the tables' running sums, which costs the same at any size. But a sum misses a row that changed
-behind SQLite's back, and may itself be wrong. So only a *scan*, a check that reads all rows, raises or clears an alarm.
+Most checks compare the tables' running checksums ("sums"), which takes constant time. But a sum misses a row that was
+changed without SQLite's knowledge, and may itself be wrong. So only a *scan*, a check that reads all rows, raises or
+clears an alarm about a diverged replica.
 """
 
 from __future__ import annotations
@@ -24,10 +25,13 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.sessions.comparisons import Alarm, Findings, Report, Round, differing_parts
 
 SHARE = 0.5
-"""Scans may take this part of `check_percent`, and the checks between them the rest."""
+"""The fraction of the `check_percent` CPU budget that full scans may use. The checks between them use the rest."""
 
 URGENT_FACTOR = 10
-"""If differing sums have caused a scan in vain, they cause the next one only after this many times its cost."""
+"""
+After a checksum mismatch that a full scan didn't confirm, a mismatch triggers the next scan only after this many times
+the duration of a scan.
+"""
 
 _SUMS_DIFFER = "the checksums of {servers} differ in {parts} at entry {index}, so the servers compare all rows now"
 
@@ -35,7 +39,10 @@ _log = Logger()
 
 
 class Scans:
-    """Tracks what reading a `Database` costs, decides when it is due, and saves the sums that it has corrected."""
+    """
+    Tracks the cost of reading all rows of a `Database`, decides when such a scan is needed, and persists the running
+    checksums that a scan has corrected.
+    """
 
     def __init__(self, server: LocalServer, state: TrackedState, snapshots: SnapshotKeeper) -> None:
         self._server = server
@@ -43,19 +50,22 @@ class Scans:
         self._snapshots = snapshots
         self._costs_s: dict[str, float] = {}
         self._learned_at: dict[str, float] = {}
-        """When each table was last read while its sum was unknown, in seconds of the clock."""
+        """The clock time at which each table was last read because its running checksum was unknown."""
         self._alarms: dict[str, Alarm] = {}
         self._urgent_at = -math.inf
-        """When differing sums last caused a scan, unless the alarms have changed since."""
+        """When a checksum mismatch last triggered a scan. Reset whenever the alarms change."""
         self._unsaved_index = 0
-        """A snapshot must reach this entry to have the corrected sums."""
+        """A snapshot must include this entry to contain the corrected checksums."""
 
     @property
     def are_on(self) -> bool:
-        """Whether the machine has running sums, and so two kinds of checks."""
+        """
+        Whether the machine has a database with running checksums, so that a check either compares those or scans all
+        rows.
+        """
         return self._extras.txraft_sums is not None
 
-    # -- when
+    # -- scheduling
 
     @property
     def _unknown(self) -> list[str]:
@@ -63,38 +73,51 @@ class Scans:
         return sums.unknown if sums else []
 
     def learning_s(self, findings: Findings | None) -> float:
-        """Return how long the next check will read the tables whose sums are unknown; in doubt, as long as a scan."""
+        """
+        Return the estimated seconds that the next check will spend reading tables whose running checksum is unknown. If
+        a table's cost is unknown too, assume the duration of a full scan.
+        """
         if self._costs_s.keys() >= {*self._unknown}:
             return sum(self._costs_s[name] for name in self._unknown)
         return _scan_s(findings)
 
     def may_learn_at(self, factor: float) -> float:
         """
-        Return when a check may read those tables, so that their pauses are `factor` times their cost.
+        Return the earliest clock time at which a check may again read the tables whose running checksum is unknown, so
+        that the interval between such reads is `factor` times their cost; 0 if there is no limit.
 
-        One purge delays no check. But with one bulk statement after the other, the servers would do little else.
+        A single bulk statement delays no check. But without this limit, a series of bulk statements would keep the
+        servers busy rereading tables.
         """
         again = [(self._costs_s[name], self._learned_at[name]) for name in self._unknown if name in self._learned_at]
         total_s = sum(cost_s for cost_s, _ in again)
         return sum(cost_s * at for cost_s, at in again) / total_s + factor * total_s if total_s else 0.0
 
     def is_affordable(self, raft: Raft, findings: Findings | None) -> bool:
-        """Return whether the last scan was long enough ago for `check_percent`."""
+        """
+        Return whether enough time has passed since the last full scan for another to fit the `check_percent` budget.
+        """
         percent = self._server.settings.check_percent
         if not (percent and findings and findings.last_scan):
             return bool(percent)
-        # Where sums save little, no other check fits between two scans, and these get the whole budget.
+        # If running sums save little time, no other check fits between two scans, so the scans get the whole budget.
         share = 1 if findings.current.is_scan else SHARE
-        # The time of day survives restarts and elections, but may go back.
+        # Use wall-clock time, which survives restarts and elections. It may jump backwards, hence `abs`.
         return abs(raft.time_ms - findings.last_scan.time_ms) / 1000 >= _scan_s(findings) * 100 / percent / share
 
     def is_urgent(self, findings: Findings) -> bool:
-        """Return whether to scan at once, since the sums of the last check contradict the alarms."""
+        """
+        Return whether to scan all rows immediately, because the running checksums in the last check contradict what is
+        known about which replicas have diverged.
+        """
         is_rested = self._server.clock.seconds() >= self._urgent_at + URGENT_FACTOR * _scan_s(findings)
         return is_rested and bool(findings.surprises(findings.current))
 
     def applied(self, findings: Findings, is_check: bool) -> None:
-        """Follow the entries about comparisons, to know whether the last urgent scan has decided anything."""
+        """
+        Process an applied comparison entry: track whether the last urgent scan changed the alarms, and log a warning
+        when a checksum mismatch triggers a scan.
+        """
         if findings.alarms != self._alarms:
             self._alarms, self._urgent_at = {**findings.alarms}, -math.inf
         before = findings.previous
@@ -102,14 +125,18 @@ class Scans:
             if surprises := findings.surprises(before):
                 self._urgent_at = self._server.clock.seconds()
             if differing := sorted(surprises - findings.alarms.keys()):
-                # If the differing row is gone by now, this is its only trace.
+                # Log the mismatch. If the differing row has been deleted since, this message is the only evidence of
+                # it.
                 parts = differing_parts(before.reports[differing[0]], before.compared)
                 _log.warn(_SUMS_DIFFER, servers=", ".join(differing), parts=", ".join(parts), index=before.at.index)
 
     # -- results
 
     def learn(self, scanned: Mapping[str, Scanned]) -> None:
-        """Give the database the sums that a digest has found by reading rows."""
+        """
+        Store the table checksums that a digest computed by reading all rows, and log an error for any that contradict
+        the database's running checksums.
+        """
         self._costs_s |= {name: each.cost_s for name, each in scanned.items()}
         self._learned_at |= dict.fromkeys(scanned.keys() & self._unknown, self._server.clock.seconds())
         if (sums := self._extras.txraft_sums) and (wrong := sums.learn(scanned)):
@@ -117,10 +144,11 @@ class Scans:
 
     def save_corrections(self, raft: Raft, findings: Findings, own: Report | None) -> None:
         """
-        Take a snapshot once a majority's scans agree with the rows whose sum was corrected.
+        Take a snapshot to persist a corrected running checksum, once a majority's scans have confirmed this server's
+        rows.
 
-        Otherwise a restart would bring the wrong sum back. But a damaged row looks just like a wrong sum, and until the
-        peers agree, an older snapshot may be the last good one.
+        Without the snapshot, a restart would bring the wrong checksum back. But a corrupted row looks just like a wrong
+        checksum, so until the peers agree, an older snapshot may be the last good one.
         """
         sums, current = self._extras.txraft_sums, findings.current
         if sums and sums.corrected and own and current.is_scan:

@@ -1,12 +1,13 @@
 """
 Hashes a snapshot of any format while a child writes it, so that equal states get equal hashes as often as possible.
 
-The hash ignores the order of the bytes, since a set or a protobuf map has another order in each process. It is made of
-sums: each byte is looked up in a shuffled table, and Adler-32 adds up the results. Both steps run at about 1 GB a
-second. Two snapshots with other bytes get the same sum from one table with a chance of about 1 in 300.
+The hash ignores the order of the bytes, since a set or a protobuf map is serialized in a different order in each
+process. It consists of several sums. For each sum, every byte is looked up in a shuffled table, and Adler-32 adds up
+the results. Both steps run at about 1 GB per second. Two snapshots with different bytes have a chance of about 1 in 300
+of getting the same sum from one table.
 
-So that hash can show a difference, but not equality: it stays the same if an item moves from one list to another. Only
-a second, ordinary hash shows that two snapshots are equal.
+This hash can show a difference, but can't prove equality, because it stays the same if an item moves from one list to
+another. Only a second, ordinary hash shows that two snapshots are equal.
 """
 
 from __future__ import annotations
@@ -26,7 +27,9 @@ _STEP_BYTES = 1 << 16
 _SLEEP_S = 0.25
 
 _EDGE_BYTES = 256
-"""A snapshot may begin or end with a description of itself. So many bytes are searched for that."""
+"""
+How many bytes at the start and end of a snapshot are searched for metadata, such as a format header or a host name.
+"""
 
 _OPAQUE = rb"""(?x)
     \A\x80[\x02-\x05] | \x80[\x04\x05]\x95 | \x80[\x02\x03][]}(c] | gA[SW]V                  # pickle, also in Base64
@@ -34,10 +37,10 @@ _OPAQUE = rb"""(?x)
     | \x1f\x8b\x08 | H4sI | \Ax[\x01\x5e\x9c\xda] | BZh[1-9]1AY | \xfd7zXZ | \A\x5d\0\0      # gzip, zlib, bzip2, xz
     | \x28\xb5\x2f\xfd | \x04\x22\x4d\x18 | sNaPpY | PK\x03\x04 | SQLite\ format             # zstd, LZ4, Snappy, files
 """
-"""Formats in which equal states have other bytes, depending on their order, or on which objects are shared."""
+"""Matches the formats in which equal states can have different bytes, depending on item order or on shared objects."""
 
 _OPAQUE_CHUNKS = 3
-"""The format of so many chunks is tested, since a header may come first."""
+"""How many leading chunks are tested against `_OPAQUE`. One isn't enough, since a header may come first."""
 
 
 class SnapshotHash(msgspec.Struct, frozen=True):
@@ -47,7 +50,7 @@ class SnapshotHash(msgspec.Struct, frozen=True):
     :ivar value: the hash that ignores the order of the bytes.
     :ivar exact: the ordinary hash.
     :ivar problem: why the snapshot can't be compared; empty if it can.
-    :ivar cost_ms: the processor time of the child.
+    :ivar cost_ms: the CPU time of the child process.
     """
 
     value: bytes
@@ -84,7 +87,7 @@ class SnapshotHasher:
         for chunk in make_chunks():
             if len(self._heads) < _OPAQUE_CHUNKS:
                 self._heads.append(bytes(chunk[:_EDGE_BYTES]))
-            # An item may also move from the end of one chunk to the start of the next.
+            # Hash the chunk boundaries too, since an item may move from the end of one chunk to the start of the next.
             self._exact.update(len(chunk).to_bytes(8))
             for start in range(0, len(chunk), _STEP_BYTES):
                 self._add(bytes(chunk[start : start + _STEP_BYTES]))
@@ -95,7 +98,7 @@ class SnapshotHasher:
         self._exact.update(data)
         self._size += len(data)
         self._tail = (self._tail + data[-_EDGE_BYTES:])[-_EDGE_BYTES:]
-        # The upper half of Adler-32 depends on the order.
+        # Discard the upper half of Adler-32, which depends on the byte order.
         self._sums = [zlib.adler32(data.translate(_table(at)), each) & 0xFFFF for at, each in enumerate(self._sums)]
 
     def summary(self) -> bytes:

@@ -1,4 +1,4 @@
-"""What the comparison of replicas has found, as plain values and as sentences for operators."""
+"""Describes the results of replica comparisons for operators, as status values and as messages."""
 
 from __future__ import annotations
 
@@ -34,7 +34,7 @@ def describe_findings(
     shown = findings.previous if is_pending and findings.previous and not alarms else findings.current
     hashed = shown.compared or [report for _, report in sorted(shown.reports.items()) if report.digests]
     reports = [report for report in hashed if members.get(report.server_id) in (0, report.directory)]
-    # The largest group of equal states, unless a majority of the voters has another state.
+    # The reference state is that of a majority of the voters, or else that of the largest group of equal states.
     model = shown.majority() or max(reports, key=lambda one: sum(_is_equal(one, each) for each in hashed), default=None)
     equal = [each.server_id for each in reports if model and _is_equal(each, model) and each.server_id not in alarms]
     if len(equal) < min(2, len(members)):
@@ -137,7 +137,7 @@ def differences(comparison: ComparisonStatus) -> Iterator[Reason]:
 
 
 def alarm_of(status: ComparisonStatus) -> list[str]:
-    """Return a sentence for each difference between replicas, with the remedy; none if no difference is known."""
+    """Return a message for each known difference between replicas, including the remedy; empty if there is none."""
     if status.result != DIFFERS:
         return []
     where = f" in {', '.join(status.parts)}" if status.parts else ""

@@ -1,15 +1,20 @@
 """
-Watches a protected machine without digests. Nothing can verify its replay, but a command in a snapshot is never
-replayed. So the leader appends a check soon after a command, and each server takes a *timed snapshot* there.
+Timed checks, which snapshot and compare the replicas of a protected plugin that has no digests.
+
+Nothing can verify such a plugin's replay, but a command that is included in a snapshot is never replayed. So the leader
+appends a check soon after a command, and each server takes a *timed snapshot* at that entry.
 
 The servers also compare hashes of these snapshots. Equal states may have different snapshots, so a difference counts
-only if a majority agrees, and the same server differs in two repetitions, too. `Findings` has that rule.
+only if a majority agrees, and the same server also differs in two repetitions of the check. `Findings` implements that
+rule.
 
-Two servers may agree on a time stamp by chance, again and again, while a third has a wrong clock. So in a repetition,
-the servers deliberately call `snapshot` at different times. With a time stamp, no majority agrees then.
+If snapshots contain a timestamp, two servers may repeatedly agree on it by chance, while a third has a wrong clock. So
+in a repetition, the servers deliberately call `snapshot` at different times, and snapshots with a timestamp get no
+majority.
 
-A standby may stay for weeks, so the servers with the active code go on taking timed snapshots. But they report no
-hashes. Beside a standby, the leader rebuilds a server that differs unasked, and would do so again after each check.
+A server may stay on standby for weeks, so the servers with the active code continue to take timed snapshots. However,
+they report no hashes. While there is a standby, the leader automatically rebuilds any server that differs, and would do
+so again after each check.
 """
 
 from __future__ import annotations
@@ -43,12 +48,12 @@ from txraft.node.snapshots.taking import DISK_BYTES_PER_S, EmptySnapshot
 from txraft.sessions.comparisons import Check, Findings, Report, Round, decode
 
 DELAY_S = 10.0
-"""A check comes this long after a command, if its cost allows that."""
+"""The delay from a command to the next timed check, unless the `check_percent` budget requires a longer one."""
 
 RESTART_DELAY_S = 600.0
 """
-A check comes this long after a restart, if no command follows. The server may have replayed its log in the wrong
-environment. Until a snapshot keeps that state, a start in the right one still repairs it.
+The delay from a restart to the next timed check, if no new command arrives. It is long because the server may have
+replayed its log in the wrong environment, and a restart in the right one repairs that only until a snapshot is taken.
 """
 
 STAGGER_S = 1.5
@@ -60,7 +65,7 @@ METHOD = "unordered"
 DOCS = "docs/plugin-digests.md"
 
 Fields = dict[str, Any]
-"""The fields of a `Report` that say what a server has found."""
+"""Keyword arguments for a `Report`, with this server's snapshot hashes or the reason why it has none."""
 
 _LASTING = TIMED_SNAPSHOT_FAILED, NO_CHILD
 _EMPTY = (
@@ -144,16 +149,16 @@ class TimedChecks:
         """
         return (raft.log.term(max(index, raft.log.base_index)) or 0, index) > self._replayed
 
-    # -- when
+    # -- scheduling
 
     def tick(self, raft: Raft, findings: Findings | None, is_stale: bool, pause_s: float | None) -> int:
         """
         Decide whether this leader should start a comparison of snapshots. Return its `Check.attempt`; 0 if none is due.
 
-        On any server, also take a snapshot that it had to skip at the last check.
+        On any server, also take the snapshot that it had to skip at the last check, if that is possible now.
 
-        :param is_stale: whether a command, a restart or a new member calls for a check.
-        :param pause_s: the time between two checks that their cost demands. None: they are turned off.
+        :param is_stale: whether a command, a restart or a new member has made a check necessary.
+        :param pause_s: the minimum interval between two checks, given their cost. None: periodic checks are turned off.
         """
         now = self._clock.seconds()
         changed_index = self._state.changed_index
@@ -161,12 +166,13 @@ class TimedChecks:
             self._take(0.0)
         is_changed = changed_index > self._checked_index
         if is_changed or is_stale:
-            # A deployment or a new snapshot may have repaired a server that differs.
+            # Check again soon if a server differs, since a deployment or a new snapshot may have repaired it.
             has_outliers = findings is not None and findings.outliers(findings.current.check.members)
             is_urgent = has_outliers or (is_changed and self._is_new(raft, changed_index))
             self._due_at = min(self._due_at, now + (DELAY_S if is_urgent else RESTART_DELAY_S))
         if findings is not None and any(each.rebuild_index > self._checked_index for each in findings.alarms.values()):
-            # A rebuild ends the suspicion. Only another check shows whether it has worked.
+            # A rebuild clears the suspicion against a server, and only another check shows whether the rebuild has
+            # worked.
             self._due_at = min(self._due_at, now + DELAY_S)
         if findings is not None and self._owes_comparison(raft, findings):
             self._due_at = min(self._due_at, now + DELAY_S)
@@ -183,7 +189,7 @@ class TimedChecks:
         own = findings.current.reports.get(raft.server_id)
         if own is None or own.problem not in (BESIDE_STANDBY, CHECKS_PAUSED):
             return False
-        # Later commands have their own timer, which gives replayed ones more time.
+        # Commands after the newest snapshot schedule their own check, with a longer delay if they were replayed.
         return self._state.changed_index <= self._snapshots.newest_index and not self._deployment.is_rolling(raft)
 
     def awaits_peer(self, raft: Raft) -> bool:
@@ -194,10 +200,10 @@ class TimedChecks:
 
     def hash_at(self, raft: Raft, round_: Round) -> Deferred[Fields | None]:
         """
-        Take and hash a snapshot, since the entry just applied asks all servers to compare theirs.
+        Take and hash a snapshot, since the entry just applied asks all servers to compare their snapshots.
 
         Fires with the fields of this server's `Report`, or with None if that entry is replayed or superseded.
-        Cancelling the Deferred doesn't end the snapshot.
+        Cancelling the Deferred doesn't abort the snapshot.
         """
         if not self._is_new(raft, round_.at.index) or any(_is_timed(entry) for _, entry in unapplied(raft)):
             return succeed(None)
@@ -248,7 +254,7 @@ class TimedChecks:
     # -- for operators
 
     def reasons(self, findings: Findings, is_pending: bool) -> Iterator[Reason]:
-        """Yield notes for operators if `snapshot` returns no bytes, or if a lasting problem prevents comparisons."""
+        """Yield notes for operators if `snapshot` returns no bytes, or if a persistent problem prevents comparisons."""
         if self._was_empty and not self._snapshots.newest_index:
             yield Reason(reason_codes.UNPROTECTED, _EMPTY, grace_s=math.inf)
         rounds = [findings.previous] if is_pending else [findings.current, findings.previous]
@@ -307,5 +313,5 @@ def _fields_of(summary: bytes | None, own_ms: int) -> Fields:
     fields = {"method": METHOD, "problem": found.problem, "cost_ms": own_ms + found.cost_ms}
     if found.problem:
         return fields
-    # As at an operator's check, setting `problem` keeps the hash from counting as a digest.
+    # As in a check that an operator requests, setting `problem` keeps the hash from counting as a digest.
     return {**fields, "problem": NO_DIGEST, "digests": {"snapshot": found.value}, "exact": found.exact}

@@ -1,9 +1,9 @@
 """
 Starts a server whose newest snapshot is a timed one.
 
-A timed snapshot only shortens the replay, so it must never be worse than the log that it stands for. But it is often
-the first snapshot of a new plugin, whose `snapshot` or `restore` may still be a stub. If the log reaches back far
-enough, the server then starts from an older snapshot, or from entry 1.
+A timed snapshot only shortens the replay, so starting from it must never be worse than replaying the log. But it is
+often the first snapshot of a new plugin, whose `snapshot` or `restore` may still be a stub. In that case the server
+starts from an older snapshot, or from entry 1, provided that the log reaches back far enough.
 """
 
 from __future__ import annotations
@@ -35,11 +35,11 @@ _log = Logger()
 
 class TimedStart:
     """
-    Restores the state at a start, and falls back on an older snapshot or the log if a plugin's `snapshot` or `restore`
-    doesn't work yet. It withdraws the snapshots that it skips.
+    Restores the state at startup, and falls back to an older snapshot or the log if a plugin's `snapshot` or `restore`
+    doesn't work yet. Skipped snapshots are withdrawn from the snapshot store.
 
-    :ivar build: returns a new machine. Set it before the start. None: no snapshot is skipped.
-    :ivar cannot_restore: whether the start has skipped a snapshot because `restore` has failed.
+    :ivar build: returns a new machine. Set it before the server starts. None: no snapshot is skipped.
+    :ivar cannot_restore: whether a snapshot was skipped at startup because `restore` failed.
     :ivar skipped_index: the last entry of the newest snapshot that was skipped; 0 if none was.
     """
 
@@ -52,14 +52,14 @@ class TimedStart:
         self._store: Any = store
         self._keeper = keeper
         self._skipped: list[tuple[Snapshot, MachineError | None]] = []
-        """The newest first, each with the error of `restore`, or with None if it is empty."""
+        """The skipped snapshots, newest first. Each comes with the error from `restore`, or None if it was empty."""
 
     async def restore(self, raft: Raft, newest: Snapshot) -> None:
         """
         Restore the newest usable snapshot, or keep the initial state for a replay from entry 1. Skipped snapshots are
-        withdrawn from the disk only once that has worked.
+        withdrawn from the store only after that has succeeded.
 
-        :raises MachineError: `restore` has raised, and the log can't make up for that snapshot.
+        :raises MachineError: `restore` has raised, and the snapshot can't be skipped in favour of replaying the log.
         """
         snapshot: Snapshot | None = newest
         try:
@@ -84,7 +84,7 @@ class TimedStart:
         Start from `newest` although the plugin's `restore` ignores it, because the log is too short to replay instead.
         This only causes a warning, since the machine may load its state from elsewhere.
         """
-        # `restore` has had its call for this snapshot, unless an older one was tried since.
+        # `restore` has already been called for this snapshot. Call it again only if an older snapshot was tried since.
         restore = await prepare(self._store, self._state, newest, has_state=lambda chunks: not self._skipped)
         if not self._is_starting(raft):
             return
@@ -100,8 +100,8 @@ class TimedStart:
 
     def warn_of_stub(self) -> None:
         """
-        Warn that data may be missing if the plugin's `restore` ignores its argument. Call this before a start from a
-        regular snapshot. Only with a timed snapshot would the server replay the log instead.
+        Warn that data may be missing if the plugin's `restore` ignores its argument. Call this before starting from a
+        regular snapshot, for which the server doesn't fall back to replaying the log as it does for a timed one.
         """
         machine = self._state.machine
         index = self._keeper.newest_index
@@ -114,14 +114,17 @@ class TimedStart:
             )
 
     def _is_starting(self, raft: Raft) -> bool:
-        """Return whether the state has yet to be restored: the server hasn't stopped, or got the leader's snapshot."""
+        """
+        Return whether the state still needs to be restored: the server hasn't stopped, nor installed the leader's
+        snapshot.
+        """
         return self._server.live is not None and not raft.is_restored
 
     async def _try(self, raft: Raft, snapshot: Snapshot) -> bool:
         """Try to restore this snapshot. Return False if the server should fall back on an older one, or on the log."""
         restoring = await read_snapshot(self._store, self._state, snapshot)
         index = snapshot.meta.last_index
-        # Release 0.8 has kept empty timed snapshots. Any other empty snapshot was asked for, and counts.
+        # txraft 0.8 stored empty timed snapshots, so skip those. Any other empty snapshot was requested, and is valid.
         if restoring.is_empty and is_timed_check(raft, index) and await self._can_skip(raft, snapshot):
             self._skipped.append((snapshot, None))
             return False
@@ -141,7 +144,8 @@ class TimedStart:
             elif can_skip and await self._has_own_code(raft, snapshot, restoring) and self._is_starting(raft):
                 can_skip = self.build is not None and self._state.run(untouched.bring_back, self.build, cause)
                 if can_skip and any(restoring.chunks) and not isinstance(cause, NotImplementedError):
-                    # A new machine that has the snapshot's state may share it through C code, or through a file.
+                    # If the new machine already has the snapshot's state, it may share state with the old one through C
+                    # code or a file.
                     can_skip = not self._state.run(untouched.has_state, restoring.chunks)
             else:
                 can_skip = False
@@ -171,10 +175,11 @@ class TimedStart:
 
     async def _has_own_code(self, raft: Raft, snapshot: Snapshot, restoring: Restoring) -> bool:
         """
-        Return whether the cluster ran this server's code at this snapshot, and at all entries to replay in its place.
-        Only then may the snapshot be skipped after `restore` has raised.
+        Return whether this server's code was the active code at this snapshot, and for all entries that would be
+        replayed instead. Only then may the snapshot be skipped after `restore` has raised.
 
-        New code that can't read the old format must fail now, on one server, and not on all when it becomes active.
+        New code that can't read the old format must fail now, on one server, rather than on all servers once it is
+        active.
         """
         entries = checks_from(raft, max(await self._first_index(snapshot), raft.log.first_index))
         named = [restoring.sessions.comparisons.code, *(each for at, each in entries if at <= snapshot.meta.last_index)]
@@ -204,7 +209,9 @@ class TimedStart:
 
 
 class _Ignored(Exception):
-    """The plugin's `restore` is a stub: it hasn't read the snapshot, so the machine lacks the snapshot's state."""
+    """
+    The plugin's `restore` is a stub: it didn't read the snapshot, so the machine doesn't have the snapshot's state.
+    """
 
     def __init__(self, is_untouched: bool) -> None:
         self.is_untouched = is_untouched
@@ -220,7 +227,7 @@ def _never_uses_argument(method: Callable[..., object]) -> bool:
     if not inspect.isfunction(function):
         return False
     names = inspect.signature(method, follow_wrapped=False).parameters.keys()
-    # Since Python 3.13, one instruction may name two variables.
+    # Since Python 3.13, one instruction may refer to two variables.
     used = (each.argrepr.split(", ") for each in dis.get_instructions(function))
     return all(map(names.isdisjoint, used))
 
@@ -231,6 +238,6 @@ def _restore_watched(state: TrackedState, untouched: Untouched, chunks: Sequence
     if not _never_uses_argument(state.machine.restore) or not any(chunks):
         return
     is_untouched = untouched.looks_the_same()
-    # A machine without a state, or with a file of its own, needs no chunks.
+    # Ignoring the chunks is legitimate for a machine that is stateless, or that keeps its state in its own file.
     if not state.run(untouched.has_state, chunks):
         raise _Ignored(is_untouched)

@@ -1,9 +1,10 @@
 """
-Finds out what an unfinished `restore` has done to a new machine, so that a replay never begins on half a state.
+Detects and undoes the changes that a failed `restore` made to a new machine, so that a replay never starts from a
+partially restored state.
 
-The state may also be in a class attribute or a global variable, which a newly built machine would share. So the server
-records what the machine's objects contain before each `restore`. It calls no method of the machine for that, because
-the start of a correct plugin must stay as it is.
+State may also live in a class attribute or a global variable, which a newly built machine would share. So before each
+`restore`, the server records the contents of all objects that the machine can reach. It calls none of the machine's
+methods to do so, because the startup of a correct plugin must not be affected.
 """
 
 from __future__ import annotations
@@ -24,16 +25,18 @@ from txraft.node.machine.state import chunks_of
 _MAX_OBJECTS = 50_000
 _MAX_BUFFER_BYTES = 2**26
 _MAX_FOLLOWED = 1000
-"""The search follows so many items of each container, so that a large constant table doesn't delay the start."""
+"""The search follows at most this many items per container, so that a large constant table doesn't delay startup."""
 
 _PLAIN = (int, str, float, bool, bytes, type(None))
 _STATELESS = frozenset({"txraft", "twisted", "zope", "asyncio", "logging", "threading", "functools"})
-"""Objects of these packages hold no state of a plugin, but may change at any call, as loggers and caches do."""
+"""
+Packages whose objects are skipped. They hold no plugin state, but may change at any call, as loggers and caches do.
+"""
 
 
 class Untouched:
     """
-    Records a newly built state machine, to undo what a failing `restore` leaves half changed.
+    Records the initial contents of a newly built state machine, so that a partial, failed `restore` can be undone.
 
     The machine is reset in place, since the node and the plugin's service refer to it. It gets the attributes of a
     freshly built machine, but keeps those that the service has set.
@@ -77,7 +80,9 @@ class Untouched:
         }
 
     def record_changes(self) -> None:
-        """Find the objects that `restore` has changed. Call this at once, before the service changes others."""
+        """
+        Record which objects `restore` has changed. Call this right after it, before the service changes other objects.
+        """
         self._damaged = self._changed(self._objects)
 
     def looks_the_same(self) -> bool:
@@ -95,10 +100,11 @@ class Untouched:
 
     def bring_back(self, build: Callable[[], IStateMachine], raised: BaseException | None) -> bool:
         """
-        Reset the machine to its initial state after a failed `restore`. Return False if a trace of that call remains.
+        Reset the machine to its initial state after a failed `restore`. Return False if any effect of that call
+        remains.
 
-        :param raised: what `restore` has raised. After a `NotImplementedError` that has changed nothing, the machine
-            keeps its own objects, and doesn't get those of a new machine from `build`.
+        :param raised: the exception from `restore`. After a `NotImplementedError` that has changed nothing, the machine
+            keeps its own objects, instead of getting those of a new machine from `build`.
         """
         machine = self._machine
         try:
@@ -113,12 +119,12 @@ class Untouched:
                 return True
             _set_attributes(machine, _attributes_of(new))
             if hasattr(new, "__dict__"):
-                # An attribute may be a table of the new machine's methods.
+                # Share the `__dict__`, since an attribute may be a dispatch table of methods bound to the new machine.
                 object.__setattr__(new, "__dict__", vars(machine))
             if self._changed(self._damaged & self._find_objects().keys()):
                 # The new machine shares these objects, so its snapshot would show no difference.
                 return False
-            # With a time stamp, even the same machine's snapshots differ.
+            # If snapshots contain a timestamp, even two snapshots of the same machine differ.
             before, own, after = map(_bytes_of, (new, machine, new))
             return _outlines_of(machine) == self._outlines and (own == before or before != after)
         except Exception:
@@ -142,10 +148,10 @@ def _contents_of(value: Any, modules: Collection[str]) -> list[object]:
     if kind is FunctionType:
         return [value.__defaults__, value.__kwdefaults__, value.__closure__] if value.__module__ in modules else []
     with suppress(Exception):
-        # A buffer, such as a bytearray or an array of numpy.
+        # A buffer, such as a bytearray or a numpy array.
         return [zlib.crc32(memoryview(value).cast("B")[:_MAX_BUFFER_BYTES]), *gc.get_referents(value)]
     if package == "sqlite3":
-        # Only an open connection has this count.
+        # Only an open connection has `total_changes`.
         with suppress(Exception):
             return [value.total_changes]
     return [] if package in _STATELESS and module not in modules else gc.get_referents(value)

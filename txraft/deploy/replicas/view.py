@@ -9,7 +9,7 @@ from txraft.core.raft import Raft
 
 
 class DeploymentView(Protocol):
-    """The read-only part of `Deployments`, whose methods are documented there."""
+    """The read-only subset of `Deployments` that this package uses. The methods are documented on that class."""
 
     def verified_replicas(self, raft: Raft) -> Collection[str]: ...
 

@@ -1,4 +1,4 @@
-"""What a server knows when it decides about a deployment. `txraft.deploy.deployments` gathers it."""
+"""The inputs of a server's deployment decisions. `txraft.deploy.deployments` collects them."""
 
 from __future__ import annotations
 
@@ -20,15 +20,17 @@ class Unconfirmed(IntEnum):
 
     NONE = 0
     DIGEST = 1
-    """The active code has replayed the log, and has given another digest or other results than before the restart."""
+    """
+    The active code replayed the log, but produced a different digest or different results than before the restart.
+    """
     LIBRARIES = 2
-    """The active source has applied an entry, but with other libraries or another Python."""
+    """The active source code applied an entry, but with different libraries or a different Python version."""
     FILES = 3
-    """Code with the active fingerprint has applied an entry, but with other dependencies."""
+    """Code with the active fingerprint applied an entry, but with different dependencies, such as a data file."""
     SOURCE = 4
-    """Source that wasn't the active source has applied an entry."""
+    """Code whose fingerprint differs from the active code's applied an entry."""
     SKIPPED = 5
-    """Code that wasn't active has raised, so the machine lacks commands. Only a snapshot can repair the state."""
+    """Inactive code raised an exception, so the machine has skipped commands. Only a snapshot can repair the state."""
 
 
 class Replay(Enum):
@@ -37,13 +39,15 @@ class Replay(Enum):
     """
 
     NO = auto()
-    """There is no need, no source archive, or the child has failed."""
+    """No replay is needed, there is no source archive, or the child process has failed."""
     POSSIBLE = auto()
     RUNNING = auto()
     LACKS_LIBRARIES = auto()
     """The source archive could confirm the state, but the installed libraries differ from the active code's."""
     OTHER_RESULTS = auto()
-    """The source archive could confirm the state, but gives other results than the first time."""
+    """
+    The source archive could confirm the state, but its replay produces different results than the first execution.
+    """
 
 
 class Verdict(Enum):
@@ -54,21 +58,26 @@ class Verdict(Enum):
     """
 
     SAME_OUTCOMES = auto()
-    """Each call since the last equal digest is known to have its first outcome, and none has returned None."""
+    """
+    Each call since the last matching digest is known to have reproduced its original outcome, and none returned None.
+    """
     UNPROVEN = auto()
-    """No difference is known. But a call has returned None, or has no checksum."""
+    """No difference is known, but a call returned None or has no checksum, so the results prove nothing."""
     OTHER_RESULTS = auto()
     RANDOM = auto()
-    """The same calls raise. The state differs, but only in parts that also differ between two fresh interpreters."""
+    """
+    The same calls raise exceptions. The state differs, but only in parts that are nondeterministic, as two replays in
+    fresh interpreters have shown.
+    """
     WRONG = auto()
-    """The state differs, or other calls raise."""
+    """The state differs, or different calls raise exceptions."""
 
 
 class Facts(Struct, frozen=True, kw_only=True):
     """
     The input of all deployment decisions: this server's code and state, and what its peers have reported.
 
-    :ivar membership_index: the entry of the last change of the members.
+    :ivar membership_index: the index of the last membership change.
     :ivar is_current: this server has applied an entry of its leader's term, and so all entries of earlier leaders.
     :ivar others: the statuses of the other members that are up.
     :ivar unheard: the members that are up, but have sent no status. On a follower, this lists at most the leader.
@@ -77,30 +86,32 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar has_inactive_code: this server's code differs from the active code.
     :ivar has_failed: this server's code has raised an exception while it wasn't active.
     :ivar unconfirmed: why the state may be wrong, from entry `unconfirmed_index` on.
-    :ivar verdict: how the unconfirmed state compares with the evidence.
-    :ivar dispute: how the active code's replay went wrong; else None.
-    :ivar tentative_index: the first tentative entry, or 0; see `txraft.deploy.verifier`.
+    :ivar verdict: how the unconfirmed state compares with the recorded digests and result checksums.
+    :ivar dispute: how a replay by the active code differed from the first execution; else None.
+    :ivar tentative_index: the first entry applied after a crash without a checksum to verify it, or 0. See
+        `txraft.deploy.verifier`.
     :ivar changed_index: the last entry that may have changed the state.
-    :ivar has_new_versions: this server's class declares another `version` than the cluster uses.
-    :ivar awaits_versions: this server's code is active, but the entry that raises `version` has yet to come.
+    :ivar has_new_versions: this server's class declares a different `version` than the cluster uses.
+    :ivar awaits_versions: this server's code is active, but the entry that raises `version` hasn't been applied yet.
     :ivar level: the feature level that all members support, among `deployments._LEVELS`; 0 if none, or on a follower.
     :ivar served_index: the last entry whose effect this server's clients may have seen, or that is in its snapshots.
     :ivar has_migrated: a migration has just replaced the class, as it does on all servers at the same entry.
     :ivar is_paused: no entries are applied, since the state is being compared or saved.
-    :ivar lacks_snapshot: a snapshot is due, or an operator has asked for one, but this server may write none.
+    :ivar lacks_snapshot: a snapshot is due, or an operator has asked for one, but this server may not write one.
     :ivar is_log_full: this follower stores no entries until it has a newer snapshot.
     :ivar is_handing_over: this server is stopping, and is the last voter with the active code.
-    :ivar is_copying: it passes its state on by a snapshot, and not by a comparison.
-    :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no command has come since the
-        server started.
+    :ivar is_copying: this server hands its state over by sending a snapshot, rather than by comparing digests.
+    :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no new command has arrived
+        since the server started.
     :ivar accepted_entry: the entry that `accept_changed_code` names after the fingerprint; else 0.
     :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
-    :ivar has_waited_briefly: the same for `RESULTS_WAIT_S`, which is the shortest of these waits.
+    :ivar has_waited_briefly: like `has_waited`, but for `RESULTS_WAIT_S`, which is the shortest of these waits.
     :ivar has_digests: this server's machine can hash its state.
     :ivar can_compare: both this server's code and the active code can hash their states, and the former hasn't failed.
         Otherwise, no check can confirm this server's state.
-    :ivar opts_out: this server's plugin wants no protection.
-    :ivar is_unmarked: the plugin is protected only in a new cluster, and this one is new, but its log doesn't say so.
+    :ivar opts_out: this server's plugin has opted out of protected deployments.
+    :ivar is_unmarked: the plugin is protected only in a new cluster, and this cluster is new, but its log doesn't
+        record that yet.
     """
 
     server_id: str
@@ -176,7 +187,7 @@ class Facts(Struct, frozen=True, kw_only=True):
 
     @property
     def knows_members(self) -> bool:
-        """Whether each other member, also a learner, is up and has sent its status."""
+        """Whether every other member, including the learners, is up and has sent its deployment status."""
         return all(each in self.others for each in self.membership.members if each != self.server_id)
 
     @property
@@ -187,7 +198,7 @@ class Facts(Struct, frozen=True, kw_only=True):
 
     @property
     def awaits_no_voter(self) -> bool:
-        """Whether recovery may go on without waiting for more voters: all are up, or the wait has timed out."""
+        """Whether recovery may proceed without waiting for more voters: all are up, or the wait has timed out."""
         voters = {each for half in self.membership.halves for each in half}
         return voters <= {self.server_id, *self.others} or self.has_waited
 

@@ -1,7 +1,8 @@
 """
-How this server's code relates to the active code, and which entries that leaves unconfirmed.
+Determines how this server's code differs from the active code, and which entries are unconfirmed as a result.
 
-These rules run while entries are applied, also in a child. So they need no `Facts`, and ask no peer.
+These rules run while entries are being applied, including in a child process. So they use neither `Facts` nor any
+information from peers.
 """
 
 from __future__ import annotations
@@ -17,14 +18,14 @@ from txraft.user_code.fingerprint import Code
 from txraft.util.extra_records import ExtraRecords
 
 UNKNOWN_CODE = "0" * 12
-"""The fingerprint of a machine without source."""
+"""The placeholder fingerprint of a state machine whose source isn't available."""
 
 
 def wants_protection(plugin: object, machine: IStateMachine) -> bool | None:
     """
-    Return whether to guard this plugin against changed code that replays old entries with other results.
+    Return whether to protect this plugin against changed code that replays old entries with different results.
 
-    None: the plugin doesn't say, so it is guarded only in a new cluster.
+    None: the plugin doesn't specify it, so it is protected only in a new cluster.
     """
     # An older plugin may have an attribute of this name for another purpose.
     if isinstance(protected := getattr(plugin, "protected", None), bool):
@@ -144,7 +145,7 @@ def extra_records_under(active: Activate | None) -> ExtraRecords:
     Return how to treat a command's `logging` calls below the enabled level. Such a call can raise and so change the
     command's result, so all members must behave like the oldest txraft release among them, which `active` shows.
     """
-    # Without active code, the log doesn't tell which release has applied an entry.
+    # Without active code, the log doesn't record which txraft release applied an entry.
     if active is None or active.level >= Feature.GUARDED_LOG_RECORDS:
         return ExtraRecords.GUARDED
     return ExtraRecords.OFF if active.level < Feature.EXTRA_LOG_RECORDS else ExtraRecords.RAISING

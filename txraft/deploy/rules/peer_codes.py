@@ -1,9 +1,10 @@
 """
-Which servers run which code: the active code, this server's, or that of a majority.
+Determines which servers run which code: the active code, this server's code, or the code of a majority.
 
-Two questions about the present are answered only here. Is any server serving? The rules ask `is_served`, and the
-messages for operators `is_served_or_switching`. Can any code get a majority? Both ask `lacks_majority`, as does the
-plugin relay. `failures_survived` is a separate, cautious forecast for further failures.
+Two questions are answered only in this module, so that all callers agree. Is any server answering clients? The rules
+use `is_served` for that, and the messages for operators use `is_served_or_switching`. Can any code get a majority? Both
+use `lacks_majority`, as does the plugin relay. `failures_survived` is a separate, conservative estimate of how many
+further failures the cluster would tolerate.
 """
 
 from __future__ import annotations
@@ -35,26 +36,29 @@ def changed_keys(active: Activate | None, code: CodeId) -> list[str]:
 
 def is_served(facts: Facts) -> bool:
     """Return whether another voter answers clients with the active code, and is neither stopping nor out of space."""
-    # Check the code, too. A server that has just started claims to serve, until its snapshot or its log tells it which
-    # code is active.
+    # Check the code too. A server that has just started claims to be serving, until it learns from its snapshot or its
+    # log which code is active.
     able = (each for each in facts.staying.values() if each.serves and not each.lacks_room)
     return any(facts.active is None or is_active(facts.active, each) for each in able)
 
 
 def is_served_or_switching(facts: Facts) -> bool:
     """
-    Return whether operators may count on another voter's service. Unlike `is_served`, this holds throughout a switch.
+    Return whether messages for operators should treat another voter as answering clients. Unlike `is_served`, this
+    stays true throughout a switch to new code.
 
-    A voter counts whatever its code, since it may have switched before this server. It also counts while it stops,
-    unless a quorum of voters stays and no code has a majority among them. Without such a quorum, a blocked standby may
-    be about to answer, and the health already reports any voter that is down.
+    A serving voter counts regardless of its code, since it may have switched before this server. It also counts while
+    it is stopping, unless the remaining voters form a quorum in which no code has a majority. If they form no quorum, a
+    blocked standby may be about to respond, and the health status already reports any voter that is down.
     """
     voters = facts.staying if facts.has_staying_quorum and lacks_majority(facts) else facts.voters
     return any(each.serves for each in voters.values())
 
 
 def is_alike(facts: Facts, status: DeploymentStatus) -> bool:
-    """Return whether another server has this server's code."""
+    """
+    Return whether the sender of `status` runs the same code as this server, ignoring host-specific files and keys.
+    """
     return _counted(facts.active, status.code) == _counted(facts.active, facts.code)
 
 
@@ -91,11 +95,11 @@ def majority(facts: Facts) -> list[str]:
         return found
     if keeps_active_code(facts) or undecided_keys(facts):
         return []
-    # No voter has the active code, and no majority has the same. The files that differ may belong to the hosts.
+    # No voter has the active code, and no majority has identical code. Ignore the files, which may be host-specific.
     found = _quorum_among(facts.membership, _without_files(codes))
     if found or not (facts.awaits_no_voter or lacks_evidence(facts.active)):
         return found
-    # An unattended update may have given each host other libraries.
+    # Ignore the libraries too, since an unattended update may have given each host different versions.
     found = _quorum_among(facts.membership, {name: code.fingerprint for name, code in codes.items()})
     return found if found or not lacks_evidence(facts.active) else _quorum_among(facts.membership, dict.fromkeys(codes))
 
@@ -108,8 +112,9 @@ def keeps_active_code(facts: Facts) -> bool:
 
 def lacks_majority(facts: Facts) -> bool:
     """
-    Return whether no code can be served once the stopping servers are gone: no remaining voter has the active code, and
-    no other code has a majority. A server that stops and one that stays get the same answer from the same statuses.
+    Return whether the cluster can't answer clients once the stopping servers are gone: no remaining voter has the
+    active code, and no other code has a majority. Given the same statuses, stopping and remaining servers get the same
+    answer.
     """
     return facts.active is not None and not keeps_active_code(facts) and not majority(facts)
 
@@ -132,7 +137,7 @@ def undecided_keys(facts: Facts) -> list[str]:
         return []
     differing = set[str]()
     for one, other in combinations(codes.values(), 2):
-        # The source salts the hashes, so those of different sources can't be compared.
+        # The hashes are salted with the source, so they are comparable only between servers with the same fingerprint.
         if one.fingerprint == other.fingerprint and other.keys is not None:
             differing.update(differing_names(one.keys, other.keys))
     return sorted(differing & (active.keys.keys() - active.uncounted_keys))

@@ -1,7 +1,7 @@
 """
-What servers tell each other about their code and state, and its bytes. `txraft.deploy.statuses` sends them.
+The status that servers send each other about their code and state, and its encoding. `txraft.deploy.statuses` sends it.
 
-Leaders use these messages for their decisions. The effect of an entry never depends on them.
+Leaders base their decisions on these messages, but the effect of a log entry never depends on them.
 """
 
 from __future__ import annotations
@@ -22,7 +22,8 @@ class DeploymentStatus(Struct, frozen=True):
     """
     What a server tells its peers about its code and state, so that the leader can decide when new code takes over.
 
-    The active code is the version that the log says must apply entries. txraft 0.4 sends only the required fields.
+    The active code is the version that, according to the log, must apply entries. txraft 0.4 sends only the required
+    fields.
 
     :ivar serves: the sender answers clients, since it runs the active code and `is_confirmed` holds.
     :ivar is_confirmed: the sender's state is known to be what the active code computes, and hasn't diverged.
@@ -32,19 +33,21 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar differs: the sender's new code has computed a different state than the active code.
     :ivar wanted_index: the entry that a snapshot must include to repair the sender's state; 0 if none is needed now.
     :ivar has_copy: the sender has a working archive of the active code, and the libraries to replay its log with it.
-    :ivar may_replay: such a replay is running or about to start, and may yet repair the sender's state.
-    :ivar lacks_room: the sender's log is full, so no leader transfers the leadership to it or waits for it.
+    :ivar may_replay: such a replay is running or about to start, and may still repair the sender's state.
+    :ivar lacks_room: the sender's log is full, so no leader transfers leadership to it or waits for it.
     :ivar unproven: the range (after, last) of entries that the sender caught up on without checksums to verify them.
-    :ivar agrees: for each peer, the index up to which the sender has reproduced that peer's checksums of results.
+    :ivar agrees: for each peer, the index up to which the sender has reproduced that peer's result checksums.
     :ivar has_host_files: the sender differs from the active code only in files that seem specific to its host.
-    :ivar is_verifying: the sender's replay has yet to reach the evidence from before its restart.
+    :ivar is_verifying: the sender's replay hasn't yet reached the last digest or checksums from before its restart.
     :ivar dispute: how the sender's replay went wrong, while `is_disputed` holds.
-    :ivar has_failed: the sender's code has raised an exception while it wasn't active, so it counts for no majority.
+    :ivar has_failed: the sender's code raised an exception while it wasn't active, so the sender doesn't count toward a
+        majority for that code.
     :ivar is_on_probation: see `txraft.deploy.probation`. None: the sender runs a release before 0.10.
     :ivar is_hashing: the sender is computing a slow digest, so its peers keep waiting for its report.
-    :ivar is_restoring: the sender has stored a snapshot with the last command, and is confirmed once it has read it.
-    :ivar needs_rebuild_entry: the sender lets a snapshot repair its state only after a `Rebuild` entry. It isn't sent:
-        `decode_status` sets it for txraft 0.4.
+    :ivar is_restoring: the sender has stored a snapshot that includes the last command, and will be confirmed once it
+        has restored it.
+    :ivar needs_rebuild_entry: the sender lets a snapshot repair its state only after a `Rebuild` entry. This field
+        isn't sent: `decode_status` sets it for txraft 0.4.
     """
 
     code: CodeId
@@ -112,7 +115,7 @@ def encode_status(status: DeploymentStatus) -> bytes:
 
 
 def decode_status(data: bytes) -> DeploymentStatus:
-    """Return the status that a server of any release has sent. :raises msgspec.DecodeError: it is damaged."""
+    """Decode the status of a server of any txraft release. :raises msgspec.DecodeError: the data is malformed."""
     fields = asdict(_decoder.decode(data))
     code = CodeId(*map(fields.pop, CodeId.__struct_fields__))
     return DeploymentStatus(code, **fields, needs_rebuild_entry=code.libraries is None)

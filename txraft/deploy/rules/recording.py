@@ -1,10 +1,11 @@
 """
-What the leader records in an `Activate` entry, and so what counts as a change of the code from then on.
+Decides what the leader records in an `Activate` entry, and so what counts as a code change from then on.
 
-A library, file or configuration key *counts* if a server that differs in it is treated as running other code.
-Each begins to count once all members support that and agree on its value. A host-specific file stops counting.
-A plugin's keys follow the rules for files, with two exceptions: a key never stops counting just because time passes,
-and the first server that joins a cluster of one shows which keys belong to the hosts.
+A library, file or configuration key *counts* if a server that differs in it is treated as running different code. Each
+begins to count once all members support tracking it and agree on its value. A host-specific file stops counting.
+
+A plugin's keys follow the rules for files, with two exceptions. A key never stops counting just because time passes.
+And when a second server joins a single-server cluster, the keys in which the two differ are treated as host-specific.
 """
 
 from __future__ import annotations
@@ -25,7 +26,7 @@ def may_protect(facts: Facts) -> bool:
     keys, or the txraft release that all members support.
     """
     if facts.active is None:
-        # A member sends its status only if its plugin wants the protection.
+        # A member sends its status only if its plugin opts in to protection, so wait for a status from every member.
         is_wanted = facts.has_digests or (facts.all_know(Feature.PROTECTED_PLUGINS) and facts.knows_members)
         # Wait until all servers have the same code. If each had its own, only one of them could ever serve.
         are_alike = not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
@@ -120,10 +121,12 @@ def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
         return None, False
     is_alone = not others and (are_all or (active is not None and active.has_keys_of_one_host))
     if facts.has_inactive_code and active and before is not None and not active.has_keys_of_one_host:
-        # Other differences are a typo, or a rollout that has changed course. Those servers must stay on standby.
+        # Only a newly added key can become host-specific. Any other difference is a typo, or a rollout whose values
+        # were changed midway, and those servers must stay on standby.
         added = [name for name in own.keys() - before.keys() if all(name in each for each in others)]
         return _common(own, [own | {name: each[name] for name in added} for each in others], before), is_alone
-    # An even number of members may be waiting for a replacement, which will differ like the server that was removed.
+    # With an even number of members, keep ignoring the same keys. The cluster may be waiting for a replacement server,
+    # which will differ just like the server that was removed.
     return _common(own, others, {} if are_all and len(others) % 2 == 0 else before), is_alone
 
 
@@ -144,11 +147,11 @@ def _codes_to_serve(facts: Facts) -> list[CodeId]:
     """
     peers = {name: each for name, each in facts.others.items() if each.code.fingerprint == facts.code.fingerprint}
     if facts.has_inactive_code:
-        # At a switch, the majority is to serve.
+        # At a switch, the majority that runs the new code must be able to serve.
         chosen = majority(facts)
         return [each.code for name, each in peers.items() if name in chosen or is_alike(facts, each)]
     if facts.active is not None and facts.active.has_keys_of_one_host:
-        # The first servers that join show which keys differ from host to host.
+        # Ignore the keys, because the first servers that join reveal which keys are host-specific.
         facts = replace(facts, active=replace(facts.active, keys=None))
     # Any other server that differs is part of a rollout.
     return [each.code for each in peers.values() if is_alike(facts, each) or each.has_host_files]
@@ -167,7 +170,9 @@ def _common(own: Hashes, others: list[Hashes], before: Hashes | None) -> Hashes:
 
 
 HOST_FILES_S = 600.0
-"""A file that still differs after this time is no part of a rollout."""
+"""
+A file that still differs from the active code's after this long is assumed to be host-specific, not part of a rollout.
+"""
 
 
 def differs_only_in_files(facts: Facts) -> bool:

@@ -1,10 +1,10 @@
 """
-How an unconfirmed state is repaired if no verified replica can give the right one, as after a crash.
+Decides how to repair an unconfirmed state if no verified replica can provide the correct one, as after a crash.
 
-A child replays the log with the source archive if it can. If no state can be confirmed, the table `AFTER_REPLAY`
-decides whether the cluster goes on with a warning, or waits for an operator. It also waits while no code has a
-majority. A server that knows its replay to be wrong takes a peer's state only if that peer has evidence for the same
-entries, see `is_disputed`.
+If possible, a child process replays the log with the source archive. If no state can be confirmed, the table
+`AFTER_REPLAY` decides whether the cluster continues with a warning, or waits for an operator. The cluster also waits
+while no code has a majority. A server that knows its replay to be wrong adopts a peer's state only if that peer has
+verified the same entries; see `is_disputed`.
 """
 
 from __future__ import annotations
@@ -16,7 +16,7 @@ from txraft.deploy.rules.own_code import collects_writes, lacks_evidence
 from txraft.deploy.rules.peer_codes import has_majority
 from txraft.sessions.active_code import Activate
 
-# -- a replay by a child
+# -- replaying in a child process
 
 
 def may_replay(facts: Facts) -> bool:
@@ -51,9 +51,10 @@ def is_replay_due(facts: Facts) -> bool:
 
 def is_replay_needless(facts: Facts) -> bool:
     """
-    Return whether to give up a running replay, since the last server with the old code is back to pass its state on.
+    Return whether to cancel a running replay, because the last server with the old code is back to pass its state on.
 
-    That server may only have stalled. It doesn't wait long, and a server that replays takes no snapshot from it.
+    That server may only have been stalled. It won't wait long, and a server doesn't accept its snapshot while
+    replaying.
     """
     leader = facts.voters.get(facts.leader_id or "")
     is_offered = leader is not None and leader.serves and leader.is_leaving and not leader.lacks_room
@@ -62,9 +63,9 @@ def is_replay_needless(facts: Facts) -> bool:
 
 def settles_for_equal(facts: Facts) -> bool:
     """
-    Return whether to trust a state that is `==` to a verified replica's, although its dicts may have another order.
+    Return whether to trust a state that is `==` to a verified replica's, although its dicts may be ordered differently.
 
-    This is the last resort, when no verified replica and no replay can give the exact state.
+    This is the last resort, when neither a verified replica nor a replay can provide the exact state.
     """
     if not facts.unconfirmed or not facts.knows_voters or facts.is_paused or facts.has_verified_replica:
         return False
@@ -85,7 +86,8 @@ def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
     """
     if not (facts.tentative_index and facts.active and facts.can_compare) or _has_witness(facts, facts.changed_index):
         return False
-    # A server sends its checksums before its status. If they couldn't be compared here, its own replay must tell.
+    # A peer sends its checksums before its status. If they couldn't be compared here, wait for the outcome of the
+    # peer's own replay.
     is_pending = any(each.is_verifying and each.unproven[0] >= facts.tentative_index for each in facts.voters.values())
     return is_pending or not knows_peers
 
@@ -94,8 +96,8 @@ def is_disputed(facts: Facts) -> bool:
     """
     Return whether this server's replay went wrong, and no peer's state can be trusted to repair it.
 
-    That is so if no running peer has verified those entries, since the peers may have made the same mistake unnoticed.
-    The server must then keep its log, and accept no peer's state.
+    That is the case if no running peer has verified those entries, since the peers may have made the same mistake
+    unnoticed. The server must then keep its log, and must not accept any peer's state.
     """
     if facts.dispute is None or after_replay(facts) or is_accepted(facts):
         return False
@@ -130,17 +132,18 @@ def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool
     return any(not first < index <= last for first, last in ranges)
 
 
-# -- going on without a confirmation
+# -- continuing without a confirmed state
 
 
 LIBRARY_WAIT_S = 300.0
-"""How long the cluster waits for a voter that is down, since that voter may still have the active libraries."""
+"""How long the cluster waits for a voter that is down, since it may still have the active code's library versions."""
 
 
 RESULTS_WAIT_S = 15.0
 """
-How long the cluster waits for a voter that is down, if no child can repeat the results or there are no digests.
-This is short, since the state may well be right. It also limits the wait for `peer_codes.undecided_keys`.
+How long the cluster waits for a voter that is down, if no replay can reproduce the results or there are no digests.
+
+This is short, since the unconfirmed state may well be correct. It also limits the wait for `peer_codes.undecided_keys`.
 """
 
 
@@ -165,7 +168,7 @@ def lacks_libraries(facts: Facts) -> bool:
 
 class OverrideReason(Enum):
     """
-    Why the cluster may go on with a state that it couldn't verify after a change of code, instead of staying down.
+    Why the cluster may continue with a state that it couldn't verify after a code change, instead of staying down.
 
     Acknowledged results may then change, except with `UNSERVED`, where no client has seen the unverified entries.
     """
@@ -173,11 +176,13 @@ class OverrideReason(Enum):
     UNSERVED = auto()
     """All members have stopped cleanly, and the unconfirmed entries came later. No client has seen their effect."""
     SAME_SOURCE = auto()
-    """The source and its dependencies are unchanged. But libraries differ, or a replay does. Health then warns."""
+    """The source and its dependencies are unchanged, but the libraries or the replay differ. Health shows a warning."""
     SAME_OUTCOMES = auto()
-    """No server can replay with the old code, but the new code has repeated each outcome. Health then warns."""
+    """
+    No server can replay with the old code, but the new code has reproduced each call's outcome. Health shows a warning.
+    """
     NO_EVIDENCE = auto()
-    """The active code has no digests, and no server can replay with it. Health then warns."""
+    """The active code has no digests, and no server can replay the log with it. Health shows a warning."""
     ACCEPTED = auto()
     """All else has failed, and the operator has set `accept_changed_code`."""
 
@@ -190,8 +195,10 @@ AFTER_REPLAY: dict[Verdict, tuple[OverrideReason | None, OverrideReason | None]]
     Verdict.WRONG: (None, None),
 }
 """
-What becomes of a server's own replay if neither a peer nor a child can confirm it: (with the active source and
-dependencies, with others). None: the server serves nothing and overwrites nothing.
+Whether a server may continue with its own replay, if neither a peer nor a replay with the old code can confirm it.
+
+Each verdict maps to a pair of reasons. The first applies if the server has the active source and dependencies, and the
+second if it doesn't. None: the server answers no clients, and overwrites no data.
 """
 
 
@@ -211,17 +218,17 @@ def after_replay(facts: Facts) -> OverrideReason | None:
 
 def override_reason(facts: Facts) -> OverrideReason | None:
     """
-    Return why the cluster may go on with this server's state, although nothing proves that the old code agrees with it.
+    Return why the cluster may continue with this server's state, although the old code might compute a different one.
 
-    None: the cluster must wait for a server or a replay that has the right state.
+    None: the cluster must wait for a server or a replay that has the correct state.
     """
     # Don't require `knows_voters` here. It is false just after an election, so a new leader would lose its override,
-    # and the leadership would go back and forth.
+    # and leadership would bounce between servers.
     if facts.unconfirmed is Unconfirmed.SKIPPED or any(each.is_confirmed for each in facts.staying.values()):
         return None
     may_activate = not facts.has_inactive_code or has_majority(facts)
-    # Prefer a replay if this code has new versions. A client may yet fetch the results of these entries, and new code
-    # lacks its new tables while the old version is active. See also `keeps_writes`.
+    # Prefer a replay with the old code if this code has a new `version`. A client may still fetch the results of these
+    # entries, and the new code doesn't have its new tables while the old version is active. See also `keeps_writes`.
     prefers_replay = facts.has_new_versions and facts.replay in (Replay.POSSIBLE, Replay.RUNNING)
     if may_activate and _is_unserved(facts) and not prefers_replay:
         return OverrideReason.UNSERVED
@@ -238,11 +245,11 @@ def override_reason(facts: Facts) -> OverrideReason | None:
 def _is_unserved(facts: Facts) -> bool:
     """Return whether the entries that changed code has applied here are all newer than any result that a client saw."""
     if facts.unconfirmed is Unconfirmed.DIGEST or facts.dispute is not None:
-        # The difference was seen at `unconfirmed_index`, but has begun earlier.
+        # The difference was detected at `unconfirmed_index`, but arose earlier.
         return False
     if not facts.knows_members:
         return False
-    # A removed server may have served until its removal.
+    # A removed server may have answered clients until its removal.
     served = [facts.served_index, facts.membership_index]
     served += [facts.last_index if each.serves else each.served_index for each in facts.others.values()]
     return facts.unconfirmed_index > max(served)

@@ -1,8 +1,10 @@
 """
-The rows that deployments and checks add to `txraft.node.snapshots.policy`. `Protection` has the obstacles' conditions.
+The snapshot causes and obstacles that deployments and replica checks add to `txraft.node.snapshots.policy`.
+`Protection.snapshot_conditions` defines when each obstacle applies.
 
-A snapshot makes a state permanent, and other servers may get it. So an unconfirmed state gets into none, whatever
-the cause: see `UNSAVABLE`. That is why a standby takes no snapshot once its own code has applied a command.
+A snapshot makes a state permanent, and may be sent to other servers. So an unconfirmed state is never written to a
+snapshot, whatever the cause; see `UNSAVABLE`. That is why a standby takes no snapshot once its own code has applied a
+command.
 """
 
 import attrs
@@ -16,38 +18,49 @@ from txraft.node.snapshots.policy import Cause, Kind, Obstacle, OnFailure
 _HINT = "ask a server with the active code, or finish the deployment"
 
 REBUILDING = Obstacle("this server is being rebuilt, and takes no snapshot until then")
-"""Its own snapshot would be mistaken for the one that is to replace its state."""
+"""A snapshot of the server's diverged state would be mistaken for the leader's snapshot, which is to replace it."""
 UNCONFIRMED = Obstacle(f"changed code has made this server's state, and nothing has confirmed it yet; {_HINT}")
 AWAITS_OTHER_CODE = Obstacle(UNCONFIRMED.why)
-"""An entry that has yet to be applied will make the state unconfirmed."""
+"""An `Activate` entry that isn't applied yet will retroactively make the state unconfirmed."""
 OTHER_FORMAT = Obstacle(f"this server is on standby, and the active code may be unable to read its snapshots; {_HINT}")
-"""Only a plugin chooses its format. It is exempt while the cluster needs its state; see `switch.must_share_state`."""
+"""
+Applies only to plugins, which define their own snapshot format. It doesn't apply while the cluster needs this server's
+state; see `switch.must_share_state`.
+"""
 BEFORE_SKIPPED = Obstacle("this server is still replaying its log; try again in a moment")
-"""The start has skipped a timed snapshot. The core has begun with it, and may not know the members before it."""
+"""
+A timed snapshot was skipped at startup, and the replay hasn't reached its index yet. The Raft core was initialized from
+that snapshot, so it may not know the membership at earlier entries.
+"""
 KEEPS_WRITES = Obstacle("the new version is about to become active; try again in a moment")
-"""Writes to new attributes wait in a buffer, which a snapshot would lose."""
+"""Writes to newly added attributes are buffered until the new `version` is active, and a snapshot would lose them."""
 UNVERIFIED_REPLAY = Obstacle("this server has yet to compare its replay with what was computed before")
 
 UNSAVABLE = REBUILDING, UNCONFIRMED, AWAITS_OTHER_CODE, OTHER_FORMAT, BEFORE_SKIPPED, KEEPS_WRITES, UNVERIFIED_REPLAY
-"""These refuse every snapshot as it begins. A timed one has then failed, unless its row lists them."""
+"""
+The obstacles that prevent any snapshot from starting. A timed snapshot then counts as failed, unless its `Cause` lists
+these obstacles itself.
+"""
 
-# -- obstacles to the snapshots that a server can do without
+# -- obstacles to optional snapshots
 
 UNTRUSTED = Obstacle("this server is on standby, or its state may be wrong")
 INACTIVE_PLUGIN = Obstacle("this plugin is on standby, and the next start may have code that can't read its snapshots")
-"""Like `OTHER_FORMAT`, without its exemption."""
+"""Like `OTHER_FORMAT`, but it applies even while the cluster needs this server's state."""
 QUARANTINED = Obstacle("this server's state differs from the majority's")
-"""Such a server still takes regular snapshots while it runs, to keep its log short. It sends none."""
+"""A quarantined server still takes regular snapshots while it runs, to keep its log short, but never sends them."""
 STOPPING = Obstacle("this server is stopping")
-"""From the signal on, timed snapshots are aborted, too. They would delay the regular one of the stop."""
+"""After SIGTERM, running timed snapshots are aborted too, because they would delay the final snapshot of the stop."""
 CANNOT_RESTORE = Obstacle("`restore` has failed at the start, so the log is worth more than a snapshot")
 UNVERIFIED_REBUILD = Obstacle("no timed check has agreed since the rebuild, and `restore` may have kept wrong data")
 UNCOMPARED_REBUILD = Obstacle("the rebuild is unverified, and snapshots aren't compared during a rollout")
 PEER_NOT_SERVING = Obstacle("a peer has the active code, but can't answer clients yet")
 NO_CHECKS = Obstacle("check_percent is 0")
-"""Nothing would verify what the user's code has computed. Built-in machines are exempt."""
+"""
+With checks turned off, nothing would verify the state that the user's code has computed. Built-in machines are exempt.
+"""
 LACKS_DIGESTS = Obstacle("check_percent limits those of a plugin without digests")
-"""Such a plugin gets its timed snapshots from `TIMED_CHECK` alone."""
+"""A plugin without digests takes timed snapshots only for the cause `TIMED_CHECK`."""
 NEEDS_NO_TIMED_CHECKS = Obstacle("the active code has digests, or isn't protected")
 PROBATION = Obstacle("nothing has verified the last replay, so this server takes none in its first ten minutes")
 CHECK_IS_FAR = Obstacle("the snapshot would only age while it waits for the next check")
@@ -55,19 +68,30 @@ CHECK_IS_FAR = Obstacle("the snapshot would only age while it waits for the next
 # -- causes
 
 CLEAN_STOP = Cause(obstacles=(UNCONFIRMED, INACTIVE_PLUGIN, QUARANTINED, CANNOT_RESTORE, UNVERIFIED_REBUILD))
-"""A server with the user's code stops, and no snapshot has its last command. Changed code then replays nothing."""
+"""
+A server with the user's code is stopping, and no snapshot includes its last command. With this snapshot, changed code
+has nothing to replay at the next start.
+"""
 
 NEW_CODE = Cause()
-"""This server is trusted again, or more of its code is tracked. A restart then replays no entry of the old code."""
+"""
+This server's state is trusted again, or more of its code is tracked. With this snapshot, a restart replays no entries
+that the old code applied.
+"""
 
 CONFIRMATION = Cause()
-"""A check has just confirmed the state, and the log is large. The next command may make it unconfirmed again."""
+"""
+A check has just confirmed the state, and the log is large. Snapshot now, as the next command may unconfirm it again.
+"""
 
 MIGRATION = Cause(delays=policy.LOG_SIZE.delays)
-"""The state was converted. Without the earlier log, the server can do without the old class."""
+"""A migration has converted the state. Once the earlier log is dropped, the server no longer needs the old class."""
 
 CORRECTED_SUM = Cause(delays=policy.LOG_SIZE.delays)
-"""A scan has corrected a table's running sum, and a majority has the same rows. The last snapshot's may be wrong."""
+"""
+A scan has corrected a table's running checksum, and a majority has the same rows. The last snapshot may still contain
+the wrong checksum.
+"""
 
 PEER_NEEDS_STATE = Cause(delays=(policy.WRITING, policy.FAILED_JUST_NOW))
 """This leader must confirm a standby or rebuild a server, and its newest snapshot is too old for that."""
@@ -77,7 +101,10 @@ REPLAY_TIME = attrs.evolve(
     obstacles=(*policy.REPLAY_TIME.obstacles, UNTRUSTED, STOPPING, NO_CHECKS, LACKS_DIGESTS, CANNOT_RESTORE, PROBATION),
     delays=(*policy.REPLAY_TIME.delays, CHECK_IS_FAR),
 )
-"""Replaces the node's row. It lacks `UNVERIFIED_REBUILD`, since the check that it awaits verifies the state."""
+"""
+Replaces `policy.REPLAY_TIME`. `UNVERIFIED_REBUILD` isn't an obstacle here, since this snapshot waits for a check that
+verifies the state.
+"""
 
 REPORTED_AS = {
     policy.GIVEN_UP: TIMED_SNAPSHOT_FAILED,
@@ -89,7 +116,10 @@ REPORTED_AS = {
     PEER_NOT_SERVING: CHECKS_PAUSED,
     UNCOMPARED_REBUILD: CHECKS_PAUSED,
 }
-"""The obstacles of `TIMED_CHECK`, with the words that a server's report stores in the log. Others store `why`."""
+"""
+Maps each obstacle of `TIMED_CHECK` to the text that a server's report stores in the log. Any other obstacle is reported
+by its `why`.
+"""
 
 TIMED_CHECK = Cause(Kind.TIMED, on_failure=OnFailure.GIVE_UP, obstacles=tuple(REPORTED_AS), delays=UNSAVABLE)
 """A protected plugin without digests has applied a command. The servers compare hashes of these snapshots."""

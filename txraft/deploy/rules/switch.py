@@ -1,10 +1,10 @@
 """
-The switch from the old code to the new one: what each server may do meanwhile, and what the leader does next.
+The switch from the old code to the new code: what each server may do at each stage, and what the leader does next.
 
-While a voter with the active code is up and has space in its log, it leads and answers each call. When no such voter is
-left, a confirmed leader activates its own code, but only if a majority of the voters has that code. The versions of its
-class follow in the next entry, and no server serves in between. Until then the leader appends no commands, and its
-entries stop the clock, so that no timer fires during the switch.
+While a voter with the active code is up and has space in its log, it leads and answers all calls. When no such voter is
+left, a confirmed leader activates its own code, but only if a majority of the voters has that code. The next entry
+activates the versions of its class, and no server answers clients between the two entries. Until then the leader
+appends no commands, and its entries don't advance the replicated clock, so that no timer fires during the switch.
 """
 
 from __future__ import annotations
@@ -28,19 +28,19 @@ class Stage(Enum):
     """Where one server is in a rollout of new code. `MAY` says what the server may do in each stage."""
 
     SERVING = auto()
-    """The server has the active code and a confirmed state. Without a deployment, each server is here."""
+    """The server has the active code and a confirmed state. This is the normal stage outside of deployments."""
     TENTATIVE = auto()
-    """The server has applied calls of an earlier term unverified, and waits for a peer that may have checksums."""
+    """The server has applied calls from an earlier term without verifying them, and waits for a peer's checksums."""
     HANDING_OVER = auto()
-    """The server is the last voter that serves, and is stopping. It leads until another voter is confirmed."""
+    """The server is the last serving voter, and is stopping. It stays the leader until another voter is confirmed."""
     SWITCHING = auto()
-    """The server's code has become active, and the entry with that code's versions has yet to come."""
+    """The server's code has become active, but the entry that activates the class's `version` is still pending."""
     STANDBY = auto()
     """The server's code isn't the active code, but its state is confirmed."""
     UNCONFIRMED = auto()
-    """The server's state may not be what the active code has made."""
+    """The server's state may differ from what the active code computes."""
     OVERRIDDEN = auto()
-    """The server's state is unconfirmed, but may become the cluster's. See `OverrideReason`."""
+    """The server's state is unconfirmed, but the cluster may adopt it anyway. See `OverrideReason`."""
 
 
 class May(NamedTuple):
@@ -68,7 +68,10 @@ MAY = {
     Stage.UNCONFIRMED: May(serve=False, append=False, count_time=False, lead=False),
     Stage.OVERRIDDEN: May(serve=False, append=False, count_time=False, lead=True),
 }
-"""What each stage allows. An unconfirmed state gets into no snapshot. For a plugin, see also `must_share_state`."""
+"""
+What each stage allows. In addition, no snapshot is taken of an unconfirmed state; for a plugin, see also
+`must_share_state`.
+"""
 
 
 def stage_of(facts: Facts) -> Stage:
@@ -92,17 +95,23 @@ class Step(Enum):
 
     NOTHING = auto()
     PROTECT = auto()
-    """Record the serving code as active: for the first time, or again because more or less of it counts now."""
+    """
+    Record the running code as active: for the first time, or again because the tracked files, libraries or keys
+    changed.
+    """
     RECORD_NO_CODE = auto()
     """Append `NoActiveCode`: the plugin has opted out, or the cluster is new and can't be protected yet."""
     ACTIVATE = auto()
     """Activate the leader's code for the entries that follow."""
     CLAIM = auto()
-    """Activate the leader's code also for the entries that have left its state unconfirmed."""
+    """Activate the leader's code retroactively, including for the entries that left its state unconfirmed."""
     GO_ON = auto()
-    """Count the leader's state as confirmed, and warn that the past may have changed."""
+    """Treat the leader's state as confirmed, and warn that acknowledged results may have changed."""
     ADD_VERSIONS = auto()
-    """Append the entry with the versions. An earlier leader has activated the code, but that second entry was lost."""
+    """
+    Append the entry that activates the class's `version`. An earlier leader activated the code, but this entry was
+    lost.
+    """
     SHARE_STATE = auto()
     """Send the leader's snapshot to each unconfirmed server, so that one with the majority's code can lead."""
 
@@ -140,7 +149,7 @@ def must_share_state(facts: Facts) -> bool:
 
 def _step_while_serving(facts: Facts) -> Step:
     if facts.opts_out:
-        # Finish the deployment first. Afterwards, nothing would repair the state of a standby.
+        # Finish any rollout before turning protection off. Afterwards, nothing would repair a standby's state.
         all_serve = all(each.serves and is_active(facts.active, each) for each in facts.others.values())
         is_due = facts.active is not None and facts.knows_members and all_serve
     elif may_protect(facts):
@@ -172,13 +181,13 @@ def help_of(facts: Facts, changed_index: int, snapshot_index: int = 0) -> Help:
     newest snapshot.
     """
     if facts.is_copying and snapshot_index < changed_index:
-        # The final snapshot is yet to come. Any other would only delay it.
+        # The final snapshot hasn't been written yet, and sending an older one would only delay it.
         return Help({}, False, [])
     is_sharing = next_step(facts) is Step.SHARE_STATE
     is_serving = facts.is_trusted
     others = facts.others if facts.leader_id == facts.server_id and (is_sharing or is_serving) else {}
     needy = {name: each for name, each in others.items() if is_sharing or facts.is_copying or each.wants == SNAPSHOT}
-    # If the last server with the active code is stopping, the snapshot must have the last command.
+    # If the last server with the active code is stopping, the snapshot must include the last command.
     least_index = changed_index if facts.is_handing_over else 0
     return Help(
         {name: max(each.wanted_index, least_index) for name, each in needy.items() if each.wanted_index},
@@ -187,11 +196,11 @@ def help_of(facts: Facts, changed_index: int, snapshot_index: int = 0) -> Help:
     )
 
 
-# -- a follower with other code
+# -- a follower with different code
 
 
 def is_near(facts: Facts) -> bool:
-    """Return whether the leader is stopping, and leaves no server with the active code behind."""
+    """Return whether a switch is imminent: the leader is stopping, and no server with the active code will remain."""
     leader = facts.others.get(facts.leader_id or "")
     return facts.is_handing_over or (leader is not None and leader.is_leaving and not is_served(facts))
 
@@ -209,7 +218,7 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
     if not (facts.unconfirmed or facts.lacks_snapshot) or facts.replay is Replay.RUNNING or is_disputed(facts):
         return ""
     if facts.lacks_snapshot or facts.is_log_full:
-        # A full log couldn't store a check. If the majority's logs are full, none would even be committed.
+        # A full log couldn't store a check entry. If a majority's logs are full, the check couldn't even be committed.
         return SNAPSHOT
     if facts.is_paused:
         return ""
@@ -223,9 +232,9 @@ def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: b
 
 def takes_snapshot(facts: Facts, request: str) -> bool:
     """
-    Return whether to take the leader's snapshot, which also replaces a state that may be wrong.
+    Return whether to accept the leader's snapshot, which also replaces a state that may be wrong.
 
-    The server does so if it has asked for a snapshot, or if no server can answer clients.
+    The server accepts it if it has asked for a snapshot, or if no server can answer clients.
     """
     is_stuck = facts.is_current and facts.replay is not Replay.RUNNING and not is_served(facts)
     return request == SNAPSHOT or (bool(facts.unconfirmed) and is_stuck and not is_disputed(facts))

@@ -1,8 +1,10 @@
 """
-The folder `kept-source` of a data directory. Each archive is one zip file, so one rename adds it atomically.
+The source archives in the `kept-source` folder of a data directory. Each is one zip file, so a rename adds it
+atomically.
 
-A file's name has a number, which grows with each start, and a hash of its content. The file has the user's modules
-under their import paths, the data files under `txraft.data`, and `txraft.json`, which is a `Manifest`.
+A file's name consists of a serial number, which increases with each start, and a hash of its content. The file contains
+the user's modules under their import paths, the data files under `txraft.data`, and `txraft.json`, which is a
+`Manifest`.
 """
 
 from __future__ import annotations
@@ -32,7 +34,7 @@ from txraft.user_code.references import Reference
 FOLDER = "kept-source"
 SCRATCH = "scratch-"
 """
-Begins the name of a file that is being written, and of a directory into which a child has unpacked a source archive.
+The name prefix of temporary items: an archive that is being written, or a directory into which a child unpacks one.
 """
 
 FORMAT = 1
@@ -220,13 +222,13 @@ class ArchiveFolder:
             self._files.rename(same.path if same else self._write(data), made.path)
         except FileNotFoundError as error:
             raise StorageError(f"{error.filename} was deleted") from None
-        # Sync even if the archive existed already: the last start may have crashed before these syncs.
+        # Sync even if the archive already existed, because the last start may have crashed before these syncs.
         self._syncs.directory_of(made.path)
         self._syncs.directory_of(self.path)
         # Delete older files with this hash. They are damaged, and the new file replaces them.
         self.delete(os.path.join(self.path, name) for name, at, each in self._names() if each == digest and at < number)
-        # A program in a crash loop may add a source archive at each start. No code needs those between the first and
-        # the last.
+        # A program in a crash loop may add an archive at each start. Of those with the same code, only the oldest and
+        # the newest are needed.
         between = [archive for archive in alike[:-1] if archive is not same]
         self.delete(archive.path for archive in between)
         return [made, *(archive for archive in archives if archive.digest != digest and archive not in between)]
@@ -244,7 +246,7 @@ class ArchiveFolder:
         return path
 
     def delete(self, paths: Iterable[str]) -> None:
-        """Delete files, and ignore errors. A file that stays only takes space, and the next start finds it again."""
+        """Delete files, ignoring errors. A leftover file only takes up space, and the next start finds it again."""
         for path in paths:
             with contextlib.suppress(StorageError):
                 self._files.unlink(path)

@@ -1,12 +1,13 @@
 """
-The protocol between a server and its child, over a pair of sockets. The child asks for each piece of data, so neither
-side has more than one piece in memory.
+The protocol between a server and its replay child process, over a socket pair. The child requests each piece of data,
+so neither side holds more than one piece in memory.
 
-The server begins with `JOB`. It answers each `NEXT` with `SESSIONS`, `CHUNK` or `RUNS`, or with `END` after the last
-piece of each of the three. The child sends the new snapshot as `SESSIONS` and `CHUNK`, and then `END`.
+The server first sends `JOB`. It answers each `NEXT` with `SESSIONS`, `CHUNK` or `RUNS`, or with `END` after the last
+piece of each of those three. The child sends the new snapshot as `SESSIONS` and `CHUNK`, and then `END`.
 
-A *directed* child gets the snapshot in the same way. Then each answer to `NEXT` says what to do: apply `RUNS`, send a
-`DIGEST`, or `SAVE` the state as `SESSIONS` and `CHUNK`. See `txraft.server.history`.
+A *directed* child, which the server controls step by step, receives the snapshot in the same way. After that, each
+answer to `NEXT` is an instruction: apply `RUNS`, send a `DIGEST`, or `SAVE` the state as `SESSIONS` and `CHUNK`. See
+`txraft.server.history`.
 """
 
 from __future__ import annotations
@@ -25,17 +26,18 @@ from txraft.user_code.references import Reference
 
 PIECE_BYTES = 256 << 10
 STEP = 16
-"""Long runs are cut after so many entries, so that a piece stays small."""
+"""Long batches of entries are split after this many entries, so that each message stays small."""
 POSITION = "txraft.position"
 """
-A file in the child's directory, with the index of the entry that it applies, in 8 bytes; 0 if there is none.
+The file in the child's directory that holds the index of the entry being applied, as 8 bytes; 0 if there is none.
 
-The server reads it after a failure. A frame for each entry would make the child wait for the server's GIL.
+The server reads it after a failure. Sending a message for each entry instead would make the child wait for the server's
+GIL.
 """
 
 _HEAD = struct.Struct("!BQ")
 _ENTRY_BYTES = 64
-"""The size that an entry adds to a piece, beside its command."""
+"""The estimated overhead of one entry in a message, in addition to its command."""
 
 _Run = tuple[int, int, EntryKind, int, list[bytes], int]
 
@@ -78,7 +80,7 @@ def send(connection: socket.socket, kind: Kind, data: bytes = b"") -> None:
     connection.sendall(_HEAD.pack(kind, len(data)))
     rest = memoryview(data)
     while rest:
-        # With `send`, the timeout begins again at each step. With `sendall`, it would limit the whole frame.
+        # With `send`, the timeout restarts at each call. With `sendall`, it would limit the whole message.
         rest = rest[connection.send(rest) :]
 
 
@@ -99,7 +101,7 @@ def _exactly(connection: socket.socket, length: int) -> bytes:
 
 
 def encode_runs(runs: Iterable[EntryRun]) -> Iterator[bytes]:
-    """Encode log entries for the child process, as messages of about `PIECE_BYTES` each, to limit the memory."""
+    """Encode log entries for the child process, as messages of about `PIECE_BYTES` each, to limit memory use."""
     piece: list[_Run] = []
     size = 0
     for run in runs:

@@ -41,21 +41,22 @@ from txraft.util.log_levels import inherit_logging
 from txraft.util.orphans import die_with_parent
 
 _ALIVE_S = 0.02
-"""The least time between two heartbeats to the server."""
+"""The minimum interval between two heartbeats to the server."""
 _MAX_REASON_CHARACTERS = 1000
 
 
 def main() -> NoReturn:
     """Run the child process: load the source archive, replay the entries that the server sends, and exit."""
     child = _Child(*join_parent())
-    # Discard stderr like stdout. The server doesn't read that pipe meanwhile, so the user's code could fill it.
+    # Discard stderr like stdout. The server doesn't read that pipe while the child runs, so the user's code could fill
+    # it.
     os.dup2(sys.stdout.fileno(), sys.stderr.fileno())
     inherit_logging()
     try:
         child.work()
     except BaseException as error:
         child.give_up(child.explain(error), type(error).__name__)
-    # Exit at once: the user's threads and `atexit` functions must not keep the process alive.
+    # Exit immediately, since the user's threads and `atexit` functions must not keep the process alive.
     os._exit(0)
 
 
@@ -69,7 +70,7 @@ def join_parent() -> tuple[socket.socket, str, str]:
     del sys.argv[1:]
     skip_in_child()
     die_with_parent(int(parent))
-    # Signals for the server may reach its child, too. The server decides what becomes of the child.
+    # Signals meant for the server may also reach its child. Only the server decides when the child stops.
     for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
         signal.signal(number, signal.SIG_IGN)
     os.set_inheritable(int(descriptor), False)
@@ -88,7 +89,7 @@ class _Child:
         self._lacked: tuple[str, ...] = ()
         self._borrowed: dict[str, str] = {}
         self._roots: list[str] = []
-        # The user's code may import in threads of its own.
+        # Imports send heartbeats, and the user's code may import from its own threads.
         self._sending = threading.RLock()
 
     def work(self) -> None:
@@ -116,7 +117,7 @@ class _Child:
         shadow.install()
         machine = self._make(manifest, job.code.fingerprint)
         self._lacked = lacked_setup(machine, manifest.setup) if manifest.setup else ()
-        # Only txraft's working copy of a database goes into the data directory. A plugin's own writes never do.
+        # Only txraft's working copy of a database may be written to the data directory, never a plugin's own files.
         database: Any = extras_of(machine).txraft_files
         if database is not None:
             files.share(self._data_dir)
@@ -178,7 +179,8 @@ class _Child:
         replay(state, request, self._runs(self._pieces()), self._alive)
         if not request.is_control and (request.expected is None or request.expected.index < state.changed_index):
             self._require_old_modules()
-        # The server's own replay has had the new service's setup. So the old service must have set up the same.
+        # The server's own replay ran with the new service's setup, so it can be kept only if the old service set up the
+        # same variables.
         has_same_setup = request.is_control or self._lacked == request.harmless
         if has_same_setup and (found := control_result(state, request, self._alive)) is not None:
             self._send(Kind.DIGEST, msgspec.msgpack.encode(found._replace(lacked=self._lacked)))
@@ -202,7 +204,7 @@ class _Child:
 
     def _follow(self, machine: Any, request: ReplayRequest) -> None:
         state = first_state(machine, request, self._pieces(), self._pieces(), self._alive)
-        # A backup's rows are read once, since the snapshot's running sums would hide a damaged one.
+        # Read a backup's rows in the first digest, since the snapshot's running checksums would hide a corrupted row.
         scans = True
         for kind, data in self._frames():
             if kind is Kind.RUNS:
@@ -268,7 +270,7 @@ class _Child:
         return f"{error}: {cause}" if cause is not None and str(cause) not in str(error) else str(error)
 
     def give_up(self, why: str, raised: str = "") -> NoReturn:
-        """Send the server an error message, and exit at once. Unlike an exception, user code can't catch this."""
+        """Send the server an error message, and exit immediately. Unlike an exception, user code can't catch this."""
         why = " ".join(why.split())[:_MAX_REASON_CHARACTERS]
         try:
             self._send(Kind.FAILED, f"{raised} {why}".encode(errors="replace"))

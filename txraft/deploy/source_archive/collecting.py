@@ -26,7 +26,7 @@ def codes_of(plugin: object, machine: IStateMachine) -> list[Code]:
     """
     Return the source and fingerprint of a state machine's class, and of each old class that it migrates from.
 
-    The list is empty if the machine has no source file, or wants no protection.
+    The list is empty if the machine has no source file, or the plugin opts out of protection.
     """
     if isinstance(plugin, ClassPlugin) and isinstance(machine, MachineExtras) and machine.running_class is not None:
         return [code for _, code in plugin.class_codes()]
@@ -45,11 +45,12 @@ def complete_codes(plugin: object, machine: IStateMachine, config: Config) -> No
     """
     codes = codes_of(plugin, machine)
     data_dir = os.path.abspath(config.data_dir)
-    # A plugin without digests may never have expected a second import, so none happens until its code has changed.
+    # A plugin without digests may not be written to tolerate a second import, so skip the trial import. It is then
+    # imported again only after its code has changed.
     may_import = IComparedMachine.providedBy(machine)
     if codes and (why := _source_of(plugin, codes, config.machine_options, data_dir, may_import).stale):
         raise CannotStart(why)
-    # The hashes of keys are slow and cached, and this may be another thread than the reactor's.
+    # Hashing the keys is slow, so fill the cache now, while this may still be running outside the reactor thread.
     keyed_code(plugin, codes, config.machine_options)
 
 
@@ -78,7 +79,7 @@ def _source_of(
     key = type(plugin), codes[0].files, *sorted(options.items())
     if key not in _sources:
         _sources[key] = gather([(plugin, codes[0])], options, data_dir, may_import)
-    # What a plugin reads may depend on its options.
+    # Update the hashes on each call, since the files that a plugin reads may depend on its options.
     for form in codes[0].forms:
         _sources[key].dependencies[form.fingerprint].record_in(form)
     return _sources[key]

@@ -1,8 +1,8 @@
 """
-Makes an import after the server's start use the source that the server has read at its start.
+Makes imports after the server's start load the source that the server read at startup.
 
-A command may import a module long after the start, when a deployment has already replaced the file. Without this
-module, the server would then run code that its fingerprint doesn't cover.
+A command may import a module long after startup, when a deployment has already replaced the file. Without this module,
+the server would then run code that its fingerprint doesn't cover.
 """
 
 from __future__ import annotations
@@ -50,16 +50,18 @@ class LateImports(Service):
         super().startService()
         modules = (self._source.modules | self._source.other_modules).items()
         self._waiting = {name: each for name, each in modules if name not in sys.modules and each.path.endswith(".py")}
-        # A developer edits the files while their old code serves.
+        # In development, the files are edited while the old code is still running, so pin their source for tracebacks.
         for name, each in modules if development.is_on else ():
             if name in sys.modules and each.path.endswith(".py"):
                 self.show(each)
-        # A new list, since another thread may be going through the old one.
+        # Assign a new list, since another thread may be iterating over the old one.
         sys.meta_path = [self, *sys.meta_path]
         self._load_lazy_libraries()
 
     def _load_lazy_libraries(self) -> None:
-        """Load the libraries behind Python 3.15's `lazy import` now, before a deployment can install other versions."""
+        """
+        Load the libraries behind Python 3.15's `lazy import` now, before a deployment can install different versions.
+        """
         modules = self._source.modules
         own = {name.partition(".")[0] for name in modules}
         imported = {name for each in modules.values() for name in each.imports if name.partition(".")[0] not in own}
@@ -90,7 +92,8 @@ class LateImports(Service):
             self._hide_new_files(path or sys.path)
             return None
         if name in self._source.other_modules and _is_unchanged(module):
-            # The module may be no part of the machine, so it keeps its bytecode and the program's import hooks.
+            # The module may not be part of the state machine, so import it normally, with its bytecode and the
+            # program's import hooks.
             return None
         return importlib.util.spec_from_file_location(name, module.path, loader=_Loader(module, self))
 
@@ -118,7 +121,7 @@ class LateImports(Service):
         return getattr(sys.modules.get(self._root), "__spec__", None)
 
     def show(self, module: Module) -> None:
-        """Pin a module's saved source in `linecache`, so that tracebacks stay right after its file has changed."""
+        """Pin a module's saved source in `linecache`, so that tracebacks stay correct after its file has changed."""
         lines = io.StringIO(importlib.util.decode_source(module.data)).readlines()
         linecache.cache[module.path] = len(module.data), None, lines, module.path
         self._shown[module.name] = module.path
@@ -147,7 +150,7 @@ class _Loader(SourceFileLoader):
         self._finder = finder
         place = os.path.dirname(module.path)
         importer = pkgutil.get_importer(os.path.dirname(place) if module.is_package else place)
-        # The data files of a zipped package are in its archive.
+        # The data files of a zipped package are read from its zip file.
         self._files: Any = importer if isinstance(importer, zipimport.zipimporter) else super()
 
     def path_stats(self, path: str) -> Any:

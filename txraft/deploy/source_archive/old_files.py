@@ -1,4 +1,6 @@
-"""Lets a source archive's code read its data files as they were when it was made, at their original paths."""
+"""
+Lets archived code read its data files at their original paths, with the content that they had when it was archived.
+"""
 
 from __future__ import annotations
 
@@ -44,7 +46,9 @@ class OldFiles(Overlay):
                 self.add_directory(path if mark == DIRECTORY else os.path.dirname(path))
 
     def share(self, directory: str) -> None:
-        """Exempt a directory from this overlay, so that writes reach its real files, unless it has the user's code."""
+        """
+        Let writes to a directory reach the real files, bypassing this overlay, unless it contains the user's code.
+        """
         if not any(is_below(each, [directory]) for each in self._layout.roots):
             self._shared.append(directory)
 
@@ -81,7 +85,8 @@ class OldFiles(Overlay):
         if was_there and not is_read and not mode_of(found):
             return __file__
         if os.path.basename(path).startswith(".") and not mode_of(os.path.dirname(path)):
-            # No archive has a file such as `.env`. If its release was deleted, read that of the present release.
+            # Dot-files such as `.env` are never archived. If the old release's directory was deleted, use the current
+            # release's file.
             return next(self.places_of(path), found)
         if is_read and not self._is_known and self._layout.is_derived(given) and (name := self._name_of(path)):
             self._give_up(f"it opens the data file {name} beside its modules, but this archive has only modules")
@@ -97,7 +102,8 @@ class OldFiles(Overlay):
         return None if names is None or is_library or not self._layout.visible(directory, [name]) else name in names
 
     def _listing(self, directory: str, given: str) -> list[str] | None:
-        # A program may add files to its working directory while it runs.
+        # Use the recorded neighbours only for paths derived from `__file__`, since a program may add files to its
+        # working directory while it runs.
         neighbours = self._old.neighbours.get(directory) if self._layout.is_derived(given) else None
         return self._old.listings.get(directory, neighbours)
 
@@ -116,11 +122,13 @@ class OldFiles(Overlay):
                 f"it opens the data file {self._name_of(path) or path}, which has changed. An archive holds only "
                 "the files that are read at import time; put the old file back"
             )
-        # For `exists()`, any file will do.
+        # For a mere existence test, any existing file will do.
         return self._checked[path] or __file__
 
     def places_of(self, path: str) -> Iterator[str]:
-        """Yield where a file of the project exists today. This searches `sys.path`, since the project may move."""
+        """
+        Yield the paths at which a project file exists now. This searches `sys.path`, since the project may have moved.
+        """
         roots = [each for each in self._layout.roots if is_below(path, [os.path.dirname(each)])]
         moved = [os.path.join(each, os.path.relpath(path, root)) for root in roots for each in sys.path]
         return filter(mode_of, (path, *moved))

@@ -1,8 +1,8 @@
 """
-Starts, talks to and stops the child process that replays a log with a source archive.
+Starts, communicates with and stops the child process that replays a log with a source archive.
 
-Each child has a thread, which starts it and does all the waiting. So this module needs no handler of SIGCHLD, which the
-reactor of an embedded server lacks.
+Each child has its own thread, which starts it and does all the blocking waits. So this module needs no SIGCHLD handler,
+which the reactor of an embedded server doesn't have.
 """
 
 from __future__ import annotations
@@ -29,13 +29,13 @@ from txraft.user_code.launching import child_command
 from txraft.util.directory_guards import require_original
 
 STARTING_S = 30.0
-"""How long Python may take to start and to import txraft. It can't report meanwhile."""
+"""The minimum timeout for the child to start Python and import txraft, during which it can't send heartbeats."""
 
 _EXIT_S = 1.0
 _PROGRAM = "from {} import main; main()"
 
 _home = "/"
-"""The working directory as the shell has named it at the start. That may be a link such as `current`."""
+"""The working directory at startup, as spelled in `$PWD`. It may be a symbolic link such as `current`."""
 with contextlib.suppress(OSError):
     _home = os.getcwd()
     if os.path.samefile(os.environ.get("PWD", ""), _home):
@@ -119,7 +119,7 @@ class Child:
         with self._closing:
             self._is_closed = True
             if self._socket is not None:
-                # This ends the thread's wait.
+                # This wakes up the thread that is blocked on the socket.
                 with contextlib.suppress(OSError):
                     self._socket.shutdown(socket.SHUT_RDWR)
 
@@ -210,13 +210,16 @@ class Child:
 
 
 def _with_fixed_seed() -> dict[str, str]:
-    """Return the environment with a fixed hash seed. The server's number stays, since its state may depend on it."""
+    """
+    Return the environment with a fixed `PYTHONHASHSEED`. If the server has a fixed seed, keep it, since the state may
+    depend on it.
+    """
     seed = os.environ.get("PYTHONHASHSEED", "")
     return {**os.environ, "PYTHONHASHSEED": "1" if seed in ("", "random") else seed}
 
 
 def _new_home() -> str | None:
-    """Return where a child runs if a deployment has deleted the server's working directory; otherwise None."""
+    """Return a working directory for the child if a deployment has deleted the server's; otherwise None."""
     try:
         os.getcwd()
     except FileNotFoundError:

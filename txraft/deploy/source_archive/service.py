@@ -73,7 +73,7 @@ class SourceArchive(MultiService):
         self._describe_call = describe_call
         self._folder = ArchiveFolder(config.data_dir, Syncs(FileSystem(), config.fsync))
         self._silence_s = config.snapshot_child_timeout / 1000
-        # twistd may change the directory later.
+        # Resolve the paths now, since twistd may change the working directory later.
         self._search_path = search_path()
         self._disk = WriterThread(reactor, "txraft-kept-source")
         self._archives: list[Archive] | None = None
@@ -111,7 +111,7 @@ class SourceArchive(MultiService):
         return DeferredList([*self._closing, self._disk.stop()])
 
     def _known(self) -> list[Archive]:
-        """Return the source archives, newest first. They load on first use, which may come before `startService`."""
+        """Return the source archives, newest first. They are loaded on first use, which may precede `startService`."""
         if self._archives is None:
             self._archives, problems = self._folder.load()
             for problem in problems:
@@ -154,7 +154,7 @@ class SourceArchive(MultiService):
             return
         if doomed := [archive for archive in archives.superfluous(self._known(), codes) if archive != self._own]:
             self._forget(doomed)
-            # Forget them again after the deletion, since a check that is under way may still report them.
+            # Forget them again after the deletion, since a concurrent `_check` may have put them back in the list.
             self._disk.run(self._remove, doomed).addCallback(lambda _: self._forget(doomed))
 
     def purge(self, codes: Collection[Activate]) -> Deferred[None]:
@@ -175,7 +175,7 @@ class SourceArchive(MultiService):
     def _forget(self, doomed: list[Archive]) -> None:
         self._archives = [archive for archive in self._known() if archive not in doomed]
 
-    # -- the children
+    # -- child processes
 
     def probe(self, code: Activate) -> Deferred[None]:
         """
@@ -202,7 +202,7 @@ class SourceArchive(MultiService):
 
         `talk` exchanges the messages with the started child, and its result is returned.
 
-        :raises ChildFailed: no archive has worked. The exception has the error of the newest archive.
+        :raises ChildFailed: all archives have failed. The exception has the error of the newest archive.
         """
         failures: list[ChildFailed] = []
         title = f"source archive of code {job.code.fingerprint}"

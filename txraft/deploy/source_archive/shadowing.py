@@ -1,9 +1,10 @@
 """
-Makes a child import the user's modules from a source archive. Python, txraft and libraries come from the installed
-files.
+Makes a child process import the user's modules from a source archive. Python, txraft and libraries still come from the
+installed files.
 
-A command that can't find a module would only raise an exception. An exception is a result like any other, so the state
-would differ. So the child gives up at once if the code asks for a module that is neither archived nor installed.
+If a command couldn't find a module, it would just raise an exception. That exception would count as the command's
+result, and the replayed state would be wrong. So the child exits immediately if the code imports a module that is
+neither archived nor installed.
 """
 
 from __future__ import annotations
@@ -39,9 +40,9 @@ class Shadow:
     :param modules: the archived modules, with the state machine's module first. The overlay `files` has their source.
     :param alive: called at each import, to send the server a heartbeat.
     :param give_up: exits the process, given an error message and the name of an exception class to report.
-    :ivar has_stand_ins: whether the import of a missing library gives a stub. Any use of the stub exits the process.
-    :ivar borrowed: the paths, by name, of the user's modules that came from the installed files. An archive lacks a
-        module that only a command imports by a computed name, such as Django's settings.
+    :ivar has_stand_ins: whether importing a missing library returns a stub. Any use of the stub exits the process.
+    :ivar borrowed: the paths, by name, of the user's modules that were loaded from the installed files. That happens to
+        a module that isn't archived because only a command imports it by a computed name, such as Django's settings.
     """
 
     def __init__(
@@ -79,16 +80,16 @@ class Shadow:
                 # An optional import must fail, as it did when the archive was made.
                 sys.modules.setdefault(name, None)  # type: ignore[arg-type]
         sys.meta_path.insert(0, self)
-        # Let Python's own finders see the old files, too. `pkgutil` asks them.
+        # Let Python's own finders see the archived files too, since `pkgutil` uses them.
         vars(sys.modules["importlib._bootstrap_external"])["_os"] = _Posix()
         sys.path_importer_cache.clear()
         for place in (place for name in self._modules for place in self._packages.get(name, ())):
-            # Python would choose a finder that reads the zip file of today.
+            # For a zipped package, Python would otherwise choose a finder that reads the currently installed zip file.
             sys.path_importer_cache[place] = FileFinder(place, (SourceFileLoader, [".py"]))
 
     def find_spec(self, name: str, path: Sequence[str] | None, target: ModuleType | None = None) -> ModuleSpec | None:
         """
-        Return the spec of an archived module or of an installed library. End the process if a needed module is missing.
+        Return the spec of an archived module or an installed library. Exit the process if a needed module is missing.
         """
         self._alive()
         if name in self._modules:
@@ -102,11 +103,11 @@ class Shadow:
         if spec is not None and is_module and not self._is_users(spec):
             return spec
         if name in self._packages:
-            # Libraries may have further portions of a namespace package.
+            # Libraries may contribute further portions to a namespace package.
             portions = spec.submodule_search_locations if spec is not None and not is_module else None
             return namespace(name, _NamespacePath({**self._packages[name], **dict.fromkeys(portions or ())}))
         if spec is not None and is_module:
-            # Python's finders see the old listing of a directory, so they also find a deleted file.
+            # Python's finders see a directory's archived listing, so they also find files that have been deleted since.
             if isinstance(spec.loader, SourceFileLoader) and not any(self._files.places_of(spec.loader.path)):
                 self._lacks(name)
             self.borrowed[name] = spec.origin or ""
@@ -134,7 +135,8 @@ class Shadow:
         # `is_users` may import modules itself. The flag keeps `find_spec` from recursing.
         self._is_suspended = True
         try:
-            # Python has modules that `sys.stdlib_module_names` lacks, such as its build's settings.
+            # Some standard modules are missing from `sys.stdlib_module_names`, such as the one with Python's build
+            # settings.
             return is_users(spec, self._home) and directory_of(spec) != PYTHON_DIRECTORY
         finally:
             self._is_suspended = False
@@ -156,7 +158,7 @@ class _Posix:
 
 class _NamespacePath(list[str]):
     def __repr__(self) -> str:
-        # `importlib.resources` knows a namespace package by this word.
+        # `importlib.resources` recognizes a namespace package by this class name in the repr.
         return f"_NamespacePath({super().__repr__()})"
 
 
@@ -164,7 +166,7 @@ class _StandIn:
     """
     Loads a stub for a library that is no longer installed, so that old code which only imports it can still replay.
 
-    Any real use of the stub ends the process.
+    Any real use of the stub exits the process.
     """
 
     def __init__(self, give_up: Callable[[], NoReturn]) -> None:
