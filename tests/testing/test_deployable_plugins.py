@@ -22,12 +22,12 @@ unprotected.protected = False
 
 
 def test_a_result_that_cannot_travel_gets_one_warning_and_fails_no_run(capsys):
-    with pytest.warns(UserWarning, match="result of a query can't travel.*list_iterator") as warned:
+    with pytest.warns(UserWarning, match="result of a query can't be sent.*list_iterator") as warned:
         simulate(f"{__name__}:lazy", first_seed=2, seeds=1, strict=True)
     assert len(warned) == 1
     for name, count in ("lazy", 1), ("unprotected", 0):
         assert main(["simulate", "--machine", f"{__name__}:{name}", "--seed", "2", "--jobs", "1"]) == 0
-        assert capsys.readouterr().out.count("warning: the result of a query can't travel") == count
+        assert capsys.readouterr().out.count("warning: the result of a query can't be sent") == count
 
 
 class Merging(dict):

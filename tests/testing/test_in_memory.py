@@ -120,10 +120,10 @@ def test_calls_are_checked_as_by_a_cluster(shop):
         (lambda _: InMemory(Shop, now=datetime(2030, 1, 1)), "time zone"),
         (lambda cluster: cluster.connect(Coordinator, ""), "make another InMemory for Coordinator"),
         (lambda cluster: cluster.serve("raft.conf", machine=Coordinator), "make another InMemory"),
-        (lambda cluster: cluster.pass_time(5), "no timedelta"),
+        (lambda cluster: cluster.pass_time(5), "not a timedelta"),
         (lambda cluster: cluster.pass_time(-HOUR), "can't go back"),
         (lambda cluster: cluster.queued(Shop.reports), "Shop.reports.jobs for a Schedule"),
-        (lambda cluster: cluster.queued(Coordinator.jobs), "no Jobs of Shop"),
+        (lambda cluster: cluster.queued(Coordinator.jobs), "not a Jobs part of Shop"),
     ],
 )
 def test_a_mistake_in_the_test_is_named(cluster, mistake, message):

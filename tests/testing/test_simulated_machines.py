@@ -118,7 +118,7 @@ def test_a_machine_that_raises_is_caught_with_the_command():
 
 
 def test_a_machine_that_depends_on_batches_is_caught():
-    assert "other batches" in str(diverged("depends_on_batches"))
+    assert "different batches" in str(diverged("depends_on_batches"))
 
 
 def test_results_are_counted():

@@ -96,7 +96,7 @@ class KeyValueOptions:
         attrs.evolve(_STATE_SIZE, parse=_parse_state_size),
         "",
         "How large the data may grow. Above it, writes that add data are refused with OOM. 0 means no limit. The "
-        "leader's value counts for all servers. Without this key, the cluster keeps its limit: 2 GiB for a new "
+        "leader's value applies to all servers. Without this key, the cluster keeps its limit: 2 GiB for a new "
         "cluster. Give each server three times as much memory.",
     )
     scripts: bool = key(
@@ -108,9 +108,9 @@ class KeyValueOptions:
     max_script_steps: int | None = key(
         attrs.evolve(_STEPS, parse=_parse_steps),
         "",
-        "How much work one script or transaction may do. A server answers nothing meanwhile, so lower it for shorter "
-        "pauses. A command in a script costs about 1000 steps. The leader's value counts for all servers. Without this "
-        f"key, the cluster keeps its limit, which is {MAX_WORK} at first.",
+        "How much work one script or transaction may do. It blocks the server, so lower the limit for shorter pauses. "
+        "A command in a script costs about 1000 steps. The leader's value applies to all servers. Without this key, "
+        f"the cluster keeps its limit, initially {MAX_WORK}.",
     )
 
     @property

@@ -153,7 +153,7 @@ class Notifier:
         self._has_skipped = False
         self._events.clear()
         for session_id in {*self._ids(self._channels), *self._ids(self._patterns)}:
-            self._clients[session_id].drop("this server has skipped changes, of which it can't tell subscribers")
+            self._clients[session_id].drop("this server has skipped changes, so it can't send their notifications")
 
     def _ids(self, names: dict[bytes, dict[int, Session]]) -> list[int]:
         return [session_id for sessions in names.values() for session_id in sessions]

@@ -100,7 +100,7 @@ class Upkeep(Service):
 
 def _differs(code: str, setting: str, active: int) -> Reason:
     sentence = (
-        f"This server has {setting}, but the cluster uses {active}. The leader's value counts, so set the same on all "
-        "servers."
+        f"This server has {setting}, but the cluster uses {active}. The leader's value applies, so set the same value "
+        "on all servers."
     )
     return Reason(code, sentence, grace_s=USUAL_WAIT_S)

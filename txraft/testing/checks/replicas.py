@@ -44,10 +44,10 @@ Snapshots are compared less often as they grow: one more index is skipped per th
 Every replica and every replay takes these snapshots, so a run with a growing state would otherwise take quadratic time.
 """
 
-_BATCHES_HINT = "\n  (each replica got the commands in other batches, which must not change the results)"
+_BATCHES_HINT = "\n  (each replica got the commands in different batches, which must not change the results)"
 _ORDER_HINT = (
-    "\n  Only the order differs. That matters, because a command or a client that iterates over the items gets another"
-    "\n  one first. Sort the items, or keep their order: avoid sets, and restore a dict in its original order."
+    "\n  Only the order differs. That matters, because code that iterates over the items sees them in a different"
+    "\n  order. Sort the items, or keep their order: avoid sets, and restore a dict in its original order."
 )
 _ADDRESS = re.compile(r" at 0x[0-9a-f]+")
 _TOKEN = re.compile(r"""'(?:[^'\\]|\\.)*'|"(?:[^"\\]|\\.)*"|\\.|, |[\w ]+|.""", re.DOTALL)

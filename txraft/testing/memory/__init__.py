@@ -45,10 +45,10 @@ class InMemory(Generic[M]):
 
     def __init__(self, machine: type[M], *, now: dt.datetime | None = None, workers_wait: bool = False) -> None:
         if not is_machine(machine):
-            raise TypeError(f"{machine!r} is no subclass of txraft.Machine; pass the class, as in InMemory(Bank)")
+            raise TypeError(f"{machine!r} is not a txraft.Machine subclass; pass the class, as in InMemory(Bank)")
         now = dt.datetime.now(dt.UTC) if now is None else now
         if not isinstance(now, dt.datetime) or now.utcoffset() is None or now < EPOCH:
-            raise ValueError(f"now={now!r} is no time since 1970 with a time zone; pass one with `tzinfo=UTC`")
+            raise ValueError(f"now={now!r} must be a datetime with a time zone, not before 1970; use `tzinfo=UTC`")
         self._kind = machine
         self._replica = Replica(machine, (now - EPOCH) // _MS)
         self._shared = Shared(self._replica, ends_idle_workers=not workers_wait)
@@ -88,7 +88,7 @@ class InMemory(Generic[M]):
             again.
         """
         if not isinstance(duration, dt.timedelta):
-            raise TypeError(f"{duration!r} is no timedelta; pass one such as timedelta(seconds=30)")
+            raise TypeError(f"{duration!r} is not a timedelta; pass one such as timedelta(seconds=30)")
         if duration < dt.timedelta():
             raise ValueError(f"the clock can't go back by {-duration}; pass a duration of 0 or more")
         left_ms = -(-duration // _MS)
@@ -124,7 +124,7 @@ class InMemory(Generic[M]):
             part = self._replica.typed.parts.get(cast(PartName, name).txraft_path) if is_own else None
             if not isinstance(part, Jobs):
                 raise TypeError(
-                    f"{jobs!r} is no Jobs of {self._kind.__name__}; pass an attribute of the class, such as "
+                    f"{jobs!r} is not a Jobs part of {self._kind.__name__}; pass an attribute of the class, such as "
                     "Shop.mails, or Shop.reports.jobs for a Schedule"
                 )
             waiting = sorted({*part._txraft_ids(queue, "waiting")} & part._jobs.keys())

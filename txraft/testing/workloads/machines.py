@@ -144,8 +144,8 @@ class MachineWorkload:
             decode_result(encode_result(result))
         except CannotTravel as error:
             self.stuck_results[str(error)] = (
-                f"the result of a {kind} can't travel between servers: {error}. During a rollout, a standby would give "
-                "the new code's result instead of the active code's. Return plain data; see "
+                f"the result of a {kind} can't be sent between servers: {error}. During a rollout, a standby would "
+                "give the new code's result instead of the active code's. Return plain data; see "
                 "docs/plugin-deployments.md#calls-on-a-standby"
             )
 
@@ -218,7 +218,7 @@ def _describe_change(method: Callable[..., Any], outcome: bytes, index: int, ste
         return (
             f"{method.__qualname__} {CHANGED_AND_RAISED}, at index {index}: {raised}\n"
             f"  {describe(index, step.what, step.time_ms)}\n"
-            f"  The change stays. Check first, or write the comment `{KEEPS_CHANGES}` in the method"
+            f"  The change isn't rolled back. Validate first, or write the comment `{KEEPS_CHANGES}` in the method"
         )
     return ""
 
