@@ -1,15 +1,15 @@
 """
-What operators use: `raftctl` in `cli`, the admin port in `http`, the `manhole`, and `AdminClient` for programs.
+Tools for operators: `raftctl` in `cli`, the admin port in `http`, the `manhole`, and `AdminClient` for programs.
 
-Each operation is written once. `operations` has the server's side for the admin port and the manhole. `part_requests`
-has the requests of `raftctl lock` and `jobs put`, which either a server runs behind its admin port, or raftctl runs as
-a client. Those of `lock` are idempotent, so they need no session.
+Each operation is implemented once. `operations` contains the server side, which the admin port and the manhole share.
+`part_requests` implements the requests of `raftctl lock` and `jobs put`, which run either in a server, behind its admin
+port, or in raftctl, acting as an ordinary client. The `lock` requests are idempotent, so they need no session.
 
-A follower passes requests to the leader with `operations.relay`. The manhole and `raftctl` both name them by their
-routes, and `http.RELAYED` lists those that the leader runs.
+A follower forwards requests to the leader with `operations.relay`. The manhole and `raftctl` both identify requests by
+their HTTP routes, and `http.RELAYED` lists the routes that the leader executes.
 
-Each answer of the admin API is one type in `answers`. The code builds the answer from that type, and the OpenAPI
-document describes it from there, so the two can't differ.
+Each response of the admin API has one type in `answers`. The code builds the response from that type, and the OpenAPI
+document is generated from it, so the two can't diverge.
 """
 
 from typing import TYPE_CHECKING
@@ -22,5 +22,5 @@ if TYPE_CHECKING:
 
 __all__ = ["AdminClient", "Asker", "Download", "ErrorResponse"]
 
-# On demand, because a server doesn't need treq.
+# Imported lazily, because a server doesn't need treq.
 also_has_names_of(__name__, "txraft.admin.client.admin_client")

@@ -1,8 +1,8 @@
 """
-The answers of the admin API. Each is defined here and nowhere else.
+The response types of the admin API. Each is defined here and nowhere else.
 
-The code that builds an answer uses its type, so mypy finds a missing or misspelled field. The OpenAPI document is made
-from the same types. They are `TypedDict`s because answers are plain dicts for the manhole's Python mode.
+The code that builds a response uses its type, so mypy catches a missing or misspelled field. The OpenAPI document is
+generated from the same types. They are `TypedDict`s because the manhole's Python mode exposes responses as plain dicts.
 """
 
 from typing import TYPE_CHECKING, Annotated, Any, Literal, NotRequired, TypedDict
@@ -20,11 +20,11 @@ from txraft.node.snapshots.transfer import TransferStatus
 from txraft.storage.history import Reach
 
 MAX_SHOWN = 500
-"""The most characters that are shown of a job's payload."""
+"""The maximum number of characters of a job's payload that a response includes."""
 
 
 def about(description: str) -> Meta:
-    """Describe a field in the OpenAPI document."""
+    """Return an annotation that holds a field's description for the OpenAPI document."""
     return Meta(description=description)
 
 
@@ -45,7 +45,8 @@ else:
 @attrs.frozen(kw_only=True)
 class Member(MemberStatus):
     is_leader: bool
-    is_silent: bool  # The leader hasn't heard from it for an election timeout. Other servers always say False.
+    # The leader hasn't heard from this member for an election timeout. Always False if a non-leader answers.
+    is_silent: bool
 
 
 @attrs.frozen(kw_only=True)
@@ -129,8 +130,8 @@ class Showing(TypedDict):
 class Progress(TypedDict):
     leader_id: str | None
     catching_up: list[CatchingUp]
-    snapshots: list[TransferStatus]  # Those that this server is sending.
-    hand_over_to: str | None  # The next leader, during a transfer of the leadership.
+    snapshots: list[TransferStatus]  # The snapshots that this server is sending.
+    hand_over_to: str | None  # The next leader, during a leadership transfer.
     unlinked: NotRequired[Annotated[dict[str, str], about("why there is no link to a new server, by its id")]]
     showing: NotRequired[Annotated[Showing, about("items of the state, while they are written for /v1/state")]]
 
@@ -146,7 +147,7 @@ class Plan(TypedDict):
     after: Constitution
     servers: list[PlannedServer]  # New servers, and those with a new address.
     refusal: str | None  # Why the change would be refused now.
-    is_quorum_left: bool  # Enough voters would answer after the change.
+    is_quorum_left: bool  # Whether a quorum of the voters would be reachable after the change.
     notes: list[str]
     warnings: NotRequired[Annotated[list[str], about("risks of the change; missing if the leader runs 0.7")]]
 
@@ -155,7 +156,7 @@ class Snapshot(TypedDict):
     last_index: Index
     bytes: Index
     seconds: Seconds
-    stall_s: Seconds  # The longest time for which the server did nothing else.
+    stall_s: Seconds  # The longest time for which the snapshot blocked the server.
     set_aside: NotRequired[Annotated[list[str], about("after a purge: directories that still have an earlier state")]]
     server_id: NotRequired[Annotated[str, about("after a purge: the server that was purged")]]
 
@@ -333,7 +334,7 @@ class Period(TypedDict):
     is_held: NotRequired[Annotated[bool, about("with after_failure: the lock of this name is held")]]
 
 
-# The admin port adds these fields to the three answers above. The port for clients doesn't.
+# The admin port adds these fields to the three responses above. The client port doesn't.
 class LockAnswer(TypedDict):
     cluster_id: str
     admin_addresses: Annotated[list[str], about("those of all members; each can answer the next request")]

@@ -1,4 +1,4 @@
-"""Connections to the admin port or a port of the manhole: the port's service, and a limit on their number."""
+"""Connection handling for the admin port and the manhole's ports: the listening service, and the connection limit."""
 
 from __future__ import annotations
 
@@ -26,11 +26,11 @@ def peer_name(address: IAddress | None) -> str:
 
 class Connections(WrappingFactory):
     """
-    Wraps a factory: allows at most `max_connections` at a time, and can close all of them.
+    Wraps a factory to allow at most `max_connections` at a time, and to be able to close all of them.
 
-    At the limit, a new connection replaces an idle one, so that strangers can't keep operators out.
+    At the limit, a new connection evicts an idle one, so that unauthenticated clients can't lock operators out.
 
-    :param is_in_use: returns whether a connection has passed the login and does something for its client.
+    :param is_in_use: returns whether a connection is authenticated and is doing work for its client.
     """
 
     noisy = False
@@ -40,7 +40,7 @@ class Connections(WrappingFactory):
         self._max_connections = max_connections
         self._is_in_use = is_in_use
         self._replaced: set[ProtocolWrapper] = set()
-        """Connections that are closing, because new ones have taken their places."""
+        """Evicted connections that are still closing."""
         self._all_closed: Deferred[None] | None = None
         self._refusals = Refusals()
 
@@ -48,16 +48,17 @@ class Connections(WrappingFactory):
         return super().buildProtocol(addr) if self._all_closed is None and self._make_room() else None
 
     def refusing_at(self) -> int:
-        """Return the limit if connections are being refused at it, or else 0."""
-        # The second test takes time, so it comes only after a refusal.
+        """Return the connection limit if new connections are currently being refused because of it, or else 0."""
+        # Counting the connections in use is slow, so do it only after a refusal.
         is_full = self._refusals.go_on(False) and sum(map(self._is_in_use, self.protocols)) >= self._max_connections
         return self._max_connections if self._refusals.go_on(is_full) else 0
 
     def _make_room(self) -> bool:
         """
-        Return whether there is room for another connection. Close an idle one if necessary.
+        Return whether another connection can be accepted, evicting an idle connection if necessary.
 
-        That is the oldest one of the host that has most of them, so other hosts aren't affected by a flood from one.
+        The victim is the oldest idle connection of the host that has the most, so a flood from one host doesn't affect
+        others.
         """
         if len(self.protocols) - len(self._replaced) < self._max_connections:
             return True
@@ -97,13 +98,15 @@ class Connections(WrappingFactory):
         return closed.addCallback(cancel_cut)
 
     def _cut(self) -> None:
-        """Close the remaining connections without sending their data."""
+        """Abort the remaining connections, discarding their unsent data."""
         for protocol in list(self.protocols):
             protocol.abortConnection()
 
 
 class PortService(Service):
-    """One port. It calls `make_connections` when it starts, because only then is there a data directory."""
+    """
+    A service that listens on one port. It calls `make_connections` only at startup, when the data directory exists.
+    """
 
     def __init__(
         self, endpoint: IStreamServerEndpoint, clock: IReactorTime, make_connections: Callable[[], Connections]

@@ -1,8 +1,8 @@
 """
-What `raftctl lock` and `raftctl jobs put` ask of the parts.
+Translates the requests of `raftctl lock` and `raftctl jobs put` into calls to the `Locks` and `Jobs` parts.
 
-The same code runs in two places. Behind the admin port, a server runs it for raftctl (`coordination.py`). With
-`--connect`, raftctl runs it, and sends the calls to the clients' port (`cli/client_port.py`).
+The same code runs in two places. Behind the admin port, a server runs it on behalf of raftctl (`coordination.py`). With
+`--connect`, raftctl runs it itself, and sends the calls to the client port (`cli/client_port.py`).
 """
 
 from __future__ import annotations
@@ -32,28 +32,38 @@ if TYPE_CHECKING:
 Answer = dict[str, Any]
 
 _METHODS = {"Locks": ("acquire", "renew", "release", "once", "token"), "Jobs": ("put", "claim", "finish_and_claim")}
-"""A client doesn't know the classes of the parts, so it recognizes them by their methods."""
+"""The methods by which each kind of part is recognized, since a client doesn't know the parts' classes."""
 
 _CALLS_TOGETHER = 1000
-"""A follower passes on calls that are sent together in one message, whose size has a limit."""
+"""The maximum number of calls per batch. A follower forwards a batch in one message, whose size is limited."""
 
 
 class Transport(Protocol):
-    """A way to the machine. Its coroutines raise a `Refusal` if there is no outcome."""
+    """Sends encoded calls to the state machine. The coroutines raise a `Refusal` if they can't get an outcome."""
 
     @property
     def methods(self) -> Mapping[str, MethodInfo]:
         """The active commands and queries, by name."""
 
     async def send(self, is_command: bool, calls: Sequence[bytes]) -> Sequence[bytes]:
-        """Return the outcomes of commands, or of queries."""
+        """
+        Run a batch of encoded commands, or of queries if `is_command` is false, and return their encoded outcomes.
+        """
 
     async def wait(self, query: bytes, is_wanted: Callable[[bytes], bool], wait_s: float) -> bool:
-        """Wait at most so long for a wanted outcome of a query. Return False at once if too many callers wait."""
+        """
+        Wait up to `wait_s` for the outcome of `query` to satisfy `is_wanted`, and return True even if it never does.
+
+        Return False immediately if too many callers are already waiting.
+        """
 
 
 class PartRequests:
-    """The coroutines fail like the transport's, or with `BadRequest`. All but `put` are idempotent."""
+    """
+    Executes job and lock requests over a `Transport`.
+
+    The coroutines fail like the transport's, or with `BadRequest`. All but `put` are idempotent.
+    """
 
     def __init__(self, transport: Transport) -> None:
         self._transport = transport
@@ -64,8 +74,8 @@ class PartRequests:
         """
         Queue a job.
 
-        :param payload: as a person types it: JSON, or a plain text.
-        :param options: those of `Jobs.put`, but with `delay_ms` and `backoff_ms`.
+        :param payload: the payload as the user typed it: JSON, or plain text.
+        :param options: the options of `Jobs.put`, but with `delay_ms` and `backoff_ms` in milliseconds.
         """
         path = self.path_of("Jobs", part)
         method = self._method(path, "put")
@@ -77,12 +87,16 @@ class PartRequests:
     # -- locks
 
     async def lock(self, action: str, part: str | None = None, **fields: Any) -> Answer:
-        """Do "acquire", "renew", "release", "once" or "finish"."""
+        """Execute a lock request. `action` is "acquire", "renew", "release", "once" or "finish"."""
         answer: Answer = await getattr(self, f"_{action}")(self.path_of("Locks", part), **fields)
         return answer
 
     async def _acquire(self, path: str, name: str, claim: str, lease_ms: int, owner: str, wait_ms: int) -> Grant:
-        """After a wait, the caller must ask again. So a caller that has died meanwhile gets no whole lease."""
+        """
+        Try to acquire a lock. If it is taken, wait up to `wait_ms` for the caller's turn, but return no token.
+
+        The caller must then ask again, so that a caller that has died while waiting doesn't get a full lease.
+        """
         token = await self.call(path, "acquire", name, claim, lease_ms / 1000, owner, 1, wait_ms > 0)
         if token is not None:
             return {"token": token, "owner": owner, "pause_ms": 0}
@@ -105,12 +119,18 @@ class PartRequests:
     async def _once(
         self, path: str, name: str, claim: str, period_ms: int, owner: str = "", after_failure: bool = False
     ) -> Period:
-        """:param after_failure: claim the period only if the last run has failed. Say whether that may still happen."""
-        # Also if a subclass has overridden `once` as it was in release 0.3, or has used the new name.
+        """
+        Try to claim the current period's run of the task `name`, for `--once-per`.
+
+        :param after_failure: claim the period only if the last run has failed, and report whether that run may still
+            fail.
+        """
+        # Fall back to the old call, also if a subclass overrides `once` with its release 0.3 signature, or has its own
+        # `finish_once`.
         if not (self._has(path, "once", 3, "owner") and self._has(path, "finish_once", 3, "give_back")):
             return {"is_turn": await self.call(path, "once", name, period_ms / 1000, claim), "is_recorded": False}
         before = await self.call(path, "last_run", name) if after_failure else None
-        # The caller's own run has begun if it repeats this request.
+        # If the last run is the caller's own, this request is a retry.
         may_ask = before is None or before["status"] or before["owner"] == owner
         is_turn = bool(may_ask and await self.call(path, "once", name, period_ms / 1000, claim, owner))
         answer: Period = {"is_turn": is_turn, "is_recorded": True}
@@ -127,7 +147,11 @@ class PartRequests:
     # -- find and call the parts
 
     def path_of(self, kind: str, part: str | None) -> str:
-        """Return the path of the only part of a class, or `part`. A schedule's jobs count only if they are named."""
+        """
+        Return the path of the part of class `kind` to use: `part` if given, or else the machine's only such part.
+
+        A schedule's internal `Jobs` part is chosen only if it is named, or if there is no other.
+        """
         methods = self._transport.methods
         owners = dict.fromkeys(name.rpartition(".")[0] for name in methods)
         paths = [path for path in owners if all(full_name(path, name) in methods for name in _METHODS[kind])]
@@ -152,13 +176,17 @@ class PartRequests:
         return self._transport.methods[full_name(path, name)]
 
     async def call(self, path: str, name: str, /, *args: object, **kwargs: object) -> Any:
-        """Return the result of a command or query. The arguments and the result have the form of JSON."""
+        """
+        Call a command or query of the part at `path`, and return its result. Arguments and result are JSON values.
+        """
         method = self._method(path, name)
         [outcome] = await self._transport.send(method.is_command, [_encode(method, args, kwargs)])
         return _result(method, outcome)
 
     async def call_each(self, name: str, calls: Sequence[tuple[str, Sequence[object]]]) -> list[Any]:
-        """Return the results of a command that is called with each of these paths and arguments."""
+        """
+        Call the command `name` once for each (part path, arguments) in `calls`, in batches, and return the results.
+        """
         methods = [self._method(path, name) for path, _ in calls]
         encoded = [_encode(method, args, {}) for method, (_, args) in zip(methods, calls, strict=True)]
         outcomes: list[bytes] = []
@@ -174,7 +202,7 @@ def _too_old(path: str) -> BadRequest:
 
 def _payload(method: MethodInfo, text: str) -> Answer:
     parameter = method.parameters[0]
-    # Broken JSON must not become a text without a word.
+    # Malformed JSON must not silently become a plain string.
     is_json = text.lstrip()[:1] in ("{", "[", '"')
     try:
         return arguments_from_texts(

@@ -1,4 +1,4 @@
-"""Files with secrets: passwords, keys and tokens."""
+"""Reads and writes files that contain secrets (passwords, keys and tokens), and enforces their permissions."""
 
 from __future__ import annotations
 
@@ -25,7 +25,7 @@ def read_private(path: str, key: str, forbidden: int = 0o077) -> str:
     """
     try:
         with open(path, "rb") as file:
-            # Check the open file, not the path: another file could take its place in between.
+            # Check the open file, not the path, which could be replaced in between.
             mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode) & ~_excused(file.fileno(), path)
             content = file.read(_MAX_BYTES + 1)
     except OSError as error:
@@ -55,9 +55,12 @@ def read_token(path: str, key: str = "admin_token_file") -> bytes:
 
 
 def _excused(descriptor: int, path: str) -> int:
-    """Return the permission bits that a platform has chosen for the open file, and that the user can't keep off."""
+    """
+    Return the permission bits to ignore for this open file, because the platform sets them and the user can't clear
+    them.
+    """
     if IS_WINDOWS or os.fstatvfs(descriptor).f_flag & os.ST_RDONLY:
-        # Windows has no such bits. For a secret of Kubernetes or Docker, the mount decides who sees it.
+        # Windows has no such bits. For a read-only Kubernetes or Docker secret, the mount controls who can see it.
         return 0o077
     # Kubernetes runs `chmod -R g+rw` on a volume. A group that may write the directory could replace the file anyway.
     directory = os.stat(os.path.dirname(os.path.realpath(path)))
@@ -66,7 +69,10 @@ def _excused(descriptor: int, path: str) -> int:
 
 
 def _keep_access(descriptor: int, path: str) -> None:
-    """Let those read the open file that may read the one at `path`, if this process may say so."""
+    """
+    Copy the owner, group and group read permission of the file at `path` to the open file, if this process is allowed
+    to.
+    """
     with suppress(FileNotFoundError, PermissionError):
         old = os.stat(path)
         os.fchown(descriptor, old.st_uid, old.st_gid)
@@ -75,14 +81,14 @@ def _keep_access(descriptor: int, path: str) -> None:
 
 def write_private(path: str, content: str, replace: bool = False, mode: int = 0o600) -> None:
     """
-    Write a file that only its owner can read, unless `mode` says otherwise. After a failure, `path` is unchanged.
+    Atomically write a file that only its owner can read, unless `mode` says otherwise.
 
-    If it replaces a file, it keeps the owner and the group, and the group may still read it. Otherwise, a server with a
-    user of its own couldn't read a file that root has replaced.
+    After a failure, `path` is unchanged. A replaced file keeps its owner, its group and its group read permission.
+    Otherwise, a server that runs as a dedicated user couldn't read a file that root has replaced.
 
     :raises OSError: the file can't be written, or exists and `replace` is false.
     """
-    # Commands that only read a token should start without the storage.
+    # Imported here, so that commands that only read a token don't have to load the storage package.
     from txraft.storage.files import sync
 
     temporary = f"{path}.{secrets.token_hex(4)}.new"

@@ -1,7 +1,7 @@
 """
 Everything that can go wrong with an operator's request, in one table for the HTTP API, the manhole and `raftctl`.
 
-Each kind of exception has an error code for programs, an HTTP status, raftcore's status word, and an advice for people.
+Each kind of exception has an error code for programs, an HTTP status, raftcore's status word, and advice for the user.
 """
 
 from __future__ import annotations
@@ -16,15 +16,15 @@ from txraft import errors
 from txraft.errors import TxraftError
 
 WALL_PER_CPU = 4
-"""The time limit of an SQL script counts CPU time. On a busy host, the script may take so many times as long."""
+"""The wall-clock time allowed per unit of a SQL script's CPU time limit, since a script runs slower on a busy host."""
 
 
 class BadRequest(TxraftError):
-    """The request is wrong on any server. Nothing was done. The message says which part is wrong, and why."""
+    """The request is invalid, and any server would reject it. Nothing was done. The message says what is wrong."""
 
 
 class BadArgument(BadRequest):
-    """The arguments don't fit the machine's method. `argument` is the name of the wrong one, or empty."""
+    """The arguments don't match the machine's method. `argument` is the name of the invalid one, or empty."""
 
     def __init__(self, message: str, argument: str) -> None:
         super().__init__(message)
@@ -32,11 +32,15 @@ class BadArgument(BadRequest):
 
 
 class NotTyped(BadRequest):
-    """The request is for a `txraft.Machine`, but the cluster has another kind of state machine."""
+    """The request requires a `txraft.Machine`, but the cluster has a different kind of state machine."""
 
 
 class Raised(TxraftError):
-    """A command or query has run, and raised an `exception` with a `text`. `notes` name the lines that raised it."""
+    """
+    A command or query ran and raised an exception.
+
+    `exception` is the exception's class name, `text` is its message, and `notes` name the source lines that raised it.
+    """
 
     def __init__(
         self, message: str, exception: str, text: str, notes: list[str], may_have_changed: bool, attributes: str = "{}"
@@ -47,7 +51,7 @@ class Raised(TxraftError):
 
 
 class CallUnknown(errors.OutcomeUnknown):
-    """A command of the machine may have run. Unlike a change of the members, it can't safely be repeated."""
+    """A state machine command may or may not have run. Unlike a membership change, it can't safely be retried."""
 
     def __init__(self, cause: TxraftError) -> None:
         super().__init__(getattr(cause, "index", 0), str(cause))
@@ -56,11 +60,11 @@ class CallUnknown(errors.OutcomeUnknown):
 
 
 class NoLeaderToMove(errors.NotLeader):
-    """No server leads, so none can store a new address. That doesn't pass by itself if a majority has moved."""
+    """A move can't be committed because there is no leader. If a majority has moved, that won't resolve by itself."""
 
 
 class Reported(TxraftError):
-    """Another server has answered with this `problem`."""
+    """Another server responded to a relayed request with this `problem`."""
 
     def __init__(self, problem: Problem) -> None:
         super().__init__(problem.message)
@@ -77,17 +81,19 @@ class Unauthorized(TxraftError):
 
 class Forbidden(TxraftError):
     """
-    The request may come from a page of another site, has an unknown host name, or needs more than monitoring. Or it has
-    the certificate of a server that isn't a member.
+    The request isn't permitted.
+
+    For example, it may come from another site's page, has an unknown host name, needs more than the monitoring token,
+    or has the certificate of a server that isn't a member.
     """
 
 
 class NotFound(TxraftError):
-    """There is no such path."""
+    """The requested path, method or other item doesn't exist."""
 
 
 class WrongServer(TxraftError):
-    """The request names another server or cluster than the one that has got it."""
+    """The request is addressed to a different server or cluster than the one that received it."""
 
 
 class MethodNotAllowed(TxraftError):
@@ -99,11 +105,11 @@ class MethodNotAllowed(TxraftError):
 
 
 class TooLarge(TxraftError):
-    """The body of the request is above the limit."""
+    """The request body exceeds the size limit."""
 
 
 class Unreachable(TxraftError):
-    """No connection to the admin port `server`. Nothing was done."""
+    """The client couldn't connect to the admin port `server`. Nothing was done."""
 
     def __init__(self, server: str, why: str) -> None:
         super().__init__(f"cannot connect to {server}: {why}")
@@ -111,7 +117,7 @@ class Unreachable(TxraftError):
 
 
 class Silence(StrEnum):
-    """Why an answer is missing."""
+    """The reason why a server didn't respond."""
 
     TIMED_OUT = "timeout"
     CLOSED = "the connection was closed"
@@ -126,16 +132,18 @@ class NoAnswer(TxraftError):
 
 
 class NotSent(NoAnswer):
-    """The admin port `server` took the connection, but answered no first question. So it didn't get the request."""
+    """
+    The admin port `server` accepted the connection but didn't answer the status probe, so the request wasn't sent.
+    """
 
 
 def has_timed_out(error: TxraftError) -> bool:
-    """Return whether a server has kept a request for too long. A server without a majority does that, too."""
+    """Return whether `error` means that a server didn't respond in time. That also happens if it has no majority."""
     return isinstance(error, NoAnswer) and error.why is Silence.TIMED_OUT
 
 
 class BadAnswer(TxraftError):
-    """The answer from `server` isn't one of a txraft admin port."""
+    """The response from `server` doesn't look like that of a txraft admin port."""
 
     def __init__(self, server: str, why: str) -> None:
         super().__init__(f"{server} does not answer like an admin port of txraft: {why}")
@@ -159,10 +167,10 @@ class NotSaved(TxraftError):
 @attrs.frozen
 class Kind:
     """
-    One kind of failure.
+    One kind of failure, and how it is reported.
 
-    `original` is the status word on raftcore's HTTP paths. `advice` is a sentence that says what to do. `facts` names
-    attributes of the exception that programs get, too.
+    `original` is the status word on raftcore's HTTP paths. `advice` tells the user what to do. `facts` names the
+    exception's attributes that are included in the JSON error.
     """
 
     code: str
@@ -192,7 +200,7 @@ _MAY_HAVE_RUN = (
 KINDS: dict[type[BaseException], Kind] = {
     # 421, Misdirected Request: the request is fine, but another server must answer it.
     errors.NotLeader: Kind("not_leader", 421, "NOT_LEADER", "Nothing was done. Ask the leader.", ("leader_id",)),
-    # Its message has the advice, since only the server knows whether another one can answer.
+    # The advice is part of the message, since only the server knows whether another server can answer.
     errors.Quarantined: Kind("quarantined", 503, "NOT_LEADER", _NOTHING_DONE),
     errors.CheckRefused: Kind("check_refused", 409, "ERROR", _NOTHING_DONE),
     errors.UserRefused: Kind("user_refused", 409, "ERROR", _NOTHING_DONE),
@@ -249,7 +257,7 @@ KINDS: dict[type[BaseException], Kind] = {
     # Any other exception is a bug of ours. The answer has only its name, since the message may hold private data.
     BaseException: Kind("internal_error", 500, "ERROR", "The outcome is unknown. The server's log has the details."),
 }
-"""What servers report, by exception. A subclass without a row has the row of its nearest base class."""
+"""The `Kind` of each exception that servers report. A subclass that isn't listed uses its nearest listed base class."""
 
 CLIENT_KINDS: dict[type[BaseException], Kind] = {
     Unreachable: Kind(
@@ -276,14 +284,14 @@ CLIENT_KINDS: dict[type[BaseException], Kind] = {
     Interrupted: Kind("interrupted", 502, "ERROR", "Nothing was saved. Try again.", ("server", "received", "size")),
     NotSaved: Kind("not_saved", 500, "ERROR", "Nothing was saved."),
 }
-"""What only a client can report. The HTTP status is what a gateway would answer."""
+"""The `Kind` of each failure that only a client can detect. The HTTP status is the one that a gateway would use."""
 
 KINDS_BY_CODE: dict[str, Kind] = {kind.code: kind for kind in KINDS.values()}
 """The rows of `KINDS` by error code."""
 
 
 def as_sentence(text: str) -> str:
-    """Return `text` without a full stop, and with a capital letter unless it begins with a server or a file name."""
+    """Return `text` without a final period, and capitalized unless it starts with a server or file name."""
     # A name has a colon, a slash or a digit, so it isn't all letters.
     is_word = text.partition(" ")[0].isalpha()
     return (text[:1].upper() + text[1:] if is_word else text).rstrip(".")
@@ -291,7 +299,7 @@ def as_sentence(text: str) -> str:
 
 @attrs.frozen
 class Problem:
-    """One failure: its kind, a message, and facts that can be JSON."""
+    """A failure as it is reported to an operator: its kind, a message, and JSON-serializable details in `facts`."""
 
     kind: Kind
     message: str
@@ -303,13 +311,13 @@ class Problem:
 
     @property
     def sentence(self) -> str:
-        """What happened and what to do, for people."""
-        # These begin with a name from the user's class.
+        """The text for the user: what happened, followed by what to do."""
+        # Don't capitalize these messages, which start with a name from the user's class.
         text = self.message.rstrip(".") if self.code in ("bad_argument", "raised") else as_sentence(self.message)
         return f"{text}{'' if text.endswith('?') else '.'} {self.kind.advice}"
 
     def as_json(self) -> dict[str, object]:
-        """Return the error for programs. `leader_id` and `leader_admin_address` are None if they aren't known."""
+        """Return the JSON error object. Its `leader_id` and `leader_admin_address` are None if they aren't known."""
         return {
             "error": {
                 "code": self.code,
@@ -347,7 +355,7 @@ def problem_of(error: BaseException) -> Problem:
 
 
 def read_problem(status: int, error: dict[str, Any]) -> Problem:
-    """Return the problem that a server has reported with this HTTP status."""
+    """Build a `Problem` from the HTTP status and the JSON `error` object of a server's response."""
     # A newer server may have codes that we don't know.
     unknown = Kind(error["code"], status, "ERROR", "")
     kind = attrs.evolve(KINDS_BY_CODE.get(error["code"], unknown), advice=str(error.get("advice", "")))
@@ -356,7 +364,11 @@ def read_problem(status: int, error: dict[str, Any]) -> Problem:
 
 
 def choose_parts(kind: str, paths: Sequence[str], part: str | None) -> list[str]:
-    """Return those of the paths of a class's parts that are meant: all, or only `part`. :raises BadRequest: none."""
+    """
+    Select from `paths`, the paths of all parts of class `kind`: only `part`, or all of them if `part` is None.
+
+    :raises BadRequest: `paths` is empty, or doesn't contain `part`.
+    """
     if not paths:
         raise BadRequest(
             f"this cluster's state machine has no {kind.lower()}; use a cluster with state_machine=coordinator, or "

@@ -1,7 +1,7 @@
 """
-The answers of `Operations` as lines of text. `raftctl` and the manhole print them.
+Formats the results of `Operations` as lines of text, for `raftctl` and the manhole.
 
-The text may come from another server and goes to a terminal, so characters that aren't printable are escaped.
+The text may come from another server and goes to a terminal, so unprintable characters are escaped.
 """
 
 from __future__ import annotations
@@ -20,7 +20,7 @@ MAX_LINK_COLUMNS = 40
 
 
 def printable(value: object) -> str:
-    """Return `value` as text without control characters, or a dash for None."""
+    """Return `value` as text with unprintable characters escaped, or a dash for None."""
     text = "-" if value is None else str(value)
     if text.isprintable():
         return text
@@ -52,7 +52,7 @@ def facts(pairs: Sequence[tuple[str, object]]) -> list[str]:
 
 
 def _place(member: Answer) -> str:
-    """Return the server's id, and its address if that is another one."""
+    """Return the member's id, followed by its address if the two differ."""
     server_id, address = member["server_id"], member["address"]
     return str(server_id) if address == server_id else f"{server_id} at {address}"
 
@@ -61,10 +61,10 @@ def members(found: Sequence[Answer], machine: Answer | None = None) -> list[str]
     """
     Return a table of the members.
 
-    Only the leader knows `match index`, `lag` and `silent s`; other servers show a dash. A long reason why a link is
-    down follows below the table.
+    Only the leader knows `match index`, `lag` and `silent s`; other servers show a dash. If the reason why a link is
+    down is long, it is printed below the table.
 
-    :param machine: with it, the table also has each member's version of the state machine, and its code.
+    :param machine: the state machine's status. If given, the table also shows each member's machine version and code.
     """
     if not found:
         return ["This server isn't a member of any cluster."]
@@ -103,7 +103,7 @@ def members(found: Sequence[Answer], machine: Answer | None = None) -> list[str]
 
 
 def _deployed(found: Sequence[Answer], machine: Answer) -> dict[str, list[str | None]]:
-    """Return the columns about the state machine, by their headers. A column without any value is left out."""
+    """Return the members table's version and code columns, keyed by header. A column without any value is omitted."""
     columns = {
         printable(machine["name"]): [_versions(each["machine_version"], machine["version"]) or None for each in found],
         "code": [_code(member, machine) for member in found],
@@ -112,7 +112,9 @@ def _deployed(found: Sequence[Answer], machine: Answer) -> dict[str, list[str | 
 
 
 def _versions(own: str, active: str = "") -> str:
-    """Return "v2 (mails v1)" for "2,mails=1". Parts that have their active version are left out."""
+    """
+    Format a version string such as "2,mails=1" as "v2 (mails v1)". Parts whose version matches `active` are omitted.
+    """
     version, *parts = own.split(",")
     others = [part.replace("=", " v") for part in parts if part not in active.split(",")]
     return f"v{version} ({', '.join(others)})" if others else version and f"v{version}"
@@ -133,13 +135,13 @@ def _code(member: Answer, machine: Answer) -> str | None:
 
 
 def active(machine: Answer) -> str:
-    """Return the state machine with its active version and code, such as "Bank v2, code 0c6f4e8a91d3"."""
+    """Format the state machine's name, active version and code, such as "Bank v2, code 0c6f4e8a91d3"."""
     code = f", code {machine['fingerprint']}" if machine["fingerprint"] else ""
     return f"{machine['name']} {_versions(machine['version'])}".strip() + code
 
 
 def cluster(found: Answer) -> list[str]:
-    """Return the table of the members, and what is active. Servers of earlier releases don't say that."""
+    """Return the members table, followed by the active version and code, which earlier releases don't report."""
     machine = found.get("machine")
     lines = members(found["members"], machine)
     is_known = machine is not None and (machine["version"] or machine["fingerprint"])
@@ -147,7 +149,7 @@ def cluster(found: Answer) -> list[str]:
 
 
 def _short(link: str) -> str:
-    """Return the state of a link without the reason, if the whole text is too long for a column."""
+    """Shorten a link status to fit its column, by dropping the reason and then truncating if necessary."""
     if len(link) > MAX_LINK_COLUMNS:
         link = link.partition(": ")[0]
     return link if len(link) <= MAX_LINK_COLUMNS else link[: MAX_LINK_COLUMNS - 3].rstrip() + "..."
@@ -192,7 +194,7 @@ def status(found: Answer) -> list[str]:
     ]
     if "replay_s" in snapshots:
         pairs.insert(-1, ("replay", f"about {snapshots['replay_s']:.1f} s after a crash"))
-    # Servers of earlier releases don't compare.
+    # Servers of earlier releases don't compare replicas.
     if "comparison" in found:
         pairs.insert(-1, ("replicas", comparison(found["comparison"])))
     if found.get("read_lease_ms"):
@@ -226,7 +228,7 @@ def _reach(reach: Answer) -> str:
 
 
 def verdict(found: Answer) -> list[str]:
-    """Return the verdict in one line, then what to do, then each further problem."""
+    """Format a health verdict: the summary line, the advice, and then each additional problem with its advice."""
     lines = [found["summary"]]
     for number, problem in enumerate(found["problems"]):
         if number:
@@ -250,7 +252,7 @@ def _newest(snapshots: Answer) -> str | None:
 
 
 def taken_in(taking: Answer) -> str:
-    """Return how long a snapshot took, and how long it stopped all other work (the stall)."""
+    """Format how long a snapshot took, and for how long it blocked all other work (the stall)."""
     return f"taken in {taking['seconds']:.2f} s with a stall of {taking['stall_s'] * 1000:.1f} ms"
 
 
@@ -267,13 +269,13 @@ def _part(transfer: Answer) -> str:
 
 
 def why(sentences: Sequence[str], notes: Sequence[str] = ()) -> list[str]:
-    """Return what blocks a server, or that it is healthy. The notes follow."""
+    """Format the reasons why a server is blocked, or a line saying that it is healthy, followed by the notes."""
     lines = [*(sentences or ["Healthy: nothing is pending."]), *(f"Note: {note}" for note in notes)]
     return [printable(line) for line in lines]
 
 
 def snapshot(taken: Answer) -> list[str]:
-    """Return the result of a request for a snapshot."""
+    """Format the result of a snapshot request."""
     how = "already on disk" if taken["seconds"] is None else taken_in(taken)
     return [f"The snapshot has everything up to entry {taken['last_index']:,}: {size(taken['bytes'])}, {how}."]
 
@@ -284,7 +286,7 @@ def remarks(found: Answer) -> list[str]:
 
 
 def plan(found: Answer) -> list[str]:
-    """Return the result of a dry run."""
+    """Format the result of a membership change's dry run."""
     before, after = found["before"], found["after"]
     rows = [
         ("voters", *(_names(half["voters"]) for half in (before, after))),
@@ -338,7 +340,7 @@ def size(count: int) -> str:
 
 
 def duration(seconds: float) -> str:
-    """Return a duration with its two largest units."""
+    """Format a duration using its two largest units, such as "3 h 20 min"."""
     minutes, second = divmod(int(seconds), 60)
     hours, minute = divmod(minutes, 60)
     days, hour = divmod(hours, 24)

@@ -1,9 +1,10 @@
 """
-The programs `raftctl`, `reconfigure` and `log_reader`. `raftctl.COMMANDS` names the module of each command.
+The programs `raftctl`, `reconfigure` and `log_reader`. `raftctl.COMMANDS` maps each subcommand to its module.
 
-- `raftctl lock` must end its command even if raftctl itself is killed or frozen. So a second process, `watchdog`, runs
-  the command, and ends it at a deadline that each renewal of the lock moves.
-- `raftctl copy-code` begins in `copy_code`. `copy_imports` rewrites the imports of the copy, and `active_code` finds
-  the code that a server runs.
-- Run as root, a command writes as the owner of the data directory (`owners`). It never calls `chown` on a new file.
+- `raftctl lock` must terminate the user's command even if raftctl itself is killed or frozen. So a second process,
+  `watchdog`, runs the command and terminates it at a deadline, which each lock renewal extends.
+- `raftctl copy-code` starts in `copy_code`. `copy_imports` rewrites the imports in the copy, and `active_code` finds
+  the code that a server is running.
+- When run as root, a subcommand writes files as the owner of the data directory (see `owners`). It never calls `chown`
+  on a new file.
 """

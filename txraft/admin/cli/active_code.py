@@ -1,7 +1,8 @@
 """
 Reads the active code from a data directory's source archive, for `raftctl copy-code`.
 
-Root may read a service user's directory. So nothing here imports that code, and no path in it says where to write.
+Root may be reading a directory that belongs to a service user, so the archive is untrusted: this module never imports
+the archived code, and never uses a path from the archive as a place to write.
 """
 
 from __future__ import annotations
@@ -39,7 +40,9 @@ BY_GIT = "check out the deployed commit with git, and omit --config; see docs/mi
 
 @attrs.frozen
 class ActiveCode:
-    """The entry that has activated the code of a data directory, its class's version, and its archive."""
+    """
+    The active code of a data directory: the log entry that activated it, its class version, and its source archive.
+    """
 
     config_file: str
     data_dir: str
@@ -51,17 +54,21 @@ class ActiveCode:
 
     @property
     def follows_edits(self) -> bool:
-        """Whether `raftctl dev --reload` has run this server."""
+        """Whether this server has been run by `raftctl dev --reload`, which deploys each edit of the source."""
         return os.path.isdir(pathlib.Path(self.config_file).resolve().parent.parent / COPIES_DIR)
 
     def matches(self, code: Code) -> bool:
-        """Return whether `code` has the active source and dependencies."""
+        """Return whether `code` has the same source and dependencies as the active code."""
         code = code.as_named(self.entry.fingerprint)
         hashes = code.dependencies, code.dependencies_of_0_6
         return any(self.entry.has_source(CodeId(code.fingerprint, dependencies=each)) for each in hashes)
 
     def unpack(self) -> tuple[Code, Dependencies]:
-        """Return what an import of the code would find. :raises ValueError: the archive is unfit for a copy."""
+        """
+        Return the archived code and its dependencies, as importing it would find them, but without importing it.
+
+        :raises ValueError: the archive is incomplete or has been modified.
+        """
         manifest, fingerprint = self.manifest, self.entry.fingerprint
         recipe, unsalted = manifest.codes[manifest.key_of(fingerprint)], manifest.sources[fingerprint]
         names = manifest.sources.get(fingerprint + archives.SALTED, unsalted)
@@ -73,7 +80,7 @@ class ActiveCode:
         try:
             modules = {each.name: each for each in manifest.modules(self.contents)}
             code = archived_code(recipe, modules.values()).as_named(fingerprint)
-            # The path of an earlier copy's file may end with the same name.
+            # Filter by hash, because a data file of an earlier copy may have a path that ends with the same name.
             files = [it for it in files if unsalted.get(it.name) in (None, hash_of(it.name, it.data, code.is_alias))]
             own = {name: modules[name] for name in (*recipe.roots, *recipe.links.values()) if name}
             data = {each.relative_path: each.data for each in modules.values()} | {it.name: it.data for it in files}
@@ -82,14 +89,14 @@ class ActiveCode:
         except LookupError as error:
             raise ValueError(f"can't take {error} from the source archive in {self.data_dir}; {BY_GIT}") from None
         used = own | {name: each for name, each in modules.items() if each.relative_path in names}
-        # An empty module has no hash, but the others may need it.
+        # Empty modules aren't among the hashed files, but include those that the other modules need.
         reached = {name for each in used.values() for name in (*with_packages(each.name), *with_imports(each).imports)}
         empty = hash_of(".py", b"")
         used |= {name: each for name, each in modules.items() if name in reached and hash_of(".py", each.data) == empty}
         others = {name: each for name, each in used.items() if name not in own}
         dependencies = Dependencies(others, files, hashes, hashes_of_0_6)
         dependencies.record_in(code)
-        # These names become paths.
+        # Validate the module names, because they become file paths.
         are_plain = all(re.fullmatch(r"[^./]+(\.[^./]+)*", name) for name in modules)
         if not (are_plain and self.matches(code) and all(each.data == data[each.name] for each in files)):
             raise ValueError(f"the source archive in {self.data_dir} has been changed; {BY_GIT}")
@@ -97,14 +104,22 @@ class ActiveCode:
 
 
 def find_active_code(reference: str, named: str) -> ActiveCode:
-    """Return the active code of `MODULE:CLASS` at the server with this raft.conf. :raises ValueError: it has none."""
+    """
+    Return the active code of `reference` (`MODULE:CLASS`) on the server whose raft.conf is at the path `named`.
+
+    :raises ValueError: that server has no readable active code for this class.
+    """
     for found in active_codes(reference, named):
         return found
     raise ValueError(f"{named} leads to no active code of {reference}. Name another server's file, or {BY_GIT}")
 
 
 def active_codes(reference: str, named: str | None = None) -> Iterator[ActiveCode]:
-    """Yield the active code of the named server, or else of the default one and of those of `raftctl dev`."""
+    """
+    Yield the active code of `reference` (`MODULE:CLASS`) for each server that has it.
+
+    `named` is the path of one server's raft.conf. Without it, try the default raft.conf and the `raftctl dev` servers.
+    """
     of_dev = [] if named or os.environ.get(FILE_VARIABLE) else sorted(glob.glob(f"{DEV_DIR}/n*/{DEFAULT_FILE}"))
     for path in [named or default_file(), *of_dev]:
         try:
@@ -125,7 +140,7 @@ def _read(config: Config, reference: str) -> ActiveCode | None:
     for each in readable:
         if each.has(entry) and os.path.realpath(each.path) == each.path:
             manifest, contents = archives.read(each.path)
-            # An archive's later codes are copies by `copy-code` already.
+            # Only an archive's first code qualifies: the later ones are already copies made by `copy-code`.
             if [*manifest.codes][:1] != [key := manifest.key_of(entry.fingerprint)]:
                 continue
             if reference not in (config.state_machine, f"{manifest.home[0]}:{manifest.codes[key].title}"):

@@ -109,7 +109,7 @@ def _add_member(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
-    """Parse raftctl's command line. argparse alone would refuse SERVER after an option."""
+    """Parse raftctl's command line, allowing `backup`'s SERVER to follow an option, which argparse alone rejects."""
     options, rest = parser.parse_known_args(words)
     if options.run is not backup or options.member or len(rest) != 1 or rest[0].startswith("-"):
         return parser.parse_args(words)
@@ -196,12 +196,12 @@ async def save(
     unverified: bool = False,
 ) -> int:
     """
-    Save a backup from `member`, or from the leader if that is None. Return the exit status.
+    Download a backup from `member`, or from the leader if that is None, and save it. Return the exit status.
 
-    Afterwards, `path` is either a complete, checked and durable backup, or unchanged.
+    Afterwards, `path` is either a complete, verified and durable backup, or unchanged.
 
-    :param stream: takes the backup instead, if `path` is no ordinary file. See `open_stream`.
-    :param before: save the state before this recovery target. See `download_before`.
+    :param stream: receives the backup instead, if `path` isn't a regular file. See `open_stream`.
+    :param before: save the state as it was before this recovery target. See `download_before`.
     :raises NotSaved: the file can't be written, or the download is damaged.
     """
     name = "stdout" if path == "-" else path
@@ -274,7 +274,7 @@ class BackupFile:
             names = self._files.list_directory(directory or os.curdir)
         except FileNotFoundError:
             raise NotSaved(f"{self._path}: the directory does not exist") from None
-        # Windows and macOS find a file also by a name in another case.
+        # Check both ways, because file names may be case-insensitive on Windows and macOS.
         if (name in names or os.path.lexists(self._path)) and not self._is_forced:
             raise NotSaved(f"{self._path}: already exists; choose another name, or replace it with --force")
 
@@ -304,7 +304,7 @@ class BackupFile:
         return saved
 
     def close(self) -> None:
-        """Close the file. Without a `commit` before, remove it."""
+        """Close the temporary file, and remove it unless `commit` has renamed it."""
         handle, self._handle = self._handle, None
         if self._bar is not None:
             self._bar.clear()
@@ -317,7 +317,7 @@ class BackupFile:
 
 
 def restore(options: argparse.Namespace) -> int:
-    """Run `raftctl restore`. Return the exit status, which is 2 for a wrong command line or raft.conf."""
+    """Run `raftctl restore`. Return the exit status, which is 2 for an invalid command line or raft.conf."""
     find = functools.cache(find_state_machine)
     with checking_usage():
         config = _config(options, find)
@@ -331,14 +331,14 @@ def restore(options: argparse.Namespace) -> int:
 
 
 def _is_configured(options: argparse.Namespace) -> bool:
-    """Return whether `--config` describes the new server, or the variables of a container do."""
+    """Return whether the new server has a configuration, from `--config` or a container's environment variables."""
     in_container = options.data_dir is None and any(map(os.environ.get, (FILE_VARIABLE, "TXRAFT_DATA_DIR")))
     return options.config is not None or in_container
 
 
 def _config(options: argparse.Namespace, find: Callable[[str], IStateMachinePlugin]) -> Config:
     """
-    Return the configuration of the new server. `find` returns the plugin of a state machine.
+    Return the configuration of the new server. `find` looks up a state machine's plugin by name.
 
     :raises ConfigError: there is neither `--config` nor `--data-dir`.
     :raises ExceptionGroup: of `ConfigError`: raft.conf has errors.
@@ -362,13 +362,14 @@ def restore_backup(
     is_named: bool = True,
 ) -> str:
     """
-    Create the data directory that `config` names from the backup at `path`. Return a sentence for the user.
+    Create the data directory named in `config` from the backup at `path`. Return a success message for the user.
 
-    :param machine: the id of the new server's state machine; empty for that of the backup.
-    :param blank_machine: a new machine of that kind, to find out whether it can read the backup. None: don't ask.
-    :param is_named: whether raft.conf names the state machine. That of an embedded server needn't.
-    :raises StorageError: no server could start from the backup, or it is of another state machine, or the directory
-        can't be created. No server starts from the rest.
+    :param machine: the id of the new server's state machine. If empty, the backup's state machine is used.
+    :param blank_machine: a fresh instance of that state machine, used to check that it can load the backup. None skips
+        this check.
+    :param is_named: whether raft.conf sets `state_machine`. An embedded server's raft.conf doesn't have to.
+    :raises StorageError: no server could start from the backup, the backup is of a different state machine, or the
+        directory can't be created. A server won't start from any files that are left behind.
     """
     paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
     restoration = Restoration(files, paths, config.log_segment_bytes)
@@ -383,7 +384,7 @@ def restore_backup(
             f"{machine_name(machine)!r}. Correct state_machine, or choose another backup"
         )
     incarnation = secrets.randbits(63) + 1
-    # By these bits, the server knows that it was restored. See `txraft.node.token_floor`.
+    # The epoch bits in the cluster id tell the server that it was restored. See `txraft.node.token_floor`.
     cluster_id = first_epoch(cluster_id_of(config.cluster_name, [config.server_id]), incarnation)
     server = new_server(saved, Identity(cluster_id, config.server_id, incarnation, machine or saved.machine))
     try:
@@ -407,7 +408,7 @@ def _is_typed(path: str) -> bool:
 
 def _check_state(path: str, machine: IStateMachine | None) -> None:
     """
-    Read the state in a backup as a server does when it starts.
+    Check that a backup's state can be loaded, by reading it the way a server does at startup.
 
     :raises ValueError: the sessions or the machine's state can't be read.
     """
@@ -425,7 +426,7 @@ def _check_state(path: str, machine: IStateMachine | None) -> None:
 def _restore(machine: Any, chunks: Iterator[bytes]) -> None:
     try:
         if IPreparedRestore.providedBy(machine):
-            # One chunk at a time, since the rows of a `Database` may not fit into the memory.
+            # One chunk at a time, since the rows of a `Database` may not fit in memory.
             restoring = machine.restoring()
             for chunk in chunks:
                 restoring.add(chunk)
@@ -449,7 +450,7 @@ def _opened(path: str) -> contextlib.closing[SnapshotFileReader]:
 
 @contextlib.contextmanager
 def _progress(size: int) -> Iterator[Callable[[int, int], None]]:
-    """Show a progress bar for a reader that reports how many bytes it has read in all."""
+    """Show a progress bar for `size` bytes, and yield a callback that accepts the cumulative number of bytes read."""
     bar = ProgressBar(sys.stderr, size)
     yield lambda done, _: bar.add(done - bar.done)
     bar.clear()
@@ -457,10 +458,10 @@ def _progress(size: int) -> Iterator[Callable[[int, int], None]]:
 
 def new_server(saved: SnapshotMeta, identity: Identity) -> NewServer:
     """
-    Return the first server of a new cluster, with the state that `saved` describes.
+    Return the identity and snapshot metadata for the first server of a cluster restored from the snapshot `saved`.
 
-    The snapshot's membership entry now names this server alone. That is safe, because no other server has the entries
-    before it, and the new cluster never sends them. The new cluster begins a chain of checksums of its own.
+    The snapshot's membership entry is rewritten to name only this server. That is safe, because no other server has the
+    entries before it, and the new cluster never sends them. The new cluster starts its own checksum chain.
     """
     me = identity.server_id
     membership = Membership(identity.cluster_id, (me,), incarnations=((me, identity.incarnation),))

@@ -19,7 +19,9 @@ async def download_before(
     unverified: bool,
 ) -> Answer:
     """
-    Download a backup of the state before a recovery target. Return the server's answer, an `answers.Prepared`.
+    Download a backup of the state as it was before a recovery target.
+
+    Return the final response of the server that made the backup, an `answers.Prepared`.
 
     :raises SnapshotRefused: no member can rebuild that state.
     """
@@ -64,7 +66,7 @@ def _progress(answer: Answer) -> str:
 def _refusal(answers: list[Answer], before: RecoveryTarget) -> str:
     def distance(offer: Answer) -> tuple[bool, int]:
         ahead = offer["time_ms"] - before.time_ms if before.index is None else offer["index"] - before.index
-        # A later state has the mistake.
+        # Prefer an earlier state, because a later one includes the mistake that the operator wants to undo.
         return ahead > 0, abs(ahead)
 
     sentences = [f"there is no backup before {before.text}"]

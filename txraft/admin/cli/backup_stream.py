@@ -1,4 +1,4 @@
-"""A backup into standard output, a named pipe or a device, as in `raftctl backup - | gzip`."""
+"""Streams a backup to standard output, a named pipe or a device, as in `raftctl backup - | gzip`."""
 
 from __future__ import annotations
 
@@ -26,11 +26,15 @@ _DESCRIPTORS = {"-": 1, "/dev/stdin": 0, "/dev/stdout": 1, "/dev/stderr": 2}
 
 def open_stream(path: str, is_forced: bool) -> io.FileIO | None:
     """
-    Open what `path` names, or return None if that is an ordinary file or nothing. A named pipe waits for its reader.
+    Open `path` for writing if it is `-`, a descriptor, a pipe or a device. Return None for a regular or missing file.
 
-    :raises WrongUsage: it can't take a backup.
+    Opening a named pipe blocks until it has a reader.
+
+    :raises WrongUsage: `path` is a terminal.
+    :raises NotSaved: `path` can't be written, is of an unsuitable type, or is another user's pipe and `is_forced` is
+        false.
     """
-    # These are links, also to ordinary files. A new file must never replace them.
+    # These paths are symlinks, possibly to regular files. They must never be replaced by a new file.
     numbered = re.fullmatch(r"/(?:dev|proc/self)/fd/([0-9]{1,9})", path)
     descriptor = int(numbered[1]) if numbered else _DESCRIPTORS.get(path)
     if descriptor is None and not _is_stream(path, is_forced):
@@ -62,9 +66,9 @@ def _is_stream(path: str, is_forced: bool) -> bool:
 
 def run_beside(stream: io.FileIO, run: Callable[[], int]) -> int:
     """
-    Run a command so that nothing it prints ends up in the backup. Return its exit status.
+    Call `run` with its printed output kept out of the backup `stream`. Return its exit status.
 
-    :raises WrongUsage: stderr goes into the stream, too.
+    :raises WrongUsage: stderr is also directed to the stream.
     """
     is_shared = _may_be(stream, 2) and not _may_be(stream, os.devnull)
     if is_shared and os.fstat(2).st_ino:
@@ -72,7 +76,8 @@ def run_beside(stream: io.FileIO, run: Callable[[], int]) -> int:
     with contextlib.redirect_stdout(sys.stderr if _may_be(stream, 1) else sys.stdout):
         if not is_shared:
             return run()
-        # On Windows, all pipes have inode 0, so stderr may also be a separate one. Print only after a failure.
+        # On Windows all pipes have inode 0, so we can't tell whether stderr is the same pipe as the backup. Buffer
+        # stderr, and print it only after a failure.
         with tempfile.TemporaryFile() as held, open(os.dup(2), "wb") as stderr:
             os.dup2(held.fileno(), 2)
             try:
@@ -93,9 +98,9 @@ def _may_be(stream: io.FileIO, file: int | str) -> bool:
 
 class BackupStream:
     """
-    A `Download` like `BackupFile`, for data that can't be taken back. It is checked on its way.
+    A `Download` like `BackupFile`, but for a stream, where a write can't be undone. The data is verified as it arrives.
 
-    After a failure, the reader has no complete backup, so `raftctl restore` refuses what it got.
+    After a failure, the stream's reader is left with an incomplete backup, which `raftctl restore` rejects.
     """
 
     def __init__(self, screen: Screen, name: str, stream: io.FileIO) -> None:
@@ -115,7 +120,7 @@ class BackupStream:
         with as_damaged_snapshot("the download"):
             self._decoder.feed(data)
         self._decoder.sessions.clear()  # saves memory
-        # This blocks the reactor, so a slow reader slows the server's sending down.
+        # This blocks the reactor, so a slow reader applies backpressure to the server.
         with self._writing():
             rest = memoryview(data)
             while rest:
@@ -125,7 +130,11 @@ class BackupStream:
             self._bar.add(len(data))
 
     def commit(self) -> Snapshot:
-        """:raises DamagedSnapshot: the download is incomplete."""
+        """
+        Finish verifying the backup, sync it if the stream is a regular file, and return its description.
+
+        :raises DamagedSnapshot: the download is incomplete.
+        """
         with as_damaged_snapshot("the download"):
             digest = self._decoder.finish(self.received).digest
         with self._writing():
@@ -140,7 +149,7 @@ class BackupStream:
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:
-        # The reactor's handlers would wait for the end of the write, and there is nothing to clean up.
+        # Use the default signal handlers: the reactor's would wait for the write to end, and no cleanup is needed.
         handled = [each for each in (signal.SIGINT, signal.SIGTERM) if callable(signal.getsignal(each))]
         handlers = {each: signal.signal(each, signal.SIG_DFL) for each in handled}
         try:

@@ -27,7 +27,7 @@ from txraft.typed.json.json_values import printable
 _NAMED = re.compile(r"([^\W\d]\w*)(:?=)(.*)", re.DOTALL)
 _NEGATIVE = re.compile(r"-\.?[0-9]")
 _MASK = "\0"
-"""Hides a word from argparse. No command line can have this character."""
+"""A prefix that stops argparse from treating a word as an option. It can't occur in a real command line."""
 
 
 def add_call_arguments(parser: argparse.ArgumentParser) -> None:
@@ -58,7 +58,9 @@ def add_show_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
-    """Parse raftctl's command line. argparse alone would refuse `-5m`, and words after an option."""
+    """
+    Parse raftctl's command line. argparse alone would reject values such as `-5m`, and positionals after an option.
+    """
     end = words.index("--") if "--" in words else len(words)
     masked = [_MASK + word if _NEGATIVE.match(word) else word for word in words[:end]]
     plain = [word for word in masked if word not in ("-h", "--help")]
@@ -85,7 +87,7 @@ def _needing_0_4() -> Iterator[None]:
 
 
 def _print(screen: Screen, data: bytes | bytearray, may_indent: bool = True) -> None:
-    """Print JSON on one line. On a terminal, indent what doesn't fit."""
+    """Print JSON on one line, or indented if `may_indent` is true and it is too wide for the terminal."""
     with contextlib.suppress(RecursionError, msgspec.DecodeError):
         is_long = may_indent and screen.is_terminal and len(data) > shutil.get_terminal_size().columns * 0.8
         data = msgspec.json.format(data, indent=2 if is_long else 0)
@@ -96,7 +98,7 @@ def _print(screen: Screen, data: bytes | bytearray, may_indent: bool = True) -> 
 
 
 def call(options: argparse.Namespace) -> int:
-    """Run `raftctl call`. Return the exit status: 2 for a wrong name or argument."""
+    """Run `raftctl call`. Return the exit status: 1 if the method raised, 2 for a bad method name or argument."""
 
     async def work(client: AdminClient, screen: Screen) -> int:
         try:
@@ -146,12 +148,16 @@ async def _call(client: AdminClient, screen: Screen, options: argparse.Namespace
 
 
 def _request(method: Answer, words: Sequence[str], literal: Sequence[str]) -> Answer:
-    """Return the body for `/v1/call`. The server reads the texts, since it has the types."""
+    """
+    Build the `/v1/call` request body from the command-line arguments. `literal` holds the words after `--`.
+
+    The values are sent as strings, and the server converts them because it knows the parameter types.
+    """
     names = [each["name"] for each in method["parameters"]]
     request: Answer = {"method": method["name"], "positional": [], "texts": {}, "json_texts": {}}
     for word in words:
         found = _NAMED.fullmatch(word)
-        # Base64 ends with "=".
+        # A word that only ends in "=" and names no parameter is a positional value, such as Base64.
         if found is None or (found[1] not in names and not found[3].strip("=")):
             request["positional"].append(word)
             continue
@@ -179,7 +185,7 @@ async def _watch(client: AdminClient, screen: Screen, method: Answer, request: A
 
 
 def _overview(about: Answer) -> Iterator[str]:
-    """Name the methods of parts briefly. They would push the class's own ones off the screen."""
+    """Yield the lines that list a class's methods. Parts get only method names, so they don't flood the screen."""
     yield from _listing(about, [each for each in about["methods"] if not each["part"]], "")
     for path, kind in about["parts"].items():
         if names := [each["name"].rpartition(".")[2] for each in about["methods"] if each["part"] == path]:
@@ -188,7 +194,7 @@ def _overview(about: Answer) -> Iterator[str]:
 
 
 def _records(about: Answer, method: Answer) -> Iterator[str]:
-    """Yield a line with the fields of each class in a method's parameters."""
+    """Yield a help line for each record class used in a method's parameters, listing the record's fields."""
     waiting, seen = [each["schema"] for each in method["parameters"]], set()
     for schema in waiting:
         for name in re.findall(r'"\$ref": "#/\$defs/([\w-]+)"', json.dumps(schema)):
@@ -221,7 +227,7 @@ def _indented(doc: str) -> list[str]:
 
 
 def show(options: argparse.Namespace) -> int:
-    """Run `raftctl show`. It prints nothing before all has arrived. Return the exit status."""
+    """Run `raftctl show`, which prints the state only once all of it has arrived. Return the exit status."""
 
     async def work(client: AdminClient, screen: Screen) -> int:
         download = _Download(screen)
@@ -239,7 +245,9 @@ def show(options: argparse.Namespace) -> int:
 
 
 class _Download:
-    """Keeps the state in memory, and draws a bar: first for the server's work, then for a long transfer."""
+    """
+    Buffers the state in memory, with a progress bar first for the server's encoding and then for a large download.
+    """
 
     def __init__(self, screen: Screen) -> None:
         self.data = bytearray()

@@ -1,7 +1,7 @@
 """
-`raftctl jobs cancel --all`: list the waiting jobs, ask the operator, and cancel them by their ids.
+`raftctl jobs cancel --all`: list the waiting jobs, ask the operator to confirm, and cancel the jobs by id.
 
-Each request handles one page of jobs, so the servers answer their clients in between.
+Each request handles one page of jobs, so that the servers can serve their clients in between.
 """
 
 from __future__ import annotations
@@ -21,12 +21,16 @@ PAGE_JOBS = 1000
 
 
 async def cancel_all(client: AdminClient, screen: Screen, part: str | None, queue: str | None) -> int:
-    """Cancel the jobs that wait now. None means all parts, or all queues. Return the exit status."""
+    """
+    Cancel the jobs that are currently waiting. Return the exit status.
+
+    If `part` or `queue` is None, all parts or all queues are included.
+    """
     screen.if_interrupted = "Interrupted. No job was cancelled."
     paths = [path for path, kind in (await client.jobs(1))["parts"].items() if kind == "jobs"]
     of_queue = {} if queue is None else {"queue": queue}
     choices = [{"part": path, **of_queue} for path in choose_parts("Jobs", paths, part)]
-    # The ends are fixed first, since clients may put jobs faster than this lists them.
+    # Determine the last id of each part first, since clients may add jobs faster than we can list them.
     ends = [(choice, await _last_id(client, choice)) for choice in choices]
     ids = {choice["part"]: await _ids_up_to(client, screen, choice, last) for choice, last in ends if last}
     what = " and ".join(f"{_jobs(len(each))}{path and ' of --part '}{path}" for path, each in ids.items())
@@ -48,7 +52,7 @@ async def _page(client: AdminClient, choice: Answer, after: int) -> list[int]:
 
 
 async def _last_id(client: AdminClient, choice: Answer) -> int:
-    """Return the highest id of a waiting job, or 0. No request tells it, so this is an exponential search."""
+    """Return the highest id of a waiting job, or 0. No request reports it, so find it by exponential search."""
     low, high = 0, None
     while high is None or low < high:
         after = 2 * low if high is None else (low + high) // 2
@@ -72,7 +76,7 @@ async def _ids_up_to(client: AdminClient, screen: Screen, choice: Answer, last: 
 
 def _is_confirmed(screen: Screen, question: str) -> bool:
     with contextlib.suppress(KeyboardInterrupt), contextlib.ExitStack() as handlers:
-        # The reactor's handlers wouldn't interrupt the read.
+        # Replace the reactor's signal handlers, which wouldn't interrupt the blocking read.
         for number in (signal.SIGINT, signal.SIGTERM):
             handlers.callback(signal.signal, number, signal.signal(number, signal.default_int_handler))
         screen.say(question)

@@ -1,4 +1,4 @@
-"""`raftctl certs`: make the certificates with which servers and clients encrypt their connections."""
+"""`raftctl certs`: create the TLS certificates for servers, clients and operators."""
 
 from __future__ import annotations
 
@@ -41,7 +41,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Return the exit status: 0 for success, 1 if a file can't be read or written, 2 if nobody needs a certificate."""
+    """Run `raftctl certs`. Return the exit status: 0 for success, 1 for a file error, 2 if no names were given."""
     if not options.servers and not options.client and not options.operator:
         raise WrongUsage("name the servers by their ids, such as 10.0.0.1:29922, or use --client or --operator NAME")
     if both := sorted({*options.client} & {*options.operator}):
@@ -70,9 +70,11 @@ def write_certificates(
     operators: Sequence[str] = (),
 ) -> list[str]:
     """
-    Write a directory for each server, client and operator, and return their paths. Existing certificates are replaced.
+    Write a certificate directory for each server, client and operator, and return the paths of these directories.
 
-    :raises ConfigError: the authority's files can't be used or are elsewhere, or a package is missing.
+    Existing certificates are replaced.
+
+    :raises ConfigError: the CA's files are unusable or aren't in `directory`, or a required package is missing.
     :raises OSError: a file can't be written.
     """
     try:
@@ -107,7 +109,13 @@ def write_certificates(
 
 
 def _check_kind(directory: str, is_operator: bool) -> None:
-    """:raises ConfigError: a client would become an operator, or the other way round. Its program may have a copy."""
+    """
+    Refuse to replace a client certificate with an operator certificate, or vice versa.
+
+    A program may still be using a copy of the existing certificate.
+
+    :raises ConfigError: `directory` holds a certificate of the other kind.
+    """
     from cryptography import x509
 
     from txraft.net.certificates import operator_in
@@ -128,9 +136,11 @@ def _has_no_authority(directory: str) -> bool:
 
 def _check_new(directories: Sequence[str]) -> None:
     """
-    Refuse to replace a cluster's certificate by one of a new authority. This may be a server, which has no ca.key.
+    Refuse to replace an existing certificate with one that is signed by a newly created CA.
 
-    :raises ConfigError: one of the directories has a certificate.
+    That would happen if the command is run on a server's host, which has certificates but no ca.key.
+
+    :raises ConfigError: one of the directories already has a certificate.
     """
     for directory in directories:
         if os.path.lexists(os.path.join(directory, "ca.pem")):
@@ -141,7 +151,7 @@ def _check_new(directories: Sequence[str]) -> None:
 
 
 def _authority(directory: str) -> Pair:
-    """Read the authority in a directory, or make one if there is none."""
+    """Load the CA's certificate and key from `directory`, creating a new CA first if there is none."""
     from txraft.net.certificates import Pair, make_authority
 
     certificate, key = (os.path.join(directory, name) for name in ("ca.pem", "ca.key"))
@@ -156,13 +166,13 @@ def _write(directory: str, name: str, pair: Pair) -> None:
 
 
 def write_file(path: str, content: str, mode: int) -> None:
-    """Create or replace a file. Also for root, an old file keeps its owner, and a new one gets its directory's."""
+    """Create or replace a file. Even as root, an existing file keeps its owner, and a new one gets its directory's."""
     with creating(path):
         write_private(path, content, replace=True, mode=mode)
 
 
 def make_directory(path: str) -> None:
-    """Create a directory and its parents, unless it exists. Also for root, it gets the owner of its parent."""
+    """Create a directory and its parents if they are missing. Even as root, they get the owner of their parent."""
     with creating(path):
         os.makedirs(path, exist_ok=True)
 
@@ -173,7 +183,7 @@ def _server_id(text: str) -> str:
 
 
 def client_name(text: str) -> str:
-    """Return the name of a client or an operator, if it is valid. For argparse."""
+    """An argparse type: validate and return the name of a client or an operator."""
     if not _CLIENT.fullmatch(text):
         raise argparse.ArgumentTypeError(f"{text!r} is not a name; use 1 to 64 of the characters A-Z a-z 0-9 _ . -")
     return text

@@ -1,7 +1,7 @@
 """
-`--connect`: `raftctl lock` and `raftctl jobs put` as clients of the cluster, with a client's certificate or password.
+`--connect`: run `raftctl lock` and `raftctl jobs put` through the client port, with a client's certificate or password.
 
-So a host with a crontab needs no access to the admin port, which can remove servers and download all data.
+A host that only runs cron jobs then needs no access to the admin port, which can remove servers and download all data.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ Client: TypeAlias = "AdminClient | PortClient"
 Send: TypeAlias = "Callable[[Start, float], Deferred[bytes | Exception]]"
 
 _UNLIMITED_S = 1e9
-"""Each call has a timeout of its own."""
+"""An effectively infinite timeout for the client as a whole, since each call has its own timeout."""
 
 _KINDS = {
     NotAllowed: attrs.evolve(KINDS[Unauthorized], advice="Nothing was done. raftctl takes --user and --password-file."),
@@ -51,7 +51,7 @@ _KINDS = {
 
 
 def add_arguments(parser: argparse.ArgumentParser, purpose: str = "") -> None:
-    """Declare the options for the clients' port. Those of `connection` are needed, too."""
+    """Add the options for connecting to the client port. The caller must also add the options of `connection`."""
     parser.add_argument(
         "--connect",
         type=_addresses,
@@ -72,7 +72,11 @@ def _addresses(text: str) -> list[str]:
 def run(
     options: argparse.Namespace, work: Callable[[Client, Screen], Awaitable[int]], screen: Screen | None = None
 ) -> int:
-    """Do the same as `connection.run`, with whichever port the options name. :raises WrongUsage:"""
+    """
+    Like `connection.run`, but use the client port if `--connect` is given. Return the exit status.
+
+    :raises WrongUsage: the options contradict each other, or the credentials can't be loaded.
+    """
     _check(options)
     if not options.connect:
         return connection.run(options, work, screen)
@@ -114,9 +118,11 @@ def _check(options: argparse.Namespace) -> None:
 
 class PortClient:
     """
-    Has the methods of `AdminClient` that a client may use. They fail with `ErrorResponse` or `BadRequest`.
+    Implements the `AdminClient` methods that ordinary clients may use, over the client port.
 
-    :param send: see `send_encoded`.
+    The methods fail with `ErrorResponse` or `BadRequest`.
+
+    :param send: sends one encoded request; see `send_encoded`.
     """
 
     def __init__(self, send: Send, clock: Any, timeout_s: float) -> None:
@@ -126,16 +132,21 @@ class PortClient:
         self._methods: Mapping[str, MethodInfo] = {}
 
     def put_job(self, body: Answer) -> Deferred[Answer]:
-        """Queue a job. The client's session keeps it from being queued twice."""
+        """Queue a job. The client's session prevents a retry from queueing it twice."""
         return Deferred.fromCoroutine(self._request(lambda parts: parts.put(**body), self._timeout_s, 0))
 
     def lock(self, action: str, body: Answer, attempt_s: float, patience_s: float) -> Deferred[Answer]:
-        """See `AdminClient.lock`."""
+        """Send a lock request, such as acquire or renew. See `AdminClient.lock`."""
         limit_s = max(attempt_s, patience_s)
         return Deferred.fromCoroutine(self._request(lambda parts: parts.lock(action, **body), limit_s, patience_s))
 
     async def _request(self, request: Callable[[Any], Awaitable[Answer]], limit_s: float, patience_s: float) -> Answer:
-        """:param patience_s: how long to repeat the request if its session has expired."""
+        """
+        Call `request` with a `PartRequests` that uses the client port, and turn a `Refusal` into an `ErrorResponse`.
+
+        :param limit_s: the timeout for each call to the cluster.
+        :param patience_s: how long to keep retrying if the session has expired or the outcome is unknown.
+        """
         from txraft.admin.part_requests import PartRequests
 
         give_up_at = self._clock.seconds() + patience_s
@@ -164,7 +175,7 @@ class PortClient:
 
 @attrs.frozen
 class _PortTransport:
-    """See `txraft.admin.part_requests.Transport`."""
+    """Sends part requests over the client port. Implements `txraft.admin.part_requests.Transport`."""
 
     _send: Send
     methods: Mapping[str, MethodInfo]

@@ -1,7 +1,8 @@
 """
-How commands talk to a running cluster: the options that say where to connect, and the reactor around each command.
+Connects raftctl's subcommands to a running cluster: the connection options, and the reactor that runs each subcommand.
 
-A command is a coroutine that gets an `AdminClient` and a `Screen`, and returns the exit status. `run` does the rest.
+A subcommand is a coroutine that receives an `AdminClient` and a `Screen`, and returns the exit status. `run` does the
+rest.
 """
 
 from __future__ import annotations
@@ -43,7 +44,7 @@ DEV_DIR = "raft-dev"
 
 
 def add_arguments(parser: argparse.ArgumentParser, has_json: bool = True) -> None:
-    """Declare the options of every command that talks to a running cluster."""
+    """Add the options shared by all subcommands that talk to a running cluster."""
     add_server_argument(parser)
     parser.add_argument(
         "--config",
@@ -71,7 +72,7 @@ def add_server_argument(parser: argparse.ArgumentParser) -> None:
 
 
 def add_request_arguments(parser: argparse.ArgumentParser, default_token: str) -> None:
-    """Declare the options that `reconfigure` has, too."""
+    """Add `--token-file`, `--tls-dir` and `--timeout`, which `reconfigure` shares with raftctl."""
     parser.add_argument(
         "--token-file",
         metavar="FILE",
@@ -95,7 +96,7 @@ def add_request_arguments(parser: argparse.ArgumentParser, default_token: str) -
 
 
 def admin_address(text: str) -> str:
-    """Return `host:port` for the `host[:port]` of an admin port. For argparse."""
+    """An argparse type: turn an admin port's `host[:port]` into `host:port`."""
     return _address(text, DEFAULT_PORT)
 
 
@@ -104,19 +105,19 @@ def _admin_addresses(text: str) -> list[str]:
 
 
 def server_id(text: str) -> str:
-    """Return `text` as it is, if it is `host` or `host:port`. The leader adds the port to a host. For argparse."""
+    """An argparse type: validate `host` or `host:port`, and return it unchanged. The leader fills in a missing port."""
     _address(text, 1)
     return text
 
 
 def new_path(text: str) -> str:
-    """Return the path of a file or directory to create. `~` and `$HOME` work as in raft.conf. For argparse."""
+    """An argparse type: the path of a file or directory to create. `~` and `$HOME` are expanded as in raft.conf."""
     with checking_argument(repr(text)):
         return parse_path(expand(text))
 
 
 def new_file(text: str) -> str:
-    """Like `new_path`, for a command that can't stream its result."""
+    """Like `new_path`, but reject pipes and devices, for a subcommand that can't stream its output."""
     path = new_path(text)
     if path in ("-", "/dev/stdout") or (os.path.exists(path) and not os.path.isfile(path) and not os.path.isdir(path)):
         raise argparse.ArgumentTypeError(f"{text!r} is a pipe or a device; name a file to create")
@@ -139,7 +140,7 @@ def seconds_in(text: str) -> float:
 
 
 def duration(least_s: float) -> Callable[[str], float]:
-    """Return a function for argparse that turns a text such as 1h30m into seconds."""
+    """Return an argparse type that converts a duration such as 1h30m to seconds, from `least_s` up to 366 days."""
 
     def seconds(text: str) -> float:
         if len(text) > 30 or (value := parse_duration(text)) is None:
@@ -154,10 +155,10 @@ def duration(least_s: float) -> Callable[[str], float]:
 @attrs.frozen
 class Target:
     """
-    Where to connect, and how.
+    The servers to connect to, and the credentials to use.
 
-    `servers` are `host:port` of admin ports. `token` is empty if the servers need none. `tls_dir` is None if they don't
-    encrypt. `accept_no_tls`: some of them may not encrypt yet.
+    `servers` are the `host:port` addresses of admin ports. `token` is empty if the servers don't require a token.
+    `tls_dir` is None if they don't use TLS. `accept_no_tls` means that some of them may not use TLS yet.
     """
 
     servers: tuple[str, ...]
@@ -189,10 +190,12 @@ def _target(servers: Sequence[str], config: Config | None, token_path: str | Non
 
 
 def target_of(options: argparse.Namespace) -> Target:
-    """Do the same as `find_target`. Without `--config`, look at the environment and at the current directory."""
+    """
+    Like `find_target`, but without `--config`, look for a configuration in the environment and the current directory.
+    """
     if options.config is not None:
         return find_target(options.server, options.config, options.token_file, options.tls_dir)
-    # The user hasn't named these files, so their state machines aren't imported.
+    # The user didn't name these files explicitly, so don't import their state machines.
     load = functools.partial(load_config, machine_name=lambda wanted: None)
     named = os.environ.get(FILE_VARIABLE) or None
     path = named if options.server else default_file()
@@ -201,7 +204,7 @@ def target_of(options: argparse.Namespace) -> Target:
         config = None
     servers = options.server
     dev_paths = [] if servers or named else sorted(glob.glob(os.path.join(DEV_DIR, "n*", DEFAULT_FILE)))
-    # A checkout has a raft.conf, also while only `raftctl dev` runs in it.
+    # A checkout may have a raft.conf although only `raftctl dev` is running, so prefer the servers that are listening.
     if dev_paths and not _is_listening(config):
         dev_configs = [load(dev_path, environ={}) for dev_path in dev_paths]
         running = [each for each in dev_configs if _is_listening(each)]
@@ -211,7 +214,7 @@ def target_of(options: argparse.Namespace) -> Target:
 
 
 def _is_listening(config: Config | None) -> bool:
-    """Return whether the admin port of this configuration is open. For None, look at the default port."""
+    """Return whether this configuration's admin port accepts connections. For None, try localhost's default port."""
     try:
         address = _address_in(config) if config is not None else "localhost"
         socket.create_connection(parse_address(address, DEFAULT_PORT), timeout=1).close()
@@ -221,7 +224,7 @@ def _is_listening(config: Config | None) -> bool:
 
 
 def _machine_name(wanted: str) -> str | None:
-    """Return the state machine's name, or None if it can't be found, as in another directory than the server's."""
+    """Return the state machine's name, or None if it can't be found, e.g. when run outside the server's directory."""
     from txraft.config.plugins import find_state_machine
 
     try:
@@ -231,7 +234,7 @@ def _machine_name(wanted: str) -> str | None:
 
 
 def _address_in(config: Config) -> str:
-    """Return the admin port of the server with this configuration, as its own host reaches it."""
+    """Return the `host:port` at which the configured server's admin port is reachable from the same host."""
     if config.http_server_port is None:
         raise ConfigError("http_server_port is off; name another server with --server", config.file)
     host = config.http_bind_ip
@@ -241,11 +244,11 @@ def _address_in(config: Config) -> str:
 
 
 Work = Callable[[AdminClient, Screen], Awaitable[int]]
-"""A command. Returns the exit status, or raises `TxraftError`, which is printed and gives exit status 1."""
+"""The body of a subcommand. It returns the exit status. A `TxraftError` is printed, and results in exit status 1."""
 
 
 def run(options: argparse.Namespace, work: Work, screen: Screen | None = None) -> int:
-    """Run a command with a client for the cluster that `options` name. Starts the reactor. Return the exit status."""
+    """Start the reactor, and run `work` with a client for the cluster that `options` select. Return the exit status."""
     screen = screen or Screen(sys.stdout, sys.stderr, options.json)
     try:
         with checking_usage(), lookups_within(options.timeout):
@@ -262,7 +265,7 @@ def run(options: argparse.Namespace, work: Work, screen: Screen | None = None) -
 
 def http_maker(tls_dir: str | None, accept_no_tls: bool = False) -> Callable[[Any], Any]:
     """
-    Return a function that takes the reactor and returns what `Asker` needs.
+    Return a factory that takes the reactor and creates the HTTP client for an `Asker`, with TLS if `tls_dir` is set.
 
     :raises ConfigError: a file in `tls_dir` can't be used, or a package is missing.
     """
@@ -292,7 +295,9 @@ def http_maker(tls_dir: str | None, accept_no_tls: bool = False) -> Callable[[An
 
 
 def run_reactor(work: Callable[[Any], Deferred[int]], screen: Screen) -> int:
-    """Run the reactor until `work` fires with its exit status. Return that, or 1 after an interrupt."""
+    """
+    Run the reactor until the Deferred from `work` fires with an exit status. Return that status, or 1 if interrupted.
+    """
     from twisted.internet import reactor
     from twisted.internet.task import react
 
@@ -315,16 +320,16 @@ def run_reactor(work: Callable[[Any], Deferred[int]], screen: Screen) -> int:
 
 
 def _explain_closed(server: str, target: Target, screen: Screen) -> None:
-    """Say what to check after `server` has closed the connection without an answer."""
+    """Print troubleshooting hints after `server` has closed the connection without responding."""
     if target.tls_dir is None:
         screen.say("If the servers encrypt their connections, use --config or --tls-dir.")
     if not server.endswith(f":{DEFAULT_PORT}"):
-        # A server's id has the port for other servers.
+        # The user may have passed a server id, which contains the peer port rather than the admin port.
         screen.say(f"Check that {server} is an admin port. This is http_server_port, by default {DEFAULT_PORT}.")
 
 
 def carry_out(work: Work, target: Target, screen: Screen, http: Any, clock: Any, timeout_s: float) -> Deferred[int]:
-    """Run a command on a running reactor. Fires with the exit status."""
+    """Run `work` on an already running reactor, printing any `TxraftError`. Fires with the exit status."""
     asker = Asker(http, clock, target.token)
     client = AdminClient(asker, target.servers, timeout_s, screen.progress.show, screen.say)
 

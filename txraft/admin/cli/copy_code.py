@@ -1,4 +1,6 @@
-"""`raftctl copy-code`: make a renamed copy of a typed class and its modules, from which a migration reads."""
+"""
+`raftctl copy-code`: make a renamed copy of a typed class and its modules, so that a migration can read the old state.
+"""
 
 from __future__ import annotations
 
@@ -71,7 +73,7 @@ _OTHER_FINGERPRINT = "it would have another fingerprint"
 _PROJECT_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
 
 _Plan = tuple["_Copy", dict[str, Module], Module]
-"""A copy to make, the modules that it needs, and the project's module that gets the migration."""
+"""The copy to make, the modules that it requires, and the project module to which the user will add the migration."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -148,7 +150,11 @@ def _say_archived(active: ActiveCode, modules: dict[str, Module]) -> None:
 
 
 def _compare_with_nearby(options: argparse.Namespace, code: Code | None) -> None:
-    """Say whether the data directories nearby have the code of the files. None: the files can't be imported."""
+    """
+    Tell the user whether the project's files match the active code of the local data directories.
+
+    `code` is the code in the project's files, or None if they can't be imported.
+    """
     found = [*active_codes(options.machine)]
     if other := next((each for each in found if not (code and each.matches(code))), None):
         command = copy_command(f"{options.machine} {options.name or ''}".strip(), other.config_file)
@@ -203,12 +209,12 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _from_files(options: argparse.Namespace, active: ActiveCode | None) -> _Plan | None:
-    """Plan a copy of the project's files. None: they aren't the active code."""
+    """Plan a copy of the project's files. Return None if `active` is given and the files don't match it."""
     try:
         machine, code = _load(options.machine)
         migrations = None if options.keep_migrations else lineage_of(machine).migrations
     except (ConfigError, TypeError):
-        # The edited module may import the copy already.
+        # The import may have failed because the edited module already imports the copy, which doesn't exist yet.
         if active:
             return None
         _compare_with_nearby(options, None)
@@ -216,14 +222,14 @@ def _from_files(options: argparse.Namespace, active: ActiveCode | None) -> _Plan
     source = gather([(machine, code)])
     if active and not active.matches(code):
         return None
-    # The copy records its dependencies' hashes in only one form.
+    # The copy records only one form of its dependency hashes, so use the form that the active fingerprint uses.
     code = code.as_named(active.entry.fingerprint) if active else code
     modules = {each.name: each for each in code.files}
     home, _, attribute = options.machine.partition(":")
     if typing.get_origin(machine) is None:
         home, attribute = machine.__module__, machine.__qualname__
     if home not in modules:
-        # It only gives a name to a class with type arguments.
+        # This module only defines a name for a parameterized generic class.
         modules[home] = read_module(sys.modules[home].__spec__)  # type: ignore[arg-type]
     place = _place(options.name, modules[home], version_of(machine))
     found = source.dependencies[code.fingerprint], source.file_manifest, source.modules.values()
@@ -231,7 +237,9 @@ def _from_files(options: argparse.Namespace, active: ActiveCode | None) -> _Plan
 
 
 def _from_archive(options: argparse.Namespace, active: ActiveCode | None) -> _Plan:
-    """Plan a copy of a source archive. Only the project's own module decides where it goes."""
+    """
+    Plan a copy of the code in a source archive. Its location depends on the project's module, never on the archive.
+    """
     assert active is not None
     (code, dependencies), manifest = active.unpack(), active.manifest
     if manifest.machine is None or manifest.machine.arguments:
@@ -255,7 +263,7 @@ def _load(reference: str) -> tuple[Any, Code]:
     """
     Import `MODULE:CLASS`, and return the class with its source.
 
-    :raises ValueError: it is no typed machine with source.
+    :raises ValueError: it isn't a typed class, or its source isn't available.
     """
     module, colon, _ = reference.partition(":")
     if not colon:
@@ -272,10 +280,10 @@ def _load(reference: str) -> tuple[Any, Code]:
 
 def _stem_for(home: Module) -> str:
     """
-    Return the default name of a copy, without its suffix such as `_v1`.
+    Return the default name of a copy, without the version suffix such as `_v1`.
 
-    For the module `shop.bank`, that is "shop". If the project may build a wheel, it is "shop.bank", so that the copy
-    lies inside of the package, and gets into the wheel.
+    For the module `shop.bank`, the name is "shop". If the project may build a wheel, it is "shop.bank", so that the
+    copy is inside the package and is included in the wheel.
     """
     package = home.spec.parent
     if package and _project_files(package, _in_project(package, pathlib.Path(home.path).parent)):
@@ -285,9 +293,10 @@ def _stem_for(home: Module) -> str:
 
 def _write_alias(alias: str, name: str, attribute: str, home: Module) -> str:
     """
-    Write a module such as `shop_v1.py` that re-exports `shop.bank_v1`, so that both imports work. Return a message.
+    Write a module such as `shop_v1.py` that re-exports `shop.bank_v1`, so that both imports work.
 
-    It is a single file, since setuptools refuses to build a project in which it finds a second top-level package.
+    Return a note for the user. The alias is a single file, because setuptools refuses to build a project in which it
+    discovers a second top-level package.
     """
     try:
         path = _directory_for(alias, home) / f"{alias}.py"
@@ -300,7 +309,7 @@ def _write_alias(alias: str, name: str, attribute: str, home: Module) -> str:
 
 def _in_project(package: str, directory: pathlib.Path) -> pathlib.Path:
     """
-    Return a package's directory in the user's checkout, or else `directory`, from which it was imported.
+    Return the package's directory in the user's checkout, falling back to `directory`, from which it was imported.
 
     The two differ if the project is installed as a wheel.
     """
@@ -317,7 +326,11 @@ def _project_files(package: str, directory: pathlib.Path) -> list[pathlib.Path]:
 
 
 def _directory_for(name: str, home: Module) -> pathlib.Path:
-    """Return the directory in which a module of this name belongs. :raises ValueError: the name can't be used."""
+    """
+    Return the directory in which to create a module called `name`.
+
+    :raises ValueError: the name is invalid or already taken, or its package doesn't exist.
+    """
     if not all(step.isidentifier() and not keyword.iskeyword(step) for step in name.split(".")):
         raise ValueError(f"{name} can't be imported; choose the name of a module, such as bank_v1")
     package, _, last = name.rpartition(".")
@@ -343,10 +356,12 @@ class _Copy:
     """
     Writes a copy of a state machine's code into `directory`, under the module name `name`, and verifies it.
 
-    :ivar home: the module that has the class, under the name `attribute`.
-    :ivar loaded: all of the user's modules, with those of earlier copies.
-    :ivar is_archived: the code comes from a data directory, so it must not run here.
-    :ivar optional_migrations: the migrations whose old classes may be deleted later. None: all must stay.
+    :ivar home: the name of the module in which the class is found as `attribute`.
+    :ivar loaded: all of the user's modules, including those of earlier copies.
+    :ivar is_archived: whether the code comes from a data directory's source archive. Such code must not be executed
+        here.
+    :ivar optional_migrations: the migrations whose old classes may be deleted later. None if all old classes must be
+        kept.
     """
 
     name: str
@@ -363,31 +378,36 @@ class _Copy:
 
     @property
     def secrets(self) -> set[str]:
-        """The names of the data files of which the copy gets neither the content nor a hash."""
+        """The names of the data files that may be secret. The copy includes neither their content nor their hash."""
         private = {each.name for each in self.dependencies.files if is_secret(each.path, self.code.files[0])}
         return private | self.without_mode
 
     @property
     def without_mode(self) -> set[str]:
-        """The names of the archived files that may be secrets: an archive has no modes, and an original is gone."""
+        """
+        The names of the archived data files whose permissions are unknown, and which therefore count as secret.
+
+        An archive doesn't record permissions, so they are unknown if the original data file or source file is gone.
+        """
         files = self.dependencies.files if self.is_archived else []
         return {each.name for each in files if not (_is_original(each.path) and _is_original(self.code.files[0].path))}
 
     @property
     def path(self) -> pathlib.Path:
-        """The package or the single file that has been written."""
+        """The path of the written copy, which is a package directory or a single file."""
         path = self.directory / self.name.rpartition(".")[2]
         return path if path.is_dir() else path.with_suffix(".py")
 
     def make(self, needed: dict[str, Module]) -> tuple[dict[str, Module], str]:
         """
-        Write and verify the copy. Return the copied modules, and why some were left out, if any were.
+        Write and verify the copy. Return the copied modules, and the reason why some were left out (empty if none
+        were).
 
-        The first attempt includes all dependencies. If that fails, only the `needed` modules are copied: a package's
-        `__init__.py` may import a whole program, which can't always be loaded twice.
+        The first attempt includes all dependencies. If that fails, only the `needed` modules are copied, because a
+        package's `__init__.py` may import a whole program, which can't always be loaded twice.
 
-        :raises ValueError: an import can't lead to the copy.
-        :raises TxraftError: the copy doesn't work.
+        :raises ValueError: an import statement can't be redirected to the copy.
+        :raises TxraftError: the copy can't be imported, or has a different fingerprint.
         """
         obstacle = ""
         if (whole := self.dependencies.modules | needed).keys() != needed.keys():
@@ -427,9 +447,10 @@ class _Copy:
 
     def _fault(self, *others: str) -> str:
         """
-        Test the copy in a new process. Return an error message, or an empty text if it works.
+        Import the copy in a new process to test it. Return an error message, or an empty string if it works.
 
-        It must have the original's fingerprint, and the modules in `others` must still import after it.
+        The copy must have the original's fingerprint, and the modules in `others` must still be importable afterwards.
+        Archived code isn't tested.
         """
         if self.is_archived:
             return ""
@@ -455,7 +476,7 @@ class _Copy:
         }
         if texts == {f"{self.home}.py": only.data} and not read:
             return {f"{last}.py": only.data}
-        # A command may open such a file again, beside its module.
+        # Also write the data files next to their modules, because a command may open them again at run time.
         files = {each.beside: each.data for each in read if isinstance(each.data, bytes) and each.beside[:1] not in "."}
         files |= {f"{each.name.replace('.', '/')}/__init__.py": b"" for each in _uncovered_packages(modules)}
         files |= texts | {"__init__.py": "\n".join(self._head(modules, texts, read)).encode()}
@@ -463,7 +484,8 @@ class _Copy:
 
     def _read_files(self, modules: dict[str, Module]) -> Iterator[File]:
         """
-        Yield the data files to embed: each path that the original code's import has read, listed or found missing.
+        Yield the data files to embed in the copy: each path that the original code read, listed or found missing on
+        import.
         """
         file_manifest = self.file_manifest or FileManifest()
         found: dict[str, Content] = {path: None for path, mark in file_manifest.marks.items() if mark == MISSING}
@@ -479,7 +501,7 @@ class _Copy:
             path = pathlib.Path(text).parent.resolve() / os.path.basename(text)
             root = max((each for each in roots if path.is_relative_to(each)), default=home)
             if path in roots | {here} and all(os.path.dirname(each.path) != text for each in self.dependencies.files):
-                # Libraries list each item of `sys.path`.
+                # Skip this directory listing, because libraries list every directory on `sys.path`.
                 continue
             is_here = path.is_relative_to(here)
             is_beside = path.is_relative_to(root.parent) or root.is_relative_to(here) or not is_here

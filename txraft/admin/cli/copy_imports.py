@@ -32,7 +32,7 @@ from txraft.user_code.fingerprint import (
 from txraft.user_code.libraries import locate
 
 _Edit = Callable[[Any, str], str]
-"""Gets a statement and its text, and returns the new text."""
+"""A function that receives a syntax node and its source text, and returns the replacement text."""
 
 
 class ImportRewriter:
@@ -40,9 +40,9 @@ class ImportRewriter:
 
     def __init__(self, module: Module, shown_path: pathlib.Path, prefix: str, copied: Collection[str]) -> None:
         """
-        :param shown_path: how an error names the module's file.
+        :param shown_path: the module's path as shown in error messages.
         :param prefix: the name of the copy, such as `bank_v1`.
-        :param copied: the original names of its modules.
+        :param copied: the original names of the modules in the copy.
         """
         self._module, self._shown_path, self._prefix, self._copied = module, shown_path, prefix, copied
         self._packages = {package for each in copied for package in with_packages(each)}
@@ -87,7 +87,7 @@ class ImportRewriter:
             if target in self._copied:
                 source = written if node.level else f"{self._prefix}.{package}"
             elif node.level:
-                # What only a migration imports stays where it is.
+                # A module that only a migration imports isn't copied, so import it from its original location.
                 source = package if target not in self._packages and locate(target) else written
             else:
                 self._require_apart(node, "" if target == package else target)
@@ -96,12 +96,13 @@ class ImportRewriter:
         if len(sources) > 1:
             return "; ".join(f"from {source} import {', '.join(names)}" for source, names in sources.items())
         [source] = sources
-        # This keeps the comments in a long statement.
+        # Substitute rather than regenerate, to preserve the comments in a multi-line statement.
         return text if source == written else re.sub(r"(?s)^from.*?\bimport\b", f"from {source} import", text)
 
     def _require_apart(self, node: ast.stmt, bound: str) -> None:
         """
-        Raise `ValueError` if this unchanged import would give the copy the current package instead of the old one.
+        Raise `ValueError` if an import that isn't rewritten would bind `bound` to the current package, not the copied
+        one.
         """
         if bound in self._packages and node not in self._optional:
             raise ValueError(
@@ -128,7 +129,7 @@ def with_optional_migrations(module: Module, migrations: Collection[Migration]) 
     edits: dict[Any, _Edit] = {
         hint: lambda node, text: repr(ast.unparse(node)) for hint in hints if hint and type(hint) is not ast.Constant
     }
-    # Python evaluates these while it defines the class.
+    # Python evaluates these expressions while defining the class, so their imports are still required.
     heads = [each for method in methods for each in (*method.decorator_list, *method.args.defaults, method.returns)]
     needed = {"migration", *names_in([*filter(None, heads)])}
     block = ""
@@ -139,7 +140,7 @@ def with_optional_migrations(module: Module, migrations: Collection[Migration]) 
                 node.names = [alias]
                 block += f"    try:\n        {ast.unparse(node)}\n    except ImportError:\n        pass\n"
             node.names = [alias for alias in names if alias not in optional]
-            # Unlike `pass`, this doesn't count for the fingerprint.
+            # Unlike `pass`, `...` doesn't affect the fingerprint.
             edits[node] = lambda node, text: ast.unparse(node) if node.names else "..."
     if not block:
         return module
@@ -149,9 +150,11 @@ def with_optional_migrations(module: Module, migrations: Collection[Migration]) 
 
 
 def _edited(data: bytes, edits: Mapping[Any, _Edit], ending: str = "") -> bytes:
-    """Return source code with these syntax nodes replaced, and `ending` appended. All other bytes stay."""
+    """
+    Return the source `data` with each node in `edits` replaced and `ending` appended. All other bytes are preserved.
+    """
     encoding, _ = tokenize.detect_encoding(io.BytesIO(data).readline)
-    # Python counts columns in UTF-8.
+    # AST column offsets are UTF-8 byte offsets.
     text = data.decode(encoding).encode()
     starts = [0, 0, *(found.end() for found in re.finditer(rb"\r\n|\r|\n", text))]
     for node in sorted(edits, key=lambda node: (node.lineno, node.col_offset), reverse=True):

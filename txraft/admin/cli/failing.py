@@ -1,10 +1,10 @@
 """
-Finds the entries at which the state machine fails, and takes them out of a log, for `raftctl recover --skip-failing`.
+Finds the entries at which the state machine fails, and removes them from a log, for `raftctl recover --skip-failing`.
 
-The log is applied in a process of its own, because a machine can do worse than to raise an exception: it may crash the
-process, fill the memory, or never return.
+The log is replayed in a separate process, because a machine can do worse than raise an exception: it may crash the
+process, exhaust memory, or never return.
 
-An entry that some server is known to have applied is never skipped, since its client may have got an answer.
+An entry that some server is known to have applied is never skipped, since its client may have received the result.
 """
 
 from __future__ import annotations
@@ -35,16 +35,16 @@ from txraft.sessions.table import Opening, SessionCommand, decode_entry
 from txraft.util.orphans import die_with_parent
 
 MAX_FAILING = 100
-"""If a state machine fails at more entries than this, it is the wrong one or broken, and none is skipped."""
+"""If more entries than this fail, the state machine is assumed to be wrong or broken, and no entry is skipped."""
 
 PATIENCE_S = 60.0
-"""A state machine that needs longer than this for one entry has failed, unless the operator names entries."""
+"""An entry that runs longer than this counts as hanging. Applies only if the operator hasn't named any entries."""
 
 NAMED_PATIENCE_S = 10.0
-"""The same for an entry that the operator has named. Other entries may then take any time."""
+"""The timeout for an entry that the operator has named as hanging. Unnamed entries then have no timeout."""
 
 STILL_RUNS = "it needs more than"
-"""How the reason begins for an entry that may only be slow."""
+"""The prefix of the failure reason for an entry that timed out, and so may merely be slow."""
 
 _LOOK_S = 0.1
 
@@ -65,17 +65,19 @@ def failing_entries(
     checkpoints: Sequence[Checkpoints] = (),
 ) -> dict[int, str]:
     """
-    Apply the log, and return why the state machine fails, by the index of the entry. Empty if it doesn't fail.
+    Replay the log, and return the failure reason for each entry at which the state machine fails, keyed by index.
 
-    After a failure, the machine may be in any state. So a new one starts again, without the entries found so far.
+    After a failure, the machine may be in any state, so the replay restarts with a new machine and skips the entries
+    found so far.
 
-    :param snapshots: the store of `recovered`. Its writer must be inline.
+    :param snapshots: the snapshot store of `recovered`. Its writer must run inline.
     :param build: returns a new state machine.
-    :param named: the entries that hang, as the operator says. They are applied like all others.
-    :param tell: gets a sentence about each other entry that takes long.
-    :param checkpoints: those in the data directory. They may be about another log.
-    :raises CannotRecover: the state machine fails at more than `MAX_FAILING` entries, or also without a command, or
-        can't be restored. Or a named entry isn't in the log. Or a server has applied a named or failing entry.
+    :param named: the index ranges that the operator has named as hanging. They are still applied, with a shorter
+        timeout.
+    :param tell: called with a message about each other entry that is slow.
+    :param checkpoints: the checkpoints found in the data directory. They may belong to a different log.
+    :raises CannotRecover: the state machine fails at more than `MAX_FAILING` entries, fails even without a command, or
+        can't be restored; a named entry isn't in the log; or a server has applied a named or failing entry.
     """
     applied_index, proof = max(_proofs(recovered, checkpoints), default=(0, ""))
     _require_unapplied(recovered, named, applied_index, proof)
@@ -105,12 +107,13 @@ def failing_entries(
 
 def _proofs(recovered: Recovered, checkpoints: Sequence[Checkpoints]) -> Iterator[tuple[int, str]]:
     """
-    Yield indexes up to which some server is known to have applied the log. No entry up to them may be skipped.
+    Yield the indexes up to which some server is known to have applied the log. Entries up to these can't be skipped.
 
-    Each comes with the start of a sentence for the operator, such as "this server has a snapshot at entry 9, so it".
+    Each index is paired with the start of a sentence for the operator, such as "this server has a snapshot at entry 9,
+    so it".
 
-    A session's lowest sequence proves nothing, since it also rises when a client gives up. Neither does
-    `Recovered.served_index`, which is an upper limit.
+    A session's lowest sequence number proves nothing, since it also increases when a client gives up. Neither does
+    `Recovered.served_index`, which is only an upper bound.
     """
     if recovered.snapshot is not None:
         index = recovered.snapshot.meta.last_index
@@ -151,7 +154,8 @@ def _require_unapplied(recovered: Recovered, named: Sequence[range], applied_ind
 
 class _EntryTimeout:
     """
-    Decides when a replayed entry counts as hanging. Entries up to `applied_index` once succeeded, so they never do.
+    Decides when a replayed entry counts as hanging. Entries up to `applied_index` succeeded before, so they never time
+    out.
     """
 
     def __init__(
@@ -162,7 +166,7 @@ class _EntryTimeout:
         self._told: set[int] = set()
 
     def is_over(self, index: int, seconds: float) -> str:
-        """Return an error message if the entry has timed out after running for `seconds`; empty to keep waiting."""
+        """Return a failure reason if the entry has timed out after running for `seconds`, or "" to keep waiting."""
         if not self._named and seconds >= PATIENCE_S and index > self._applied_index:
             return f"{STILL_RUNS} {PATIENCE_S:g} s"
         if seconds < NAMED_PATIENCE_S or index in self._told:
@@ -177,7 +181,7 @@ class _EntryTimeout:
         kind, command = _entry_at(self._runs, index)
         with suppress(ValueError):
             command = getattr(decode_entry(command), "command", command) if kind is EntryKind.SESSION else command
-        # A client that gets no answer sends its command again.
+        # A repeat of a hanging command counts as hanging too, since a client that gets no response resends it.
         if any(index in entries for entries in self._named) or self._hanging.get(command, index) < index:
             self._hanging.setdefault(command, index)
             return f"{STILL_RUNS} {NAMED_PATIENCE_S:g} s"
@@ -207,7 +211,7 @@ def _first_failure(timeout: _EntryTimeout, *replay: Any) -> tuple[int, str] | No
             seconds += min(time.monotonic() - began_s, 5 * _LOOK_S)
             if current.value != index:
                 index, seconds = current.value, 0.0
-            # Restoring the snapshot, at index 0, may take long.
+            # Index 0 means that the snapshot is being restored, which has no timeout.
             elif index and child.is_alive() and (why := timeout.is_over(index, seconds)):
                 return index, why
     finally:
@@ -238,13 +242,14 @@ def _replay(
     reason: Any,
 ) -> None:
     """
-    Apply the log entry by entry, and exit.
+    The forked child's main function: apply the log one entry at a time, and exit with a status that reports any
+    failure.
 
     :param parent: the process id of raftctl.
-    :param current: a shared number, set to the index of the entry that is being applied.
-    :param reason: a pipe for the reason of a failure.
+    :param current: a shared integer, set to the index of the entry that is being applied.
+    :param reason: the pipe to which the reason for a failure is written.
     """
-    # The parent ends this process at Ctrl-C.
+    # On Ctrl-C, the parent kills this process.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
     # A hanging child must not keep the data directory locked.
     die_with_parent(parent)
@@ -269,7 +274,7 @@ def _apply_all(
         for index, data in enumerate(run.commands, run.first_index):
             if index >= first_index:
                 current.value = index
-                # A no-op still tells the time, and so fires timers.
+                # A no-op still advances the time, and so fires timers.
                 state.apply(run.having(index, [b""], EntryKind.NOOP) if index in skipped else run.having(index, [data]))
 
 
@@ -287,7 +292,7 @@ def _command_at(runs: Sequence[EntryRun], index: int) -> str:
 
 
 def without(runs: Sequence[EntryRun], skipped: Collection[int]) -> list[EntryRun]:
-    """Return the runs from the first skipped entry on, with a no-op in the place of each skipped entry."""
+    """Return the runs from the first skipped entry onwards, with each skipped entry replaced by a no-op."""
     result = []
     for run in runs:
         rest = run.starting_at(min(skipped))

@@ -1,4 +1,4 @@
-"""`raftctl import`: make a backup from an SQLite file and a class, without a server. `raftctl restore` takes it."""
+"""`raftctl import`: build a backup for `raftctl restore` from an SQLite file and a typed class, without a server."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.snapshot_file import SnapshotFileWriter, verify
 
 _CLUSTER_ID = "import"
-"""Stands for the cluster of a backup that has had none. A restore makes a new id in any case."""
+"""The placeholder cluster id of a backup that didn't come from a cluster. A restore assigns a new id anyway."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -59,7 +59,7 @@ def run(options: argparse.Namespace) -> int:
     _require_new(path)
     if not os.access(directory, os.W_OK | os.X_OK):
         raise TxraftError(f"{path}: its directory doesn't exist, or you may not write to it; choose another one")
-    # Beside the result, since the temporary directory is often small.
+    # Work next to the output file, since the system's temporary directory is often small.
     with tempfile.TemporaryDirectory(prefix=".import-", dir=directory) as scratch:
         with without_a_server():
             replica, meta = _new(plugin, scratch) if options.base is None else _from_base(plugin, options.base, scratch)
@@ -89,7 +89,7 @@ def _require_new(path: str) -> None:
 
 
 def _new(plugin: Any, scratch: str) -> tuple[Any, SnapshotMeta]:
-    """Return the replica of a cluster that has just begun, and what its snapshot stands for."""
+    """Return a replica with the initial state of a new cluster, and the metadata for its snapshot."""
     replica, time_ms = plugin.build({}), int(time.time() * 1000)
     replica.txraft_files.keep_in(scratch)
     replica.apply(1, [replica.upgrade], time_ms)
@@ -99,7 +99,9 @@ def _new(plugin: Any, scratch: str) -> tuple[Any, SnapshotMeta]:
 
 
 def _from_base(plugin: Any, base: str, scratch: str) -> tuple[Any, SnapshotMeta]:
-    """Like `_new`, for the state of a backup. If that is of an earlier version, this runs the migrations."""
+    """
+    Return a replica with the state of the backup `base`, migrated if its version is older, and its snapshot metadata.
+    """
     from txraft.typed.backups import load_replica
 
     try:
@@ -123,7 +125,9 @@ def _from_base(plugin: Any, base: str, scratch: str) -> tuple[Any, SnapshotMeta]
 
 
 def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
-    """Return the lines that say what was copied."""
+    """
+    Copy the rows of the SQLite file at `path` into the replica's database. Return the lines of a summary for the user.
+    """
     from txraft.parts.database import importing, source_file
 
     with source_file.opened(path, scratch) as source:
@@ -134,7 +138,7 @@ def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
                 counts = copying.run(bar.add)
             finally:
                 bar.clear()
-                # Also after an error: rounding may be what has broken a UNIQUE constraint.
+                # Print the warnings even after an error, since rounding may be what violated a UNIQUE constraint.
                 for warning in copying.warnings:
                     print(tables.printable(f"Warning: {warning} See docs/import.md#warnings."), file=sys.stderr)
         except DatabaseError as error:
@@ -150,7 +154,7 @@ def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
 def _sessions_in(base: str | None) -> Iterator[bytes]:
     if base is not None:
         with open_backup(base) as reader:
-            # They come before the machine's first chunk.
+            # The sessions precede the machine's first chunk, so reading that chunk loads them.
             reader.next_chunk()
             yield from iter(reader.next_sessions, None)
 

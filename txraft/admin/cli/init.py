@@ -22,7 +22,7 @@ from txraft.util.text import decode
 Address = tuple[str, int]
 
 _HEADER = "# Written by raftctl init. `python -m txraft.config.reference` explains every key.\n"
-"""Marks the files of this command, including those of earlier releases. Don't change it."""
+"""Identifies the files that `raftctl init` has written, including in earlier releases. Don't change it."""
 _COMMON_KEYS = ("state_machine", "data_dir", "cluster_name")
 _INSTALLER = pathlib.Path(__file__).with_name("install.sh")
 
@@ -81,7 +81,7 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _complete(options: argparse.Namespace, model: pathlib.Path | None) -> None:
-    """Give each option that is missing its value in `model`, the file of another server, or else its default."""
+    """Fill in each missing option from `model`, an existing server's raft.conf, or else with the key's default."""
     settings = from_file(decode(model.read_bytes(), "replace"), str(model), []) if model else []
     texts = {plain_name(setting.name): setting.value for setting in settings}
     for key in _COMMON_KEYS:
@@ -127,7 +127,8 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
     clients = [] if client.exists() or (known and not options.client) else [client.name]
     given_ids = [format_address(*server) for server in servers]
     new_ids = [format_address(*server) for server in new]
-    # A further server needs a list only to ask for its addition. If it listed no old server, it could bootstrap.
+    # An additional server needs a `servers` list only for auto-join. The list must include existing servers, or the new
+    # server could bootstrap a separate cluster.
     contacts = [*others.listed()] if options.auto_join else []
     members = [*dict.fromkeys([*contacts, *given_ids])] if contacts or not known else []
     made = certs.write_certificates(str(home / "certs"), new_ids, clients, operators=operators)
@@ -154,7 +155,7 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
 
 
 def _files_in(home: pathlib.Path) -> list[pathlib.Path]:
-    """Return the file of each server that this command has written here. The user may have replaced its content."""
+    """Return the raft.conf of each server that `raftctl init` created in `home`, even if the user has rewritten it."""
     authority = home / "certs" / "ca.pem"
 
     def is_ours(path: pathlib.Path) -> bool:
@@ -166,7 +167,7 @@ def _files_in(home: pathlib.Path) -> list[pathlib.Path]:
 
 
 def _certificates_of(options: argparse.Namespace) -> tuple[pathlib.Path, pathlib.Path]:
-    """Return the directories of the operator's and the client's certificates. A name that was given comes first."""
+    """Return the certificate directories of the operator and the client. A default name yields to an explicit one."""
     operator = options.operator or ("operator" if options.client != "operator" else "admin")
     client = options.client or ("client" if operator != "client" else "program")
     if operator == client:
@@ -181,16 +182,16 @@ def _copy_files(source: pathlib.Path, target: pathlib.Path) -> None:
 
 
 def _name_of(server: Address) -> str:
-    """Return the name of a server's directory. scp would take a colon for the end of a host name."""
+    """Return the name of a server's directory. It has no colon, which scp would take as the end of a host name."""
     host, port = server
     return host if str(port) == KEYS["rpc_port"].default else f"{host}_{port}"
 
 
 def _server_text(options: argparse.Namespace, server: Address, members: Sequence[str], home: pathlib.Path) -> str:
     """
-    Return the raft.conf of a server.
+    Return the content of a server's raft.conf.
 
-    :param members: for `servers`. Empty for a server that waits for `raftctl add`.
+    :param members: the value for the `servers` key. Empty for a server that waits for `raftctl add`.
     """
     host, port = server
     bind_ip, others = bind_ip_of(host), Others(_files_in(home))
@@ -204,7 +205,7 @@ def _server_text(options: argparse.Namespace, server: Address, members: Sequence
     settings = others.settings_for(host, port, ports)
 
     def line(key: str, default: str = "") -> list[str]:
-        """Return the line of a key. If the user has removed a key from all other files, it stays away."""
+        """Return the line for `key`, or no line if the user has removed that key from all other servers' files."""
         return [] if key not in settings and others.all_lack(key) else [f"{key}={settings.pop(key, default)}"]
 
     lines = [_HEADER]
@@ -228,7 +229,7 @@ def _server_text(options: argparse.Namespace, server: Address, members: Sequence
             *tls_dir,
             "",
         ]
-    # Several servers on one host need data directories of their own.
+    # Servers that share a host need separate data directories.
     place = len([*home.glob(f"{host}/{DEFAULT_FILE}"), *home.glob(f"{host}_*/{DEFAULT_FILE}")])
     text = "\n".join(lines) + _common_lines(options, settings.pop("metrics_port", ""), place)
     rest = "".join(f"{key}={value}\n" for key, value in settings.items())
@@ -251,7 +252,7 @@ def _common_lines(options: argparse.Namespace, metrics_port: str | None, place: 
 
 
 def _addresses(text: str) -> list[Address]:
-    """Return the servers in one argument, which may have commas between them. For argparse."""
+    """An argparse type: parse one argument, which may be a comma-separated list, into server addresses."""
     with checking_argument():
         found = [parse_address(part, int(KEYS["rpc_port"].default or 0)) for part in text.split(",") if part]
     if any(is_wildcard(host) for host, _ in found):
@@ -260,7 +261,7 @@ def _addresses(text: str) -> list[Address]:
 
 
 def _value_of(key: str) -> Callable[[str], str]:
-    """Return a function for argparse that checks a text as the value of a key."""
+    """Return an argparse type that validates its argument as a value for the raft.conf key `key`."""
 
     def checked(text: str) -> str:
         with checking_argument(repr(text)):

@@ -1,4 +1,4 @@
-"""What a further server takes over from the files that `raftctl init` has written, and that a user may have edited."""
+"""The settings that an additional server inherits from the (possibly edited) files of an earlier `raftctl init`."""
 
 from __future__ import annotations
 
@@ -17,37 +17,40 @@ from txraft.util.text import decode
 _KNOWN = KEYS | OPTIONS
 
 _OWN = ("servers", "interface", "rpc_port", "server_id", "kv_address")
-"""These say who one server is."""
+"""The keys that identify an individual server, and so are never inherited."""
 _OF_OPTIONS = ("state_machine", "data_dir", "cluster_name")
-"""`raftctl init` has an option for each, and finds its default itself."""
+"""The keys that have their own `raftctl init` option. `init` determines their defaults separately."""
 _ONE_TIME = ("accept_changed_code",)
 _COUNTED_DOWN = ("http_server_port", "client_port")
-"""Further servers on a host get lower ports for these keys, and higher ones for all others."""
+"""To avoid a port conflict on a shared host, these ports are decremented. All other ports are incremented."""
 _LISTENING = ("rpc_bind_ip", "http_bind_ip", "metrics_bind_ip", "manhole_ssh_bind_ip", "kv_interface")
 _IN_DATA_DIR = ("log_file", "core_map_file", "snapshot_dir")
 
 _OWN_ADDRESS = "\0"
-"""Stands for the address on which each server listens by default, which is no difference between them."""
+"""A placeholder for a server's default bind address, so that these addresses don't count as differing settings."""
 
 _wildcard_for = functools.cache(wildcard_for)
 
 
 def bind_ip_of(host: str) -> str:
-    """Return the address on which the server with this `interface` listens."""
+    """
+    Return the bind address for a server whose `interface` is `host`: the IP address itself, or a wildcard for a name.
+    """
     return host if is_ip_address(host) else _wildcard_for(host) or "0.0.0.0"
 
 
 def unknown_names(hosts: Sequence[str]) -> Iterator[str]:
-    """Yield a line for the user if `bind_ip_of` has to guess for any of these hosts."""
+    """Yield a note for the user if any of these host names can't be resolved, so that `bind_ip_of` has to guess."""
     if names := sorted({host for host in hosts if not is_ip_address(host) and not _wildcard_for(host)}):
         yield f"Can't resolve {', '.join(names)} here. For a host with only IPv6, change 0.0.0.0 to :: in its file."
 
 
 class Others:
     """
-    The settings of the existing servers. Values are texts, as they stand in the files.
+    The settings of the existing servers, read from their raft.conf files. Values are kept as the raw text in the files.
 
-    :ivar shared: what all servers have. For a port, that of the first server on each host.
+    :ivar shared: the settings that all servers have in common. For a port, the value of the first server on each host
+        counts.
     :ivar differing: the keys that only some servers have, or that have different values.
     """
 
@@ -67,7 +70,12 @@ class Others:
                 self.shared[key] = next((file[key] for file in self._files if _plain(file[key]) == value), value or "")
 
     def _values(self, key: str) -> set[str | None]:
-        """Return the values of a key, without what must differ between servers. None stands for a file without it."""
+        """
+        Return the distinct values of `key` across the files, ignoring differences that are necessary, such as ports on
+        one host.
+
+        None represents a file without the key.
+        """
         by_host: dict[str, list[str | None]] = {}
         for file in self._files:
             host, value = _plain(file.get("interface", "")), _plain(file[key]) if key in file else None
@@ -84,7 +92,7 @@ class Others:
         return found
 
     def listed(self) -> Iterator[str]:
-        """Yield the servers that the files have in `servers`."""
+        """Yield each address listed under `servers` in the existing files, as `host:port`."""
         for path, file in zip(self._paths, self._files, strict=True):
             try:
                 port = int(_plain(file.get("rpc_port", "")) or KEYS["rpc_port"].default or 0)
@@ -94,21 +102,22 @@ class Others:
                 raise ConfigError(f"correct servers or rpc_port: {error}", str(path)) from None
 
     def all_join(self) -> bool:
-        """Return whether there are other servers, and all have `auto_join` on."""
+        """Return whether there are existing servers and all of them have `auto_join` enabled."""
         try:
             return bool(YES_NO.parse(_plain(self.shared.get("auto_join") or "no")))
         except ValueError as error:
             raise ConfigError(f"auto_join={self.shared['auto_join']} {error}", str(self._paths[0])) from None
 
     def all_lack(self, key: str) -> bool:
-        """Return whether there are other servers, and none has this key."""
+        """Return whether there are existing servers and none of them sets `key`."""
         return bool(self._files) and not any(key in file for file in self._files)
 
     def settings_for(self, host: str, rpc_port: int, ports: dict[str, str]) -> dict[str, str]:
         """
-        Return the shared settings for a new server. It shares no port and no file with another one on its host.
+        Return the shared settings for a new server, adjusted so that it shares no port or file with a server on the
+        same host.
 
-        :param ports: the ports that the server needs even if the others don't name them.
+        :param ports: the default ports that the server needs even if the existing files don't set them.
         """
         neighbours = [file for file in self._files if _plain(file.get("interface", "")) == host]
         taken = {rpc_port} | {
@@ -130,7 +139,7 @@ class Others:
         return settings
 
     def notes(self) -> Iterator[str]:
-        """Yield a line for each thing that the user must still do for the new servers."""
+        """Yield a note for each step that the user must still do by hand for the new servers."""
         if self.differing:
             yield f"The other servers differ in {', '.join(self.differing)}. Check these keys in each new file."
         for key, text in self.shared.items():
@@ -145,7 +154,9 @@ def _read(path: pathlib.Path) -> dict[str, str]:
 
 
 def _plain(text: str) -> str:
-    """Return a value without its quotes. A server refuses a wrong one at its start, and names the line."""
+    """
+    Return a value without its quotes. A malformed value is returned as is, since the server reports it at startup.
+    """
     try:
         return unwrap(text, TEXT)
     except ValueError:

@@ -41,7 +41,7 @@ can_write() { runuser -u txraft -- test -w "$data_dir"; }
 if [ ! -e "$data_dir" ] || { ! can_write && [ "$(stat -c %u "$data_dir")" = 0 ] && ! ls -A "$data_dir" | grep -qvx lost+found; }; then
     install -d -o txraft -g txraft -m 700 "$data_dir"
 fi
-# systemd itself gives /var/lib/txraft to the server.
+# systemd itself makes the server's user the owner of /var/lib/txraft.
 can_write || [ "$data_dir" = /var/lib/txraft ] || echo "install.sh: the user txraft can't write to $data_dir. If it holds" \
     "only this server's data, run chown -R txraft: on it. Otherwise, change data_dir in /etc/txraft/raft.conf" >&2
 

@@ -22,7 +22,7 @@ from txraft.compat.sentences import lacks_field
 from txraft.errors import TxraftError
 
 MAX_COLUMNS = 60
-"""A table shows so much of a name, a payload or an error. `--json` shows more."""
+"""The maximum number of characters of a name, payload or error in a table cell. `--json` shows more."""
 
 _LISTING = {"part", "queue", "after", "count"}
 _TAKES = {
@@ -35,7 +35,7 @@ _TAKES = {
     "retry": {"ids", "part", "all", "queue"},
     "drop": {"ids", "part", "all", "queue", "force"},
 }
-"""The actions and their options."""
+"""The options that each action accepts."""
 
 _DONE = {"retry": "Queued again", "drop": "Dropped", "cancel": "Cancelled"}
 
@@ -70,7 +70,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
-    """Parse raftctl's command line. argparse alone would refuse ids after an option, as in `retry --server a 17`."""
+    """Parse raftctl's command line. argparse alone would reject ids after an option, as in `retry --server a 17`."""
     end = words.index("--") if "--" in words else len(words)
     options, rest = parser.parse_known_args(words[:end])
     if any(word.startswith("-") and word != "-" and not word[1].isdigit() for word in rest):
@@ -131,7 +131,11 @@ def _other_reason(action: str, given: Answer) -> str:
 
 
 def _given(options: argparse.Namespace) -> Answer:
-    """Return the fields of the request. :raises WrongUsage: they don't fit the action."""
+    """
+    Build the request fields from the command-line options.
+
+    :raises WrongUsage: the options aren't valid for the action.
+    """
     action, words = options.action, options.words
     given: Answer = {name: getattr(options, name, None) for name in sorted(set().union(*_TAKES.values()))}
     given = {name: value for name, value in given.items() if value is not None and value is not False}
@@ -153,7 +157,7 @@ def _given(options: argparse.Namespace) -> Answer:
 
 
 def _misuse(action: str, given: Answer) -> str:
-    """Return what is wrong with these options for this action, or an empty text."""
+    """Return an error message if the `given` options aren't valid for this action, or else an empty string."""
     taken = _TAKES[action]
     if action in _DONE:
         other, state = ("--key or --all", "waiting") if action == "cancel" else ("--all", "failed")
@@ -223,7 +227,7 @@ def _schedule(schedule: Answer) -> tuple[object, ...]:
 
 
 def _period(seconds: float) -> str:
-    """Return an exact duration in the largest unit that divides it."""
+    """Format a duration exactly, in the largest unit that divides it evenly."""
     units = [(unit, length) for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)) if not seconds % length]
     unit, length = units[0] if units else ("s", 1)
     return f"{seconds / length:.15g} {unit}"

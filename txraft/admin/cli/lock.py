@@ -1,4 +1,6 @@
-"""`raftctl lock`: run a command while this process holds a lock of the cluster. `watchdog.py` ends it in time."""
+"""
+`raftctl lock`: run a command while holding a cluster lock. `watchdog.py` stops the command before the lease expires.
+"""
 
 from __future__ import annotations
 
@@ -35,13 +37,17 @@ BUSY, LOST, FAILED, NOT_EXECUTABLE, NOT_FOUND = range(123, 128)
 """Exit statuses. The last three mean the same as for `env` and `timeout`."""
 
 RENEW, TERM, KILL = 1 / 6, 0.7, 0.9
-"""What happens at which share of the lease, counted from the request for it. The rest is for clocks that differ."""
+"""
+When to renew the lease, send SIGTERM and send SIGKILL, as fractions of the lease duration.
+
+They are measured from when the lease was requested. The remaining tenth is a margin for clock drift.
+"""
 
 ATTEMPT_S = 3.0
-"""The longest time for one server's answer, and for one wait for the lock. A waiter stays queued for 10 s."""
+"""The timeout for one server's response, and the longest single wait for the lock. A waiter stays queued for 10 s."""
 
 LOOK_S = 1.0
-"""With --give-back: how often to look whether another host's run has ended."""
+"""With --give-back: the polling interval for checking whether another host's run has ended."""
 
 _SILENT = "raftctl was paused, or no server answered"
 
@@ -101,7 +107,9 @@ def _add_times(parser: argparse.ArgumentParser) -> None:
 
 
 def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argparse.Namespace:
-    """Parse raftctl's command line. `command` gets all words after the first `--`; argparse would drop a later `--`."""
+    """
+    Parse raftctl's command line. `command` gets all words after the first `--`, since argparse would drop a later `--`.
+    """
     end = words.index("--") if "--" in words else len(words)
     options, unknown = parser.parse_known_args(words[:end])
     options.command = words[end + 1 :]
@@ -117,13 +125,13 @@ def parse_words(parser: argparse.ArgumentParser, words: Sequence[str]) -> argpar
 
 
 class _LockScreen(Screen):
-    """Marks raftctl's lines, since they stand among those of the command."""
+    """A `Screen` that prefixes its messages with "raftctl:", because they are mixed with the command's output."""
 
     def say(self, sentence: str) -> None:
         super().say(f"raftctl: {sentence}")
 
     def failed(self, error: TxraftError) -> None:
-        # That advice is about a change of the members.
+        # Omit the standard advice for `NoAnswer`, which is about membership changes.
         self.say(f"{_reason(error)}.") if isinstance(error, NoAnswer) else super().failed(error)
 
 
@@ -135,12 +143,12 @@ def _reason(error: TxraftError) -> str:
 def run(options: argparse.Namespace) -> int:
     screen = _LockScreen(sys.stdout, sys.stderr)
     program = options.command[0]
-    # Before anything else, so that a host without the program doesn't use up the period of --once-per.
+    # Check this first, so that a host without the program doesn't use up the --once-per period.
     if shutil.which(program) is None:
         exists = "/" in program and os.path.exists(program)
         return _not_started(screen, program, errno.EACCES if exists else errno.ENOENT)
     ignored = {number for number in PASSED_ON if signal.getsignal(number) == signal.SIG_IGN}
-    # Each later thread inherits this, and so does the watchdog.
+    # Threads started later inherit this signal mask, and so does the watchdog.
     inherited = _Signals(ignored, signal.pthread_sigmask(signal.SIG_BLOCK, PASSED_ON))
     statuses: list[int] = []
 
@@ -159,9 +167,9 @@ def run(options: argparse.Namespace) -> int:
             signal.pthread_sigmask(signal.SIG_SETMASK, inherited.blocked)
     status = statuses[0] if statuses else 2 if is_misconfigured else FAILED
     if status < 0:
-        # A shell ends its script after Ctrl-C only if the command has died of the signal.
+        # Die of the same signal, because a shell aborts its script after Ctrl-C only if the command died of the signal.
         raise_signal(-status)
-    # The first process of a container survives that.
+    # PID 1 in a container survives the raised signal, so fall back to the shell's convention.
     return _as_shell(status)
 
 
@@ -185,14 +193,16 @@ def _receive_signals(reactor: Any, handle: Callable[[int], None]) -> None:
 
 
 class _Signals(NamedTuple):
-    """The signals that were ignored and blocked when raftctl began, as by `nohup`. The command inherits that."""
+    """
+    The signals that were ignored or blocked when raftctl started, e.g. by `nohup`. The command inherits both sets.
+    """
 
     ignored: Set[int]
     blocked: Set[int]
 
 
 class _LockedRun:
-    """One run of the command, from the wait for the lock to its release."""
+    """One run of the user's command, from waiting for the lock to releasing it."""
 
     def __init__(
         self, options: argparse.Namespace, client: Client, screen: Screen, reactor: Any, inherited: _Signals
@@ -207,14 +217,14 @@ class _LockedRun:
         self._claim = secrets.token_hex(16)
         self._owner = f"{socket.gethostname()}:{os.getpid()}"
         self._taking: Deferred[int | tuple[int, float]] = Deferred()
-        # The answer that has given this process the run of the period. Empty without one.
+        # The response that granted this process the --once-per period. Empty if it hasn't been granted.
         self._turn: Answer = {}
         self._watchdog: Watchdog | None = None
         self._signal = 0
         self._why_lost = _SILENT
 
     async def run(self) -> int:
-        """Return the exit status, or minus the signal to die of."""
+        """Acquire the lock, run the command and release the lock. Return the exit status, or -N to die of signal N."""
         self._taking = Deferred.fromCoroutine(self._take())
         try:
             taken = await self._taking
@@ -230,7 +240,7 @@ class _LockedRun:
         outcome = await self._run_command(*taken)
         if outcome.status is None and not outcome.errno:
             self._screen.say(f"lost the lock {self._name!r}, and ended the command: {self._why_lost}")
-            # A renewal may have come too late for the command.
+            # A renewal may have succeeded too late to save the command, so the lock may still need releasing.
             with contextlib.suppress(TxraftError):
                 await self._record(LOST, 0)
                 await self._ask("release", 0, claim=self._claim)
@@ -244,7 +254,7 @@ class _LockedRun:
         return status
 
     def on_signal(self, number: int) -> None:
-        """Pass a signal on. Before the command begins, do what it would do to any program."""
+        """Forward a signal to the command. If the command hasn't started yet, emulate the signal's default action."""
         if self._watchdog is not None:
             self._watchdog.pass_on(number)
         elif number in self._inherited.ignored | self._inherited.blocked:
@@ -256,13 +266,16 @@ class _LockedRun:
             self._taking.cancel()
 
     async def _take(self) -> int | tuple[int, float]:
-        """Return the lock's token and when it was requested, or an exit status."""
+        """
+        Acquire the lock, and return its fencing token and the time of the request. Return an exit status if it isn't
+        acquired.
+        """
         options, patience_s = self._options, self._options.timeout
-        # Claim the period first, so that the wait for a long run doesn't shift its beginning.
+        # Claim the period first, so that waiting for a long previous run doesn't delay the start of the period.
         if options.once_per is not None and not await self._take_turn():
             self._tell_person(f"{self._name!r} has already run in this period")
             return 0
-        # The first answer should come at once, since it names the other members.
+        # The first request barely waits, because we need its response to learn the other members' addresses.
         give_up_at, told, longest_s = now() + options.wait, None, 0.001
         fields = {"claim": self._claim, "lease_ms": _ms(self._lease_s), "owner": self._owner}
         while True:
@@ -271,7 +284,7 @@ class _LockedRun:
             answer = await self._ask("acquire", patience_s, **fields, wait_ms=wait_ms)
             patience_s, longest_s = max(options.timeout, self._lease_s), min(self._lease_s * RENEW, ATTEMPT_S)
             if answer["token"] is not None:
-                # After a late answer, there may be no time to renew the lease.
+                # If the response came late, there may be no time left to renew the lease, so ask again.
                 if now() < asked_at + self._lease_s * TERM / 2:
                     return answer["token"], asked_at
             elif not wait_ms:
@@ -282,14 +295,14 @@ class _LockedRun:
             await deferLater(self._reactor, answer["pause_ms"] / 1000)
 
     async def _take_turn(self) -> bool:
-        """Return whether this process runs the command in this period."""
+        """Try to claim the current --once-per period. Return whether this process gets to run the command."""
         fields = {"claim": self._claim, "period_ms": _ms(self._options.once_per)}
         try:
             answer = await self._ask("once", self._options.timeout, **fields, owner=self._owner)
         except TxraftError as error:
             if problem_in(error).code != "bad_request":
                 raise
-            # The admin port of release 0.3 takes no owner. Any other mistake is refused again.
+            # The admin port of release 0.3 doesn't accept `owner`. If the error had a different cause, it recurs.
             answer = await self._ask("once", self._options.timeout, **fields)
         if not answer["is_turn"] and self._options.give_back and answer.get("is_recorded"):
             answer = await self._wait_for_failure(fields)
@@ -298,10 +311,12 @@ class _LockedRun:
 
     async def _wait_for_failure(self, fields: Answer) -> Answer:
         """
-        Claim the period again and again, until another host's run has ended.
+        For --give-back: keep trying to claim the period while another host's run may still fail. Return the last
+        response.
 
-        Cron starts all hosts at once, so no later one would try. Only the host that runs the command can give the
-        period back. If it doesn't hold the lock for some time, it has died.
+        Cron starts all hosts at the same time, so without waiting, no host would be left to retry a failed run. Only
+        the host that runs the command can give the period back. If that host hasn't held the lock for `--timeout`, it
+        is presumed dead.
         """
         options, held_at, is_told = self._options, now(), False
         give_up_at, patience_s = now() + min(options.wait, options.once_per), max(options.timeout, self._lease_s)
@@ -330,7 +345,7 @@ class _LockedRun:
 
     async def _run_command(self, token: int, asked_at: float) -> Outcome:
         variables = {TOKEN_VARIABLE: str(token)}
-        # The reactor has set a handler for SIGTERM.
+        # Ignore these signals again, because the reactor has installed a handler for SIGTERM.
         for number in self._inherited.ignored:
             signal.signal(number, signal.SIG_IGN)
         command, blocked = self._options.command, self._inherited.blocked
@@ -343,7 +358,7 @@ class _LockedRun:
             renewing.cancel()
 
     async def _renew(self, watchdog: Watchdog, token: int, asked_at: float) -> None:
-        """Move the watchdog's deadlines after each renewal."""
+        """Renew the lease periodically, and extend the watchdog's deadlines after each successful renewal."""
         while True:
             await deferLater(self._reactor, max(0, asked_at + self._lease_s * RENEW - now()))
             sent_at = now()
@@ -365,7 +380,7 @@ class _LockedRun:
         return asked_at + self._lease_s * TERM, asked_at + self._lease_s * KILL
 
     async def _end(self, status: int) -> None:
-        """Record how the run has ended, and release the lock or leave its queue of waiters."""
+        """Record the run's exit status, and release the lock or leave its wait queue."""
         patience_s = min(self._options.timeout, self._lease_s)
         try:
             await self._record(status, patience_s)
@@ -387,7 +402,7 @@ class _LockedRun:
     def _ask(self, what: str, patience_s: float, **fields: Any) -> Deferred[Answer]:
         options = self._options
         body = {"name": self._name, **fields} | ({} if options.part is None else {"part": options.part})
-        # A silent server must leave time for the next ones.
+        # Keep each attempt short, so that an unresponsive server leaves time to try the others.
         attempt_s = min(max(0.5, self._lease_s * RENEW), ATTEMPT_S) if self._watchdog else ATTEMPT_S
         return self._client.lock(what, body, attempt_s + fields.get("wait_ms", 0) / 1000, patience_s)
 

@@ -69,7 +69,7 @@ def _pattern(text: str) -> str:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run `raftctl log`. Return the exit status, which is 1 if it has found nothing."""
+    """Run `raftctl log`. Return the exit status, which is 1 if nothing was found."""
     if _is_for_stopped(options):
         return offline.log(options)
     request = request_of(options)
@@ -136,7 +136,7 @@ class Search:
         options, say = self._options, self._screen.say
         for sentence in _readings(options):
             say(sentence)
-        # The end is fixed now, since clients may write faster than this reads.
+        # Fix the end of the range now, since clients may write faster than we can read.
         last = min(request["last"], (await self._client.search_log({"last": 0}))["commit_index"])
         has_start = options.since or options.first > 1
         count = 10 if options.tail is None and options.follow and not has_start else options.tail
@@ -155,7 +155,7 @@ class Search:
 
     async def _print_tail(self, request: Answer, count: int) -> None:
         """
-        Print the last `count` matches. Search the end of the log, and widen that range until it has enough of them.
+        Print the last `count` matches, by searching the end of the log and widening the range until it contains enough.
         """
         length = count
         while True:
@@ -177,7 +177,7 @@ class Search:
         """
         Fetch all pages of a search, and call `take` with each match. Return the index of the first unread entry.
 
-        `on_gap` gets a message for each range of entries that no server still has.
+        `on_gap` is called with a message for each range of entries that is no longer available on any server.
         """
         bar: ProgressBar | None = None
         while True:
@@ -194,7 +194,7 @@ class Search:
                 on_gap(f"No server that answers still has the entries {start}to {page['lacks_before'] - 1}.")
             for line in page["lines"]:
                 take(line)
-            # After a fail-over, the new server may have yet to commit the last entries.
+            # After a failover, the server that we now ask may not have committed the last entries yet.
             is_behind = page["commit_index"] < first <= request["last"] < _END and page["has_leader"]
             if page["is_done"] and not is_behind:
                 return int(first)
@@ -204,6 +204,6 @@ class Search:
 
     def _print(self, line: Answer) -> None:
         self._has_found = True
-        # No leader has appended a cluster's first entry, so it has no time.
+        # A cluster's first entry wasn't appended by a leader, so it has no timestamp.
         when = show_local(line["time_ms"]) if line["time_ms"] else "-"
         self._screen.line(json.dumps(line) if self._options.json else f"{line['index']} {when} {line['call']}")

@@ -41,7 +41,7 @@ CHOP_WARNING = (
 @attrs.frozen
 class Reader:
     """
-    One session on one log.
+    An interactive `log_reader` session on one stopped server's log.
 
     :param ask: returns the next line of input, or "" at its end.
     :param say: prints a line.
@@ -134,7 +134,7 @@ def _membership(found: StoppedLog) -> Membership:
 
 
 def _read_line() -> str:
-    """Return the next line of input. An interrupt counts as its end."""
+    """Return the next line of standard input. Ctrl-C is treated as end of input."""
     try:
         return sys.stdin.readline()
     except KeyboardInterrupt:

@@ -22,7 +22,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Return the exit status: 0 for success, 1 if the file can't be written, 2 if the user or password is invalid."""
+    """
+    Set the password. Return the exit status: 0 for success, 1 for a write error, 2 for an invalid user or password.
+    """
     with checking_usage():
         check_user(options.user)
         password = ask_password(options.user)

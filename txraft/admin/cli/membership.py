@@ -1,4 +1,6 @@
-"""`raftctl bootstrap`, `add`, `remove`, `replace`, `move`, `cancel` and `transfer`: choose members or leader."""
+"""
+`raftctl bootstrap`, `add`, `remove`, `replace`, `move`, `cancel` and `transfer`: change the members or the leader.
+"""
 
 from __future__ import annotations
 
@@ -114,7 +116,9 @@ def _add_common(parser: argparse.ArgumentParser) -> None:
 
 
 class _Pairs(argparse.Action):
-    """Turns an even number of arguments into a dict of pairs, and refuses a server that is named first twice."""
+    """
+    An argparse action that turns pairs of arguments into a dict, and rejects a duplicate key or an unpaired argument.
+    """
 
     def __call__(self, parser: argparse.ArgumentParser, namespace: argparse.Namespace, values: Any, *_: Any) -> None:
         if len(values) % 2:
@@ -158,18 +162,20 @@ def transfer(options: argparse.Namespace) -> int:
 
 
 def _run(options: argparse.Namespace, request: Callable[[AdminClient], Deferred[Answer]], **planned: Any) -> int:
-    """Make the request. With `--plan`, pass `planned` to `AdminClient.plan` instead."""
+    """
+    Run the membership change `request`. With `--plan`, do a dry run instead, passing `planned` to `AdminClient.plan`.
+    """
     if options.plan:
         return connection.run(options, lambda client, screen: plan_change(screen, client.plan(**planned)))
     return connection.run(options, lambda client, screen: change(client, screen, request(client)))
 
 
 async def change(client: AdminClient, screen: Screen, pending: Deferred[Answer]) -> int:
-    """Wait for a pending change, and show the members after it. Return the exit status."""
+    """Wait for a pending change, and print the resulting members. Return the exit status."""
     answer = await pending
     members = answer["members"]
     if any(member["lag"] is None for member in members):
-        # The server that made the change has removed itself or stepped down. It no longer knows how far the others are,
+        # The server that made the change has removed itself or stepped down. It no longer knows the other members' lag,
         # so ask the new leader.
         with contextlib.suppress(TxraftError):
             members = (await client.members())["members"]
@@ -187,7 +193,7 @@ async def plan_change(screen: Screen, pending: Deferred[Answer]) -> int:
 
 
 async def plan_transfer(client: AdminClient, screen: Screen, target: str) -> int:
-    """Show what a transfer of the leadership to `target` would do. Return the exit status: 0 if it would work now."""
+    """Show what a leadership transfer to `target` would do. Return the exit status: 0 if it would work now, else 1."""
     members = (await client.members())["members"]
     leader_id = next((member["server_id"] for member in members if member["is_leader"]), None)
     refusal, lag, target_id = None, None, target
@@ -220,7 +226,11 @@ def _obstacle(member: Answer | None, target_id: str) -> str | None:
 
 
 def _why_given_back(members: Sequence[Answer], target_id: str, status: Answer) -> str | None:
-    """Return why the server wouldn't stay the leader, or None. Earlier releases lack these fields."""
+    """
+    Return why the target would immediately give up leadership again, or None if it wouldn't.
+
+    Earlier releases don't report the fields that this checks.
+    """
     has_active_code = {each["server_id"]: each.get("has_active_code") for each in members if each["role"] == "voter"}
     if target_id in status.get("comparison", {}).get("quarantined", ()):
         return f"{target_id} is quarantined, so it would give the leadership straight back"

@@ -1,4 +1,4 @@
-"""How commands report the user's mistakes. They raise an exception, and `raftctl.main` or argparse prints it."""
+"""Error reporting for raftctl's subcommands: they raise an exception, and `raftctl.main` or argparse prints it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ class WrongUsage(TxraftError):
 
 @contextlib.contextmanager
 def checking_usage() -> Iterator[None]:
-    """Turn the errors of checking the options, and of reading raft.conf, into `WrongUsage`."""
+    """A context manager that converts errors from validating the options or reading raft.conf into `WrongUsage`."""
     try:
         yield
     except ExceptionGroup as problems:
@@ -26,7 +26,7 @@ def checking_usage() -> Iterator[None]:
 
 @contextlib.contextmanager
 def checking_argument(prefix: str = "") -> Iterator[None]:
-    """For the `type` of an argument. argparse would drop the message of a `ValueError`."""
+    """Convert a `ValueError` in an argparse type into `ArgumentTypeError`, since argparse would drop its message."""
     try:
         yield
     except ValueError as error:
@@ -35,7 +35,7 @@ def checking_argument(prefix: str = "") -> Iterator[None]:
 
 @contextlib.contextmanager
 def writing_files() -> Iterator[None]:
-    """Turn an `OSError` into a sentence with the file's name."""
+    """Convert an `OSError` into a `TxraftError` that names the file that can't be written."""
     try:
         yield
     except OSError as error:

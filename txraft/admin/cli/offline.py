@@ -54,14 +54,18 @@ def _add_data_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def find_data(options: argparse.Namespace) -> argparse.Namespace:
-    """Return the options with the paths that the command line leaves out. :raises WrongUsage:"""
+    """
+    Return a copy of `options` in which missing data paths are filled in from raft.conf or the defaults.
+
+    :raises WrongUsage: neither a data directory nor a usable raft.conf was given.
+    """
     found = {key: KEYS[key].default for key in _KEYS}
     if options.data_dir is None:
         path = options.config or default_file()
         if path is None and not from_environment(os.environ):
             raise WrongUsage("name the data directory of a stopped server, or its raft.conf with --config")
         with checking_usage():
-            # The entries are shown without the state machine, so it isn't imported.
+            # Showing the entries doesn't require the state machine, so don't import it.
             config = load_config(path, (), lambda wanted: None)
         found = {key: getattr(config, key) for key in ("data_dir", *_KEYS)}
     missing = {key: value for key, value in found.items() if getattr(options, key) is None}
@@ -145,7 +149,10 @@ def _print_log(options: argparse.Namespace, server: StoppedServer) -> int:
 
 
 def preface(found: StoppedLog) -> Iterator[str]:
-    """Yield lines about the snapshot, the commit index and the end of the log."""
+    """
+    Yield the header lines that precede the entries: the snapshot, the commit index, and what the next start will
+    discard.
+    """
     if found.snapshot is not None:
         meta = found.snapshot.meta
         yield f"snapshot: has everything up to entry {meta.last_index} of term {meta.last_term}"
@@ -158,7 +165,9 @@ def preface(found: StoppedLog) -> Iterator[str]:
 
 
 def packed_calls(kind: EntryKind, data: bytes) -> list[str]:
-    """Return the calls of an entry that is a pack, such as `deposit("ann", 20)`. Return nothing for another entry."""
+    """
+    Return the calls in a pack entry as text, such as `deposit("ann", 20)`. Return an empty list for any other entry.
+    """
     with suppress(ValueError):
         if kind is EntryKind.SESSION and isinstance(entry := decode_entry(data), SessionPack):
             return show_pack(entry.command)
@@ -166,7 +175,11 @@ def packed_calls(kind: EntryKind, data: bytes) -> list[str]:
 
 
 def lines(run: EntryRun, first: int, last: int, as_json: bool) -> Iterator[str]:
-    """Yield a line for each entry of `run` from index `first` to `last`, inclusive, or for each of its calls."""
+    """
+    Yield a printable line for each entry of `run` from index `first` to `last`, inclusive.
+
+    Unless `as_json` is true, a pack yields one line per call.
+    """
     kind = EntryKind(run.kind).name.lower()
     stop = min(run.last_index, last) + 1
     for index in range(max(run.first_index, first), stop):

@@ -1,4 +1,4 @@
-"""How the console scripts end if their stdout fails, as with a full disk, or when a reader such as `head` has ended."""
+"""Handles stdout write errors in the console scripts, such as a full disk, or a reader like `head` that has exited."""
 
 from __future__ import annotations
 
@@ -14,11 +14,11 @@ from txraft.util.streams import open_closed_streams
 
 
 class OutputFailed(OSError):
-    """Stdout can't be written. A command lets this pass, or returns a status; `run_script` reports it in both cases."""
+    """Stdout can't be written. `run_script` reports the error, whether a command propagates it or returns a status."""
 
 
 class _Stdout:
-    """Stands in for stdout, so that its errors differ from those of files and sockets."""
+    """Wraps stdout to raise `OutputFailed`, so that its errors can be told apart from those of files and sockets."""
 
     def __init__(self, stream: TextIO) -> None:
         self._stream = stream
@@ -31,7 +31,7 @@ class _Stdout:
         try:
             return self._watched(self._stream.write, text)
         except UnicodeEncodeError:
-            # Such as in a pipe on Windows, whose encoding has only 256 characters.
+            # This happens, for example, with a pipe on Windows, whose encoding has only 256 characters.
             return self.write(text.encode(self._stream.encoding, "backslashreplace").decode(self._stream.encoding))
 
     def flush(self) -> None:
@@ -46,12 +46,14 @@ class _Stdout:
 
 
 def is_broken_pipe(error: OSError, descriptor: int) -> bool:
-    """Return whether a write has failed because the reader has ended. Windows reports that as EINVAL."""
+    """Return whether a write failed because the pipe's reader has exited. Windows reports that as EINVAL."""
     return error.errno == errno.EPIPE or (error.errno == errno.EINVAL and stat.S_ISFIFO(os.fstat(descriptor).st_mode))
 
 
 def run_script(name: str, run: Callable[[], int]) -> int:
-    """Run a console script. Return its exit status, or 1 if it has ended because stdout fails."""
+    """
+    Call a console script's `run` function and return its exit status, or 1 if it was aborted by a stdout write error.
+    """
     open_closed_streams()
     stdout = _Stdout(sys.stdout)
     try:
@@ -68,5 +70,5 @@ def run_script(name: str, run: Callable[[], int]) -> int:
             if not is_broken_pipe(stdout.error, stdout.fileno()):
                 why = f"can't write the output: {stdout.error.strerror}. What the command has changed stays changed"
                 print(f"{name}: {why}", file=sys.stderr)
-            # Without this, Python would fail again when it flushes at its exit.
+            # Otherwise Python would fail again when it flushes stdout at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), stdout.fileno())

@@ -1,10 +1,12 @@
 """
-Run as root, a command writes as the owner of the directory.
+Lets a command that runs as root write files as the owner of the target directory.
 
-A server has a user of its own, and only that user may open its files. If root created them, the server couldn't start.
-`chown` afterwards would leave such files after a crash. And root would follow any link that this user has put there.
+A server runs as a dedicated user, and only that user may open its files. If root created them, the server couldn't
+start. Calling `chown` afterwards would leave root-owned files after a crash, and root would follow any symlink that
+this user has planted.
 
-Only the writing is done as the owner. The backup, the configuration and Python's modules may be private to root.
+Only the writes are done as the owner, because the backup, the configuration and Python's modules may be readable only
+by root.
 """
 
 from __future__ import annotations
@@ -24,7 +26,7 @@ from txraft.util.system import IS_WINDOWS, pwd
 
 @attrs.frozen
 class User:
-    """A user of this host, with its primary group and its other groups."""
+    """An operating system user, with its primary and supplementary groups."""
 
     uid: int
     gid: int
@@ -33,9 +35,10 @@ class User:
 
 def owner_of(path: str) -> User | None:
     """
-    Return the user as which to write at `path`: its owner, or that of its nearest parent if it doesn't exist.
+    Return the user to write as at `path`: the owner of `path`, or of its nearest existing parent.
 
-    None means to stay as we are: this process isn't root, the owner is root, or it can't become the owner.
+    Return None if the user shouldn't be switched: this process isn't root, the owner is root, or acting as the owner
+    fails.
     """
     if IS_WINDOWS or os.geteuid() != 0:
         return None
@@ -49,13 +52,13 @@ def owner_of(path: str) -> User | None:
         entry = pwd.getpwuid(found.st_uid)
         owner = User(entry.pw_uid, entry.pw_gid, tuple(os.getgrouplist(entry.pw_name, entry.pw_gid)))
     except KeyError:
-        # The user of a container often has no name.
+        # A container's user often has no passwd entry.
         owner = User(found.st_uid, found.st_gid)
     try:
         with acting_as(owner):
             os.stat(path)
     except OSError as error:
-        # Such as for a volume of Docker, whose parents are private to root.
+        # For example, a Docker volume, whose parent directories only root can access.
         _warn(
             f"new files belong to root, because user {owner.uid} can't write them from here ({error.strerror}). If a "
             "server of that user needs them, make that user their owner"
@@ -72,9 +75,9 @@ def _warn(sentence: str) -> None:
 @contextlib.contextmanager
 def acting_as(user: User | None) -> Iterator[None]:
     """
-    Have the rights of `user` instead of root's, in all threads. None changes nothing.
+    Temporarily switch the effective user and groups from root to `user`, in all threads. Does nothing for None.
 
-    :raises OSError: this process may not change its user.
+    :raises OSError: this process isn't permitted to change its user.
     """
     with contextlib.ExitStack() as back:
         if user is not None:
@@ -89,14 +92,22 @@ def acting_as(user: User | None) -> Iterator[None]:
 
 
 def creating(path: str) -> contextlib.AbstractContextManager[None]:
-    """Act as the owner of the directory in which `path` will be created. If `path` exists, nothing changes."""
+    """
+    Return a context manager that acts as the owner of the directory in which `path` will be created.
+
+    It does nothing if `path` already exists.
+    """
     return acting_as(None if os.path.lexists(path) else owner_of(path))
 
 
 def files_of_server(data_dir: str, core_map_file: str) -> FileSystem:
-    """Return the files of the server with this data directory, which may be new."""
+    """
+    Return a `FileSystem` for a server's data directory (which may not exist yet). As root, it writes as the server's
+    user.
+    """
     if os.path.isfile(core_map_file) and not os.path.islink(core_map_file):
-        # The server's user may not own its directory, such as a volume of Kubernetes. That user may also be root.
+        # Go by the state file, because the server's user may not own the directory, as with a Kubernetes volume. That
+        # user may also be root.
         owner = owner_of(core_map_file)
     else:
         owner = owner_of(data_dir) or owner_of(core_map_file)
@@ -105,7 +116,7 @@ def files_of_server(data_dir: str, core_map_file: str) -> FileSystem:
 
 @implementer(IFileSystem)
 class _OwnersFiles(FileSystem):
-    """Opens, creates and removes files as their owner."""
+    """A `FileSystem` that opens, creates, renames and removes files as the user `owner` instead of as root."""
 
     def __init__(self, owner: User) -> None:
         self._owner = owner

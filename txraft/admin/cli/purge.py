@@ -1,4 +1,8 @@
-"""`raftctl snapshot --purge`: let each member keep only a new snapshot. See `txraft.node.snapshots.purging`."""
+"""
+`raftctl snapshot --purge`: make each member take a new snapshot and delete its older data.
+
+See `txraft.node.snapshots.purging`.
+"""
 
 from __future__ import annotations
 

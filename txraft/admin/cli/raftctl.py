@@ -22,7 +22,9 @@ from txraft.util.system import IS_WINDOWS, needs_wsl
 
 
 class Group(Enum):
-    """What an operator wants to do. These are the headings of `raftctl --help`, in this order."""
+    """
+    The categories of subcommands, by the operator's task. They are the headings of `raftctl --help`, in this order.
+    """
 
     WATCH = "see what the cluster is doing"
     DATA = "work with your data, locks and jobs"
@@ -72,15 +74,16 @@ COMMANDS = {
     "completion": ("txraft.admin.cli.raftctl", "print a script for tab completion in a shell", Group.SETUP),
 }
 """
-The module, the line of help and the group of each command.
+The module, one-line help and group of each subcommand.
 
-A module with one command has `add_arguments(parser)` and `run(options)`. One with several has `add_NAME_arguments` and
-`NAME` for each. The second function returns the exit status, which is 0 only if it did what the user asked for. It may
-also raise an exception; see `mistakes`. Where argparse isn't enough, a module also has `parse_words(parser, words)`.
+A module with one subcommand defines `add_arguments(parser)` and `run(options)`. A module with several defines
+`add_NAME_arguments` and `NAME` for each. `run` or `NAME` returns the exit status, which is 0 only if it did what the
+user asked for. It may also raise an exception; see `mistakes`. Where argparse isn't sufficient, a module also defines
+`parse_words(parser, words)`.
 """
 
 POSIX_ONLY = {"certs", "copy-code", "dev", "import", "init", "lock", "manhole-password", "recover", "restore", "verify"}
-"""These commands need POSIX's signals, or its locks and rights of files."""
+"""The subcommands that don't run on Windows, because they need POSIX signals, file locks or file permissions."""
 
 
 def add_completion_arguments(parser: argparse.ArgumentParser) -> None:
@@ -100,7 +103,7 @@ def completion(options: argparse.Namespace) -> int:
 
 
 def commands_in(group: Group) -> dict[str, str]:
-    """Return the line of help for each command of a group."""
+    """Return the one-line help of each subcommand in `group`, by name."""
     return {name: text for name, (_, text, its_group) in COMMANDS.items() if its_group is group}
 
 
@@ -118,7 +121,8 @@ class _MainParser(argparse.ArgumentParser):
         self.add_argument("--version", action="version", version=f"raftctl (txraft) {__version__}")
 
     def format_help(self) -> str:
-        # argparse can group arguments, but not commands. So a parser that only prints has the commands as arguments.
+        # argparse can group arguments but not subcommands, so format the help with a dummy parser that has the
+        # subcommands as arguments.
         listing = _MainParser(usage="%(prog)s [-h] [--version] COMMAND ...")
         for group in Group:
             section = listing.add_argument_group(group.value)
@@ -128,7 +132,7 @@ class _MainParser(argparse.ArgumentParser):
 
 
 def make_parser(wanted: Container[str] = COMMANDS) -> argparse.ArgumentParser:
-    """Return a parser that lists all commands, and knows the arguments of the `wanted` ones."""
+    """Return a parser that lists all subcommands, but imports and adds the arguments of only the `wanted` ones."""
     parser = _MainParser()
     commands = parser.add_subparsers(metavar="COMMAND", required=True, parser_class=argparse.ArgumentParser)
     for name, (path, text, _) in COMMANDS.items():
@@ -144,9 +148,9 @@ def make_parser(wanted: Container[str] = COMMANDS) -> argparse.ArgumentParser:
 
 def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
     """
-    Parse the command line. The result's `run` runs the command.
+    Parse the command line. The `run` attribute of the result is the subcommand's function.
 
-    :raises SystemExit: the command line is wrong (status 2, for `health` 3), or asks for help (status 0).
+    :raises SystemExit: the command line is invalid (status 2, or 3 for `health`), or asks for help (status 0).
     """
     words = sys.argv[1:] if arguments is None else arguments
     wanted = [word for word in words if not word.startswith("-")][:1]
@@ -158,7 +162,7 @@ def parse(arguments: Sequence[str] | None) -> argparse.Namespace:
         module = sys.modules.get(COMMANDS[wanted[0]][0]) if wanted and wanted[0] in COMMANDS else None
         return getattr(module, "parse_words", argparse.ArgumentParser.parse_args)(parser, words)
     except SystemExit as end:
-        # For a monitor, 2 would mean that the cluster is unavailable.
+        # To a monitoring system, status 2 would mean that the cluster is unavailable.
         if end.code and wanted == ["health"]:
             from txraft.admin.cli.status import UNKNOWN
 
@@ -173,7 +177,7 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run(arguments: Sequence[str] | None) -> int:
     options = parse(arguments)
-    # With arguments, the caller is a program that goes on.
+    # If `arguments` was passed, the caller is a program that keeps running afterwards.
     if arguments is None:
         keep_until_exit()
     try:

@@ -1,8 +1,8 @@
 """
-The console script `reconfigure`. It has the options of raftcore's `reconfigure.py`, and works in the same order.
+The console script `reconfigure`. It has the same options as raftcore's `reconfigure.py`, and works in the same order.
 
-It shows the servers, transfers the leadership, adds servers, then removes servers, one after the other. The first step
-that fails ends it with exit status 1.
+It shows the servers, transfers leadership, adds servers, and then removes servers, one at a time. At the first step
+that fails, it exits with status 1.
 """
 
 from __future__ import annotations
@@ -82,7 +82,9 @@ def _server_ids(text: str) -> list[str]:
 
 
 async def reconfigure(client: AdminClient, screen: Screen, options: argparse.Namespace) -> int:
-    """Do what `options` ask for. Return the exit status. The printed words are those of raftcore's script."""
+    """
+    Perform the steps that `options` ask for, with the same output wording as raftcore's script. Return the exit status.
+    """
     if options.show_servers:
         members = (await client.members())["members"]
         screen.line(f"server address list: {','.join(member['server_id'] for member in members)}")
@@ -115,7 +117,7 @@ async def _plan(client: AdminClient, screen: Screen, options: argparse.Namespace
 
 @attrs.frozen
 class Step:
-    """One change: `what` it does, in raftcore's words, and the `request` that makes it."""
+    """One change to the cluster: `what` describes it in raftcore's wording, and `request` performs it."""
 
     what: str
     request: Callable[[], Deferred[Answer]]

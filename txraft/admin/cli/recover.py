@@ -1,16 +1,16 @@
 """
 `raftctl recover`: make a new cluster from one server's data.
 
-Operators need this after a majority of the voters is lost for good, or after the state machine has stopped every
+Operators need this after a majority of the voters is permanently lost, or after the state machine has stopped every
 server.
 
-The server must be stopped. It becomes a new cluster with what is on its disk. For this, recovery appends a membership
-entry in a new term, and gives the cluster a new id, so that the old members are refused from then on.
-Nothing is changed before the user has typed the cluster's name.
+The server must be stopped. It becomes a new cluster with the data on its disk: recovery appends a membership entry in a
+new term, and gives the cluster a new id, so that the old members are refused from then on. Nothing is changed until the
+user has typed the cluster's name.
 
-If the state machine raises an exception at an entry, all servers stop there, at every start. Then `--skip-failing`
-replaces this entry by a no-op. The other servers still have the entry, and replicas must not differ. As these servers
-are refused from then on, each of them has to begin again with the data of the recovered one.
+If the state machine raises an exception at an entry, all servers stop at that entry on every start. `--skip-failing`
+replaces such an entry with a no-op. The other servers still have the original entry, and replicas must not differ.
+Since the new cluster refuses those servers, each of them has to start over with the recovered server's data.
 """
 
 from __future__ import annotations
@@ -94,7 +94,7 @@ def _entry_range(text: str) -> range:
 
 
 def run(options: argparse.Namespace) -> int:
-    """Run `raftctl recover`. Return the exit status, which is 2 for a wrong command line or raft.conf."""
+    """Run `raftctl recover`. Return the exit status, which is 2 for an invalid command line or raft.conf."""
     find, path = functools.cache(find_state_machine), options.config or default_file()
     with checking_usage():
         # Only `--skip-failing` needs the class of an embedded server, which may be hard to import.
@@ -109,8 +109,12 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, named: list[range] | None) -> int:
-    """:param named: the entries after `--skip-failing`; None without that option."""
-    # The file of an embedded server needn't name its state machine.
+    """
+    Plan the recovery, show the plan, and execute it once the user confirms. Return the exit status.
+
+    :param named: the entry ranges given after `--skip-failing`; None without that option.
+    """
+    # An embedded server's raft.conf doesn't have to name its state machine.
     machine = id_of(plugin) if named is not None or "state_machine" in config.places else ""
     files = files_of_server(config.data_dir, config.core_map_file)
     store = make_store(config, InlineWriter(), InlineWriter(), machine, files)
@@ -130,7 +134,8 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, na
             if not failures:
                 raise CannotRecover("the state machine can apply every entry on this disk; nothing was changed")
             plan = attrs.evolve(plan, failures=failures, replaced=without(recovered.runs, failures))
-        # A server that has bootstrapped a second cluster is alone already, but needs a new id to start again.
+        # A server that has bootstrapped a second cluster is already alone, but needs a new cluster id before it can
+        # start again.
         elif plan.is_done and not os.path.exists(os.path.join(config.data_dir, bar.NAME)):
             voters = ", ".join(plan.membership.wanted_voters)
             print(f"Nothing to do: this is already a cluster with the voters {voters}. Start the server.")
@@ -158,7 +163,7 @@ def _is_confirmed(name: str) -> bool:
 
 
 def _account(plan: RecoveryPlan, config: Config) -> Iterator[str]:
-    """Yield lines about the data, the new cluster, and the risks."""
+    """Yield the report that the user sees before confirming: the existing data, the new cluster, and the risks."""
     remains, entry = plan.remains, plan.entry
     server_id, last_index = remains.identity.server_id, remains.last_index
     yield f"{config.data_dir} has the data of server {server_id}, cluster {config.cluster_name}:"
@@ -224,7 +229,7 @@ def _next_steps(plan: RecoveryPlan) -> Iterator[str]:
     yield f"Done: {server_id} is a new cluster, {plan.membership.cluster_id}. Start it."
     others = [other for other in plan.membership.next_voters if other != server_id]
     if others:
-        # The leader waits only for a few seconds for new servers, because no other change is possible meanwhile.
+        # The leader waits only a few seconds for new servers, because waiting blocks all other membership changes.
         yield (f"Then start the other members, with empty data directories, and run `raftctl add {' '.join(others)}`.")
     else:
         yield "Then add servers with empty data directories: `raftctl add`."
@@ -236,11 +241,11 @@ def _next_steps(plan: RecoveryPlan) -> Iterator[str]:
 @attrs.frozen
 class Remains:
     """
-    What a server's disk holds.
+    A summary of the Raft state on a stopped server's disk.
 
-    Everything up to `committed_index` is certainly committed; entries after it may be, too. There are three proofs. The
-    server notes its commit index with each write, so the note is behind by the last write. A snapshot holds committed
-    entries only. And a second membership entry proves that the change before it was committed.
+    Everything up to `committed_index` is certainly committed; later entries may be, too. There are three sources of
+    evidence. The server records its commit index with each write, so that record lags by one write. A snapshot contains
+    only committed entries. And a second membership entry proves that the change before it was committed.
     """
 
     identity: Identity
@@ -255,7 +260,7 @@ class Remains:
 
 def remains_of(recovered: Recovered) -> Remains:
     """
-    Return what `recovered` holds.
+    Summarize the Raft state in `recovered`, the data that was read from a server's disk.
 
     :raises ValueError: a membership entry can't be decoded.
     """
@@ -291,10 +296,10 @@ def remains_of(recovered: Recovered) -> Remains:
 @attrs.frozen
 class RecoveryPlan:
     """
-    What recovery writes: `entry` after the end of the log, `hard_state`, and the cluster id of `membership`.
+    What recovery will write: `entry` at the end of the log, `hard_state`, and the cluster id of `membership`.
 
-    :ivar failures: why the state machine fails, by the index of the entry. These entries become no-ops.
-    :ivar replaced: the log from the first of these entries on, with the no-ops.
+    :ivar failures: the reason for each entry at which the state machine fails, by index. These entries become no-ops.
+    :ivar replaced: the rewritten log from the first failing entry onwards, including the no-ops.
     """
 
     remains: Remains
@@ -306,7 +311,10 @@ class RecoveryPlan:
 
     @property
     def is_done(self) -> bool:
-        """True if this server is the only voter already, and adds the wanted ones. Then nothing needs to be written."""
+        """
+        Whether nothing needs to be written, because this server is already the only voter and is adding the wanted
+        voters.
+        """
         old, me = self.remains.membership, self.remains.identity
         is_alone = old.halves == ((me.server_id,),)
         is_cut_short = recoveries(me.cluster_id) < recoveries(old.cluster_id)
@@ -316,10 +324,10 @@ class RecoveryPlan:
 
 def plan_recovery(remains: Remains, voters: Sequence[str], random_bits: int) -> RecoveryPlan:
     """
-    Return the plan for a new cluster of this server.
+    Return the plan for turning this server into a new cluster.
 
-    The server first leads alone. Then it adds the other `voters`, if there are any. So no new server votes before it
-    has all data.
+    The server first leads alone, and then adds the other `voters`, if there are any. That way, no new server votes
+    before it has all the data.
 
     :param random_bits: 32 random bits, so that no other recovery chooses the same cluster id.
     :raises CannotRecover: this server was never a member of a cluster, or isn't one of `voters`.
@@ -349,8 +357,9 @@ def carry_out(plan: RecoveryPlan, store: LogStore) -> None:
     """
     Write the plan to `store`, which must be open and have an inline writer.
 
-    The membership entry decides. After a crash before it, the server is as it was, apart from a higher term. After a
-    crash behind it, the server is the new cluster, and writes down the new cluster id when it starts.
+    Writing the membership entry is the commit point. After a crash before that write, the server is unchanged apart
+    from a higher term. After a crash following it, the server is the new cluster, and records the new cluster id when
+    it starts.
 
     :raises StorageError: the disk failed. The old data is still there.
     """

@@ -39,9 +39,15 @@ _PIECES = (
     rf"\b(?P<weekday>today|yesterday|{_WEEKDAY})\b",
     rf"\b(?!{_MONTH}|last|next)(?P<abbreviation>[a-z]{{3,5}})\b",
 )
-"""Programs print the pieces of a time in any order. So each pattern in turn cuts its piece out of the text."""
+"""
+A pattern for each component of a date and time, such as the day or the zone.
+
+Programs print the components in any order, so each pattern in turn extracts and removes its component from the text.
+"""
 _ABBREVIATED = "Europe/London Europe/Paris Europe/Athens America/New_York America/Denver America/Los_Angeles Asia/Tokyo"
-"""Any host knows these zones by their abbreviations. Others have several meanings, such as CST and IST."""
+"""
+The time zones whose abbreviations are accepted on any host. Other abbreviations, such as CST and IST, are ambiguous.
+"""
 _COMPACT = re.compile(r"^(\d{4})(\d\d)(\d\d)t(\d\d)(\d\d)(\d\d)")
 
 
@@ -62,7 +68,7 @@ class RecoveryTarget:
 
 
 def show_local(time_ms: int) -> str:
-    """Return a time in this host's zone, such as `2030-01-01T13:00:00.000+01:00`. `parse_target` reads it back."""
+    """Format a time in this host's zone, such as `2030-01-01T13:00:00.000+01:00`. `parse_target` accepts the result."""
     return _show(time_ms, None)
 
 
@@ -75,7 +81,7 @@ def _show(time_ms: int, zone: tzinfo | None) -> str:
 
 
 def target_argument(text: str) -> RecoveryTarget:
-    """Parse the value of a flag such as `--before`, as a `type` for argparse. An age counts back from now."""
+    """An argparse type: parse the value of an option such as `--before`. An age counts back from now."""
     with checking_argument(repr(text)):
         return parse_target(text, time.time())
 
@@ -84,8 +90,8 @@ def parse_target(text: str, now_s: float) -> RecoveryTarget:
     """
     Parse a log index, an age such as "1h", or a time. A time without a date means its most recent occurrence.
 
-    :param now_s: the present time, in seconds since 1970.
-    :raises ValueError: the text is none of these, or has two meanings. Print the message after the text.
+    :param now_s: the current time, in seconds since 1970.
+    :raises ValueError: `text` is none of these, or is ambiguous. The message is phrased to be printed after `text`.
     """
     text = " ".join(text.split())
     if _INDEX.fullmatch(text):
@@ -113,7 +119,7 @@ def _seconds(text: str, now_s: float) -> float:
     for zone in _zones(found.get("place", ""), offset, name):
         try:
             when = _on_the_clock(found, datetime.fromtimestamp(now_s, zone))
-            # In some zones, the clocks change at midnight. The day has only one beginning all the same.
+            # In some zones, the clocks change at midnight. A date without an hour is still unambiguous.
             first, second = when.timestamp(), when.replace(fold="hour" in found).timestamp()
             meant = [datetime.fromtimestamp(each, UTC).astimezone(zone) for each in sorted({first, second})]
         except (ValueError, OverflowError) as error:
@@ -133,7 +139,7 @@ def _seconds(text: str, now_s: float) -> float:
 
 
 def _pieces_of(text: str) -> dict[str, str]:
-    """Return the pieces of a time, by the names of the groups in `_PIECES`."""
+    """Split a date and time into its components, keyed by the group names in `_PIECES`."""
     found: dict[str, str] = {}
     for pattern in _PIECES:
         if (piece := re.search(pattern, text, re.ASCII)) and found.keys().isdisjoint(piece.groupdict()):
@@ -165,13 +171,15 @@ def _zones(place: str, offset: timedelta | None, abbreviation: str) -> list[tzin
 
 
 def _on_the_clock(found: dict[str, str], now: datetime) -> datetime:
-    """Return the time in the zone of `now`. Without a year or a day, return its most recent occurrence."""
+    """
+    Build a datetime in the zone of `now` from the parsed components. Without a year or day, use the most recent match.
+    """
     hour, minute, second = (int(found.get(name, 0)) for name in ("hour", "minute", "second"))
     if "half" in found:
         if not 1 <= hour <= 12:
             raise ValueError("with am or pm, the hour must be in 1..12")
         hour = hour % 12 + 12 * (found["half"] == "p")
-    # Stamps are cut to whole ms, too.
+    # Truncate to whole milliseconds, like the timestamps in the log.
     microsecond, weekday = int(f"{found.get('fraction', '')}000"[:3]) * 1000, found.get("weekday")
     when = now.replace(hour=hour, minute=minute, second=second, microsecond=microsecond, fold=0)
     if "day" in found:

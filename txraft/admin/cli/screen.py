@@ -1,4 +1,4 @@
-"""What commands print: answers on stdout; progress, notes and errors on stderr."""
+"""The output of raftctl's subcommands: results go to stdout; progress, notes and errors go to stderr."""
 
 from __future__ import annotations
 
@@ -24,7 +24,7 @@ class ProgressBar:
     """
     A progress bar. Prints nothing if `stream` isn't a terminal.
 
-    :param total: the number of bytes in all.
+    :param total: the total amount of work, in bytes or in `unit`.
     :param unit: what is counted, if not bytes.
     """
 
@@ -40,7 +40,7 @@ class ProgressBar:
         self._drawn: float | None = None
 
     def add(self, size: int) -> None:
-        """Advance the bar by `size` bytes."""
+        """Advance the bar by `size` bytes, or other units."""
         self.done += size
         now = self._seconds()
         if self._stream.isatty() and (self._drawn is None or now - self._drawn >= BAR_EVERY_S):
@@ -66,7 +66,9 @@ class ProgressBar:
 
 
 class ProgressLine:
-    """The progress of a pending change: one line that is redrawn on a terminal, else a new line every few seconds."""
+    """
+    Shows the progress of a pending change: as one redrawn line on a terminal, or else as a new line every few seconds.
+    """
 
     def __init__(self, stream: TextIO, is_terminal: bool, seconds: Callable[[], float]) -> None:
         self._stream = stream
@@ -76,11 +78,11 @@ class ProgressLine:
         self._next = 0.0
 
     def show(self, progress: Answer) -> None:
-        """Show an answer of `/v1/progress`."""
+        """Show the progress reported by a `/v1/progress` response."""
         self.show_text(tables.progress(progress))
 
     def show_text(self, text: str) -> None:
-        """Show any other progress."""
+        """Show `text` as the current progress, unless it is empty or unchanged."""
         if not text or text == self._shown:
             return
         if self._is_terminal:
@@ -99,7 +101,9 @@ class ProgressLine:
 
 
 class Screen:
-    """The output of one command. With `is_json`, answers and errors are JSON on `out`; `err` stays text for people."""
+    """
+    The output of one subcommand. With `is_json`, results and errors are JSON on `out`; `err` is always plain text.
+    """
 
     if_interrupted = "Interrupted. If you asked for a change, it may still happen: see `raftctl members`."
 
@@ -120,12 +124,12 @@ class Screen:
         print(text, file=self._out, flush=True)
 
     def line(self, text: str) -> None:
-        """Print one line of the answer."""
+        """Print one line of the result to stdout."""
         self.progress.end()
         print(tables.printable(text), file=self._out, flush=True)
 
     def json_text(self, text: str) -> None:
-        """Print JSON of any length. What the output can't encode, or a terminal wouldn't show, becomes an escape."""
+        """Print JSON text of any length, escaping characters that are unprintable or that stdout can't encode."""
         from txraft.typed.json.json_values import printable
 
         self.progress.end()

@@ -1,4 +1,4 @@
-"""`raftctl sql` and `export`: look into the `Database` of a typed machine, repair it, or get it as a file."""
+"""`raftctl sql` and `export`: query or repair the `Database` of a typed class, or export it as an SQLite file."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from txraft.admin.client.asking import Answer
 from txraft.errors import DatabaseFailed, TxraftError
 
 MAX_CELL = 200
-"""A table shows so many characters of a value. `--json` shows all."""
+"""The maximum number of characters of a value in a table cell. `--json` shows the whole value."""
 
 
 def add_sql_arguments(parser: argparse.ArgumentParser) -> None:
@@ -107,7 +107,7 @@ def _tables(answer: Answer) -> list[str]:
 
 
 def _rows(columns: Sequence[str], rows: Sequence[Sequence[object]]) -> list[str]:
-    """Return a table with exact values. `tables.table` alone would round numbers, and group their digits."""
+    """Format rows as a table with exact values. `tables.table` by itself would round numbers and group their digits."""
     texts = [[*map(_cell, row)] for row in rows]
     for place, column in enumerate(columns):
         if all(isinstance(row[place], int | float | None) for row in rows):
@@ -148,7 +148,9 @@ def export(options: argparse.Namespace) -> int:
 
 @contextlib.contextmanager
 def without_a_server() -> Iterator[None]:
-    """Replace the advice in the error of a database's working copy, which is meant for a server."""
+    """
+    A context manager that rewrites a `DatabaseFailed` error for offline use, since its advice is meant for a server.
+    """
     try:
         yield
     except DatabaseFailed as error:

@@ -1,4 +1,4 @@
-"""`raftctl sql --write`: a statement, a script, or a statement for each row of an SQLite file."""
+"""`raftctl sql --write`: run a statement, a script, or one statement per row selected from an SQLite file."""
 
 from __future__ import annotations
 
@@ -25,15 +25,15 @@ from txraft.admin.problems import BadRequest
 from txraft.errors import TxraftError
 
 MAX_BYTES = 64 << 10
-"""The longest script, as JSON."""
+"""The maximum size of a script, measured as a JSON string."""
 BATCH_ROWS = 1000
 BATCH_BYTES = 48 << 10
-"""A longer row is a batch of its own."""
+"""The maximum size of a batch of rows. A single larger row is sent as its own batch."""
 DRY_RUN_S = 600
 """The default time limit of a dry run. It pauses no server, and its purpose is to measure a long script."""
 
 _ENVELOPE_BYTES = 100
-"""What an entry needs beside its statement and its rows, at most."""
+"""An upper bound for the size of a log entry, excluding its statement and its rows."""
 _MAY_HAVE_RUN = ("outcome_unknown", "failed", "internal_error")
 _MARKS = {
     codecs.BOM_UTF32_LE: "utf-32",
@@ -47,18 +47,18 @@ _OF_0_5 = (
     "only a @migration can change the schema",
     "each command is a transaction already",
 )
-"""What a server of release 0.5 says to a script."""
+"""The error texts with which a release 0.5 server rejects a script."""
 
 
 def write(options: argparse.Namespace) -> int:
-    """Return the exit status."""
+    """Run `raftctl sql --write`. Return the exit status."""
     text = options.statement if options.file is None else _read(options.file)
     if (size := len(json.dumps(text))) > MAX_BYTES:
         raise TxraftError(
             f"the script takes {size:,} bytes, and the limit is {MAX_BYTES:,}. To write many rows, put them into an "
             'SQLite file, and use --from FILE --select "SELECT ..."'
         )
-    # A server of release 0.5 refuses each further field.
+    # Send optional fields only when needed, because a release 0.5 server rejects them.
     fields: Answer = {"dry_run": True} if options.dry_run else {}
     if options.time_limit or options.dry_run:
         fields["time_limit_ms"] = max(1, round((options.time_limit or DRY_RUN_S) * 1000))
@@ -84,8 +84,8 @@ def _read(path: str) -> str:
         raise TxraftError(f"line {line} of {name} isn't UTF-8; save the script as UTF-8") from None
     if not text.strip():
         raise TxraftError(f"{name} is empty; it needs at least one statement")
-    # As in Python's source, a text of several lines means the same with each kind of line end. But in a file with
-    # plain line feeds, such as a dump, a carriage return is part of a value.
+    # Normalize line endings, as Python does for source, so that a multi-line string means the same with each kind. But
+    # in a file that has plain line feeds, such as a dump, a carriage return is part of a value.
     if text.count("\n") == text.count("\r\n"):
         text = text.replace("\r\n" if "\n" in text else "\r", "\n")
     return text.removesuffix("\x1a")
@@ -110,7 +110,8 @@ async def _run_script(client: AdminClient, screen: Screen, text: str, fields: An
         line = f"Would change {what}, in about {answer['trial_ms']:,} ms. Nothing was changed."
     else:
         line = f"Changed {what}{_entries(answer.get('index'), answer.get('index'))}."
-    # The number of rows leaves out those of a dropped table, and a replaced table loses its indexes without a word.
+    # List the removed objects, because the row count excludes a dropped table's rows, and a replaced table silently
+    # loses its indexes.
     verb = "Would drop or rename" if is_dry else "Dropped or renamed"
     removed = (f"{verb} the {name}." for name in answer.get("removed", ()))
     pause = _pause(answer["trial_ms"], "The script") if is_dry else ()
@@ -119,20 +120,31 @@ async def _run_script(client: AdminClient, screen: Screen, text: str, fields: An
 
 
 def _pause(trial_ms: int, what: str) -> Iterator[str]:
-    """Yield the `--time-limit` to use, unless the default of 1 s is enough. The next trial may take twice as long."""
+    """
+    Yield advice on which `--time-limit` to use, unless the default of 1 s is enough.
+
+    The advice allows for the next trial run taking twice as long as `trial_ms`.
+    """
     if (limit_s := math.ceil(2 * trial_ms / 1000)) > 1:
         yield f"{what} would pause all servers for about {trial_ms / 1000:.1f} s. Run it with --time-limit {limit_s}."
 
 
 def _all_changed(answer: Answer) -> int:
-    """Return the number of rows. Only an answer with `tables` has those of triggers, foreign keys and REPLACE."""
+    """
+    Return the number of changed rows. Those changed by triggers, foreign keys and REPLACE count only if `answer` has
+    `tables`.
+    """
     return int(sum(sum(counts.values()) for counts in answer.get("tables", {}).values()) or answer["changed"])
 
 
 def _by_table(answer: Answer, is_dry: bool) -> Iterator[str]:
-    """Yield what makes up the number of rows. After a real run, do so only if the statements alone don't explain it."""
+    """
+    Yield the number of changed rows per table, or a note that indirect changes weren't counted.
+
+    After a real run, the breakdown is shown only if more rows changed than the statements changed directly.
+    """
     if "tables" not in answer:
-        # Without an index, a member has release 0.5.
+        # A real run without an index means that a member runs release 0.5.
         if is_dry or answer.get("index"):
             yield "Any rows that triggers, foreign keys or REPLACE change aren't counted."
     elif is_dry or _all_changed(answer) != answer["changed"]:
@@ -141,7 +153,7 @@ def _by_table(answer: Answer, is_dry: bool) -> Iterator[str]:
 
 
 def _skipped(answer: Answer, is_dry: bool) -> Iterator[str]:
-    """Yield a line for each group of statements that skip the cascades to the same tables."""
+    """Yield a warning for each group of statements that skip the foreign key cascades to the same tables."""
     if answer.get("changes_schema") and "skipped_cascades" not in answer:
         yield "The server hasn't checked whether the script skips a cascade while foreign keys are off."
     groups = defaultdict[str, list[Answer]](list)
@@ -183,10 +195,10 @@ def _select(path: str, select: str) -> Iterator[Any]:
 
 class _Batches:
     """
-    The selected rows in a temporary file, so that a bad source fails before any write.
+    The selected rows, split into batches and spooled to a temporary file, so that a bad source fails before any write.
 
-    :ivar file: has a line for each batch: the number of its rows, and the rows as a request has them.
-    :ivar longest: the bytes and the number of the longest row.
+    :ivar file: has one line per batch: the row count, and the rows encoded as for a request.
+    :ivar longest: the size in bytes and the row number of the largest row.
     """
 
     def __init__(self, rows: Iterable[Any]) -> None:
@@ -213,7 +225,10 @@ class _Batches:
 
 
 async def _require_fit(client: AdminClient, text: str, size: int, number: int) -> None:
-    """Refuse a row that no entry can hold. A server of release 0.5 names no limit."""
+    """
+    Raise `BadRequest` if row `number`, of `size` bytes, can't fit in a log entry. A release 0.5 server reports no
+    limit.
+    """
     limit = (await client.tables()).get("max_command_bytes", math.inf) if size > BATCH_BYTES else math.inf
     if (needed := size + len(text.encode()) + _ENVELOPE_BYTES) > limit:
         raise BadRequest(
@@ -259,7 +274,11 @@ async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: A
 
 
 def _way_on(done: int, unsure: int, total: int, entries: str) -> Iterator[str]:
-    """Yield what to tell after a batch has failed. `unsure` is the number of its rows if it may have run, or 0."""
+    """
+    Yield messages that explain, after a batch has failed, which rows were written and how to resume.
+
+    `unsure` is the number of rows in the failed batch if that batch may have been applied, or else 0.
+    """
     if done:
         yield f"The first {done:,} of {_rows(total)} are written{entries}, and stay."
     if unsure:

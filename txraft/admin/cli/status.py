@@ -20,7 +20,7 @@ from txraft.errors import TxraftError
 
 EXIT_STATUSES = {"healthy": 0, "degraded": 1, "unavailable": 2}
 UNKNOWN = 3
-"""The exit statuses of `raftctl health` are those of monitoring plugins, as for Nagios and Icinga."""
+"""The exit status for an unknown verdict. `raftctl health` follows the convention of Nagios and Icinga plugins."""
 
 
 def add_health_arguments(parser: argparse.ArgumentParser) -> None:
@@ -59,7 +59,9 @@ def add_why_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 class _MonitorScreen(Screen):
-    """Prints errors on stdout, too, because a monitor shows only that. The first line begins with "Unknown"."""
+    """
+    A `Screen` that prints errors to stdout, prefixed with "Unknown:", because monitoring systems show only stdout.
+    """
 
     _prefix = "Unknown: "
 
@@ -71,7 +73,7 @@ class _MonitorScreen(Screen):
         self.say(str(error))
         if has_timed_out(error):
             self.say("The server took the connection, so it may be busy with a long command. Its log then names it.")
-        # That advice is about a change.
+        # Omit the standard advice for `NoAnswer`, which is about changes to the cluster.
         elif not isinstance(error, NoAnswer):
             self.say(problem_in(error).kind.advice)
 
@@ -91,7 +93,7 @@ def health(options: argparse.Namespace) -> int:
         screen.answer(answer, tables.verdict(answer["verdict"]))
         return 0
 
-    # For a monitor, the status 1 would mean that the cluster is degraded.
+    # Suppress this, because to a monitoring system, status 1 would mean that the cluster is degraded.
     with contextlib.suppress(OutputFailed):
         connection.run(options, ask, None if options.json else _MonitorScreen(sys.stdout, sys.stderr))
     return EXIT_STATUSES.get(states[0], UNKNOWN) if states else UNKNOWN

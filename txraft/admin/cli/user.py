@@ -93,9 +93,9 @@ async def change(client: AdminClient, screen: Screen, action: str, body: Answer)
 
 def _body(options: argparse.Namespace) -> Answer:
     """
-    Return the request for the admin port. It has only a hash of the password.
+    Build the request body for the admin port. It contains the password's hash, never the password.
 
-    :raises ValueError: the new password can't be used, or there is nothing to change.
+    :raises ValueError: the new password or key prefix is invalid, or there is nothing to change.
     """
     if options.action == "remove":
         return {"name": options.name, "last": options.last}

@@ -1,13 +1,16 @@
 """
-The process between `raftctl lock` and its command. It ends the command in time, also if raftctl is killed or stopped.
+The process between `raftctl lock` and its command. It terminates the command before the lease expires, even if raftctl
+is killed or stopped.
 
-raftctl sends a line after each renewal of the lock: `until TERM_AT KILL_AT`, with times of `now`. It also sends
-`signal NUMBER`. The watchdog answers once, when the command and all its descendants have ended. See `Outcome`.
+After each lock renewal, raftctl sends the line `until TERM_AT KILL_AT`, with times on the clock of `now`. To forward a
+signal, it sends `signal NUMBER`. The watchdog replies once, when the command and all its descendants have exited. See
+`Outcome`.
 
-The command stays in the process group of raftctl, so a terminal treats it like any other command. The watchdog leaves
-that group, so that a signal to the group can't stop it. `_Relay` sees to it that the command gets each signal once.
+The command stays in raftctl's process group, so a terminal treats it like any other command. The watchdog leaves that
+group, so that a signal to the group can't stop it. `_Relay` ensures that the command receives each signal exactly once.
 
-This file runs as a script, and imports nothing of txraft: it starts quickly, and isn't named raftctl for `killall`.
+This file runs as a script and imports nothing from txraft, so that it starts quickly and `killall raftctl` doesn't
+match it.
 """
 
 from __future__ import annotations
@@ -32,28 +35,30 @@ import psutil
 POLL_S = 0.05
 
 LINGER_S = 1.0
-"""How long descendants may outlive the command. A `tee` in the background is still writing its last lines."""
+"""How long descendants may outlive the command, so that a background `tee`, for example, can write its last lines."""
 
 ENDING = (signal.SIGHUP, signal.SIGINT, signal.SIGQUIT, signal.SIGTERM, signal.SIGUSR1, signal.SIGUSR2, signal.SIGALRM)
 PASSED_ON = (*ENDING, signal.SIGTSTP, signal.SIGCONT, signal.SIGWINCH)
 
 SETTLE_S = 0.05
-"""How long a sender may take that signals several processes one by one, as systemd does."""
+"""How long to wait for a signal to reach all its recipients, if the sender signals them one by one, as systemd does."""
 
 SAME_S = 0.5
-"""Within this time, two processes that get a signal of the same number have got the same one."""
+"""If two processes receive the same signal number within this interval, it counts as a single signal sent to both."""
 
 LOOK_S = 0.2
-"""How often to look whether a process waits for the terminal. That reads the whole table of processes."""
+"""
+The interval between checks for a process that is waiting for the terminal. Each check reads the whole process table.
+"""
 
 WITNESS_S = 1.0
-"""How long the witness may take to answer. After that, a signal is passed on: twice is better than never."""
+"""The timeout for the witness process's reply. After it, a signal is forwarded anyway: twice is better than never."""
 
 _WITNESS = 'for n; do trap "echo $n; got=1" $n; done; while got=; read line && echo 0 || [ "$got" ]; do :; done'
 """
-Prints the number of each signal that it gets, and 0 for each line that it reads.
+The witness process's program: it prints the number of each signal that it receives, and 0 for each line that it reads.
 
-It is a shell script, so that `pkill python` and `pkill -f txraft` don't find it.
+It is a shell script, so that `pkill python` and `pkill -f txraft` don't match it.
 """
 
 _PR_SET_PDEATHSIG = 1
@@ -63,12 +68,12 @@ _PR_SET_CHILD_SUBREAPER = 36
 
 class Outcome(NamedTuple):
     """
-    How a command has ended.
+    How the supervised command ended.
 
-    :ivar status: its exit status, or minus the signal that has ended it. None if the watchdog has ended it, or
-        hasn't started it.
-    :ivar left_behind: how many of its descendants outlived it, and were ended.
-    :ivar errno: why it couldn't be started, or 0.
+    :ivar status: the exit status, or -N if signal N killed the command. None if the watchdog terminated it or didn't
+        start it.
+    :ivar left_behind: the number of descendants that outlived the command and were terminated.
+    :ivar errno: the error with which starting the command failed, or 0.
     """
 
     status: int | None
@@ -77,17 +82,20 @@ class Outcome(NamedTuple):
 
 
 def now() -> float:
-    """Return seconds on a clock that all processes share, that nobody can set, and that runs during a suspend."""
+    """Return the time in seconds on a system-wide monotonic clock that keeps running while the host is suspended."""
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def raise_signal(number: int) -> None:
-    """Let a signal do to this process what it does by default, but without a core dump. Return if that is possible."""
+    """
+    Raise a signal in this process with its default action, but without a core dump. Returns only if the process
+    survives.
+    """
     if number != signal.SIGTSTP:
         # The command's core dump is the interesting one, and ours could replace it.
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         _prctl(_PR_SET_DUMPABLE, 0)
-    # SIGKILL has no other action.
+    # The action of SIGKILL can't be set.
     with contextlib.suppress(OSError):
         signal.signal(number, signal.SIG_DFL)
     mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])
@@ -97,9 +105,11 @@ def raise_signal(number: int) -> None:
 
 class Watchdog:
     """
-    The side of raftctl: starts a command under a watchdog. The caller must block `PASSED_ON`.
+    raftctl's handle on the watchdog process. Creating it starts the watchdog, which starts the command.
 
-    :param blocked: the signals that are blocked when the command begins.
+    The caller must block the signals in `PASSED_ON`.
+
+    :param blocked: the signal mask with which the command starts.
     """
 
     def __init__(
@@ -116,16 +126,16 @@ class Watchdog:
             other.set_inheritable(True)
             settings = json.dumps([other.fileno(), [*blocked], term_at, kill_at])
             arguments = [sys.executable, "-P", __file__, settings, *command]
-            # The command gets all files that raftctl has got, as in `3> file`.
+            # The command inherits all of raftctl's file descriptors, such as one from `3> file`.
             self._process = subprocess.Popen(arguments, env=_environment() | variables, close_fds=False)
         self._socket.setblocking(False)
 
     def allow(self, term_at: float, kill_at: float) -> None:
-        """Let the command run until SIGTERM at `term_at`, and SIGKILL at `kill_at`."""
+        """Set new deadlines: the command receives SIGTERM at `term_at`, and SIGKILL at `kill_at`."""
         self._send(f"until {term_at} {kill_at}")
 
     def pass_on(self, number: int) -> None:
-        """Send a signal that raftctl has got to the command, unless that has got it, too."""
+        """Forward a signal that raftctl has received to the command, unless the command has received it directly."""
         self._send(f"signal {number}")
 
     def _send(self, line: str) -> None:
@@ -139,13 +149,18 @@ class Watchdog:
         try:
             return Outcome(*json.loads(self._socket.recv(1024)))
         except (OSError, ValueError):
-            # Somebody has killed the watchdog. Its descendants are now ours.
+            # The watchdog was killed, so its descendants have been reparented to this process.
             _end_descendants(now())
             return Outcome(128 + signal.SIGKILL)
 
 
 class _Witness:
-    """A process in raftctl's group. A signal doesn't say whether it went to a whole group, but the witness shows it."""
+    """
+    A helper process in raftctl's process group that reports the signals it receives.
+
+    A process can't tell whether a signal was sent to it alone or to its whole group. If the witness received the signal
+    too, it went to the group.
+    """
 
     def __init__(self) -> None:
         self._socket, other = socket.socketpair()
@@ -161,14 +176,17 @@ class _Witness:
         self._socket.setblocking(False)
 
     def catch_up(self, limit_s: float) -> None:
-        """Wait until the witness is ready, and discard the signals that it has got so far."""
+        """Wait up to `limit_s` for the witness to be ready, and discard the signals that it has received so far."""
         self.ask()
         while self._answers_due and select.select([self._socket], [], [], max(0, limit_s))[0]:
             self._read()
         self._numbers.clear()
 
     def ask(self) -> None:
-        """Make the witness report all signals that it has got until now."""
+        """
+        Send the witness a ping, without blocking. Once it has replied, it has reported all signals received before the
+        ping.
+        """
         with contextlib.suppress(OSError):
             self._socket.send(b"\n")
             self._answers_due, self._asked_at = self._answers_due + 1, now()
@@ -204,15 +222,16 @@ class _Witness:
 
 class _Relay:
     """
-    Gives the command each signal once, and the terminal, as if it had raftctl's place. No method blocks.
+    Delivers each signal to the command exactly once, and gives it the terminal, as if it were running in raftctl's
+    place.
 
-    | a signal goes to | the command is in raftctl's group | it has made its own group, as `timeout` does |
+    | a signal is sent to | the command is in raftctl's group | it has created its own group, as `timeout` does |
     |---|---|---|
-    | raftctl | sent to the command | sent to the command |
-    | raftctl's group | nothing to do | sent to the command's group |
-    | each process, also the watchdog | nothing to do | nothing to do |
+    | raftctl | forward to the command | forward to the command |
+    | raftctl's group | nothing to do | forward to the command's group |
+    | every process, including the watchdog | nothing to do | nothing to do |
 
-    Making it moves the watchdog out of raftctl's group.
+    No method blocks. The constructor moves the watchdog out of raftctl's process group.
     """
 
     def __init__(self, pid: int, witness: _Witness) -> None:
@@ -220,14 +239,15 @@ class _Relay:
         self._witness = witness
         self._raftctl, self._home = os.getppid(), os.getpgrp()
         self._terminal = _terminal_of_job()
-        # The system stops a group of the command's only if a parent in the same session could continue it.
+        # With a terminal, stay in its session: the kernel stops the command's own group only if a parent in the same
+        # session could continue it.
         os.setsid() if self._terminal is None else os.setpgid(0, 0)
         signal.pthread_sigmask(signal.SIG_BLOCK, [signal.SIGTTOU])
         _take_own_signals()
-        # When the witness and the watchdog last got each signal.
+        # The time at which the witness and the watchdog, respectively, last received each signal.
         self._at_group: dict[int, float] = {}
         self._at_watchdog: dict[int, float] = {}
-        # What raftctl and the witness have got, and when: the signal, whether the witness has reported it, the time.
+        # The signals waiting to be delivered, as (signal, whether the witness rather than raftctl reported it, time).
         self._news: list[tuple[int, bool, float]] = []
         self._asked_at = -inf
         self._is_stopped = False
@@ -238,7 +258,7 @@ class _Relay:
         self._news.append((number, False, now()))
 
     def step(self) -> None:
-        """Send the signals whose receivers are known by now. Call this often."""
+        """Forward the pending signals for which it is now known who else received them. Call this frequently."""
         for number in self._witness.signals():
             self._at_group[number] = now()
             self._news.append((number, True, now()))
@@ -259,7 +279,7 @@ class _Relay:
 
     def _deliver(self, number: int, is_for_group: bool, time: float) -> None:
         if (self._is_stopped or time < self._continued_at + SAME_S) and number != signal.SIGCONT and not is_for_group:
-            # raftctl was stopped, so it reports late.
+            # raftctl was stopped, so its report is delayed.
             time = min(time, self._stopped_at)
         # The command may have ended, or may run under `sudo`.
         with contextlib.suppress(OSError):
@@ -271,14 +291,14 @@ class _Relay:
 
     def command_stopped(self, number: int) -> None:
         if number in (signal.SIGTTIN, signal.SIGTTOU) and self._may_lend():
-            # `waitpid` reports only the last change, so it may have skipped that `fg` has continued the command.
+            # `waitpid` reports only the latest state change, so we may have missed that `fg` continued the command.
             self.set_stopped(False)
             self._lend_terminal()
         else:
             self.set_stopped(True)
 
     def set_stopped(self, is_stopped: bool) -> None:
-        """Stop and continue raftctl with the command, since the shell sees only raftctl."""
+        """Stop or continue raftctl along with the command, since the shell's job control sees only raftctl."""
         if self._terminal is None or not (is_stopped or self._is_stopped) or os.getppid() != self._raftctl:
             return
         self._is_stopped = is_stopped
@@ -288,13 +308,16 @@ class _Relay:
             self._continued_at = now()
         with contextlib.suppress(OSError):
             if is_stopped and self._lent_to == os.tcgetpgrp(self._terminal):
-                # The rest of a pipeline has missed Ctrl-Z.
+                # Ctrl-Z went only to the command's group, so stop the rest of the pipeline, too.
                 self._at_watchdog[signal.SIGTSTP] = now()
                 os.killpg(self._home, signal.SIGTSTP)
         os.kill(self._raftctl, signal.SIGSTOP if is_stopped else signal.SIGCONT)
 
     def _may_lend(self) -> bool:
-        """Return whether raftctl leads the job in the foreground, and the command has left that."""
+        """
+        Return whether raftctl leads the terminal's foreground process group, and the command has moved to a different
+        group.
+        """
         if self._terminal is None or self._home != self._raftctl:
             return False
         try:
@@ -304,10 +327,11 @@ class _Relay:
 
     def _lend_terminal(self) -> None:
         """
-        Let the command's own group use the terminal, when the system has stopped it for trying.
+        Make the command's own process group the foreground group, after the kernel has stopped it for using the
+        terminal.
 
-        Alone, the command would lead the job's group, so it would have stayed in the foreground. Lending the terminal
-        earlier would take it from a pager at the end of a pipeline.
+        Without raftctl, the command would be the job's group leader, and so would have stayed in the foreground.
+        Handing over the terminal any earlier would take it away from a pager at the end of a pipeline.
         """
         assert self._terminal is not None
         with contextlib.suppress(OSError):
@@ -316,7 +340,7 @@ class _Relay:
             os.killpg(self._lent_to, signal.SIGCONT)
 
     def end(self) -> None:
-        """Take the terminal back, and let raftctl go on."""
+        """Return the terminal to raftctl's process group, and continue raftctl if it was stopped."""
         with contextlib.suppress(OSError):
             if self._terminal is not None and self._lent_to == os.tcgetpgrp(self._terminal):
                 os.tcsetpgrp(self._terminal, self._home)
@@ -324,7 +348,11 @@ class _Relay:
 
 
 def _terminal_of_job() -> int | None:
-    """Return the terminal if a shell with job control may have started raftctl. Only that could continue it."""
+    """
+    Open the controlling terminal if a job-control shell may have started raftctl; otherwise return None.
+
+    Only such a shell could continue raftctl after it has been stopped.
+    """
     try:
         return None if os.getpgrp() == os.getsid(0) else os.open("/dev/tty", os.O_RDWR | os.O_NONBLOCK)
     except OSError:
@@ -332,7 +360,12 @@ def _terminal_of_job() -> int | None:
 
 
 def _has_stopped_child(pid: int) -> bool:
-    """`timeout` goes on when its child is stopped for using the terminal. After Ctrl-Z, both are stopped."""
+    """
+    Return whether process `pid` is running while one of its descendants is stopped.
+
+    This happens with `timeout`, which keeps running when its child is stopped for using the terminal. After Ctrl-Z, in
+    contrast, both are stopped.
+    """
     try:
         command = psutil.Process(pid)
         states = [each.status() for each in command.children(recursive=True)]
@@ -346,7 +379,7 @@ def _take_own_signals() -> list[int]:
 
 
 class _Watch:
-    """The side of the watchdog."""
+    """The main loop of the watchdog process: runs the command, and enforces the deadlines that raftctl sends."""
 
     def __init__(self, raftctl: socket.socket, term_at: float, kill_at: float) -> None:
         self._raftctl = raftctl
@@ -359,14 +392,15 @@ class _Watch:
         self._relay: _Relay
 
     def run(self, command: Sequence[str], blocked: Collection[int]) -> Outcome:
-        """Run the command until it ends, or its time is over. Then end all descendants."""
+        """Run the command until it exits or its deadline passes, and then terminate all remaining descendants."""
         if now() >= self._term_at:
             return Outcome(None)
         _adopt_orphans()
         witness = _Witness()
 
         def prepare() -> None:
-            # Only from now on, a signal to the group reaches the command by itself.
+            # Discard the signals witnessed so far: only from now on does a signal to the group reach the command
+            # directly.
             witness.catch_up(min(WITNESS_S, self._term_at - now()))
             _prepare_command(blocked)
 
@@ -384,7 +418,7 @@ class _Watch:
         while _has_children() and now() < min(linger_until, self._term_at):
             self._listen()
         count = _end_descendants(min(now() + self._grace_s, self._kill_at))
-        # Otherwise `Popen` would warn that nobody has waited.
+        # Otherwise `Popen` would warn that the process was never waited for.
         process.wait()
         self._relay.end()
         return Outcome(status, 0 if status is None else count)
@@ -400,7 +434,7 @@ class _Watch:
             self._status = os.waitstatus_to_exitcode(status)
 
     def _listen(self) -> None:
-        """Wait a moment for lines from raftctl, and obey them."""
+        """Wait briefly for messages from raftctl, and handle them: new deadlines, or signals to forward."""
         if not select.select([self._raftctl], [], [], POLL_S / 5 if self._relay.is_busy else POLL_S)[0]:
             return
         data = self._raftctl.recv(1 << 16)
@@ -416,34 +450,43 @@ class _Watch:
 
 
 def _environment() -> dict[str, str]:
-    """Return the environment without the LC_CTYPE that Python sets in the C locale, as under cron (PEP 538)."""
+    """
+    Return the original environment, without the LC_CTYPE that Python adds in the C locale, e.g. under cron (PEP 538).
+    """
     try:
         given = psutil.Process().environ()
     except psutil.AccessDenied:
         return {**os.environ}
-    # psutil changes line ends in values.
+    # Take the other values from `os.environ`, because psutil changes line endings in them.
     return {name: given[name] if name == "LC_CTYPE" else value for name, value in os.environ.items() if name in given}
 
 
 def _end_descendants(kill_at: float) -> int:
-    """Send SIGTERM to all descendants, and SIGKILL from `kill_at` on. Return their number when all have ended."""
+    """
+    Send SIGTERM to all descendants, and SIGKILL from `kill_at` onwards. Wait until all have exited, and return their
+    count.
+    """
     left = _descendants()
     count = sum(map(_is_alive, left))
     # A stopped process handles SIGTERM only when it continues.
     _signal(left, signal.SIGTERM, signal.SIGCONT)
-    # A list of processes may miss one that is just forking. The kernel's word on our children doesn't.
+    # A process listing can miss a process that is just being forked, but `waitpid` can't miss our children.
     while _has_children() or any(map(_is_alive, left)):
         if now() >= kill_at:
             _signal(left, signal.SIGKILL)
         time.sleep(POLL_S / 5)
-        # Outside of Linux, an orphan is no longer a descendant. Parents stay first: a shell that outlived its child
-        # would begin its next command.
+        # Keep the known processes, because outside Linux an orphan is no longer our descendant. Keep parents before
+        # children, because a shell that outlived its child would start its next command.
         left = [*dict.fromkeys([*filter(_is_alive, left), *_descendants()])]
     return count
 
 
 def _has_children(on_change: Callable[[int, int], None] = lambda pid, status: None) -> bool:
-    """Collect the children that have ended, and return whether others are left. `on_change` also learns of stops."""
+    """
+    Reap the children that have exited, and return whether any remain.
+
+    `on_change` is called with the pid and wait status of each child that has exited, stopped or continued.
+    """
     try:
         while (changed := os.waitpid(-1, os.WNOHANG | os.WUNTRACED | os.WCONTINUED))[0]:
             on_change(*changed)
@@ -472,12 +515,12 @@ def _signal(processes: Sequence[psutil.Process], *numbers: int) -> None:
 
 
 def _adopt_orphans() -> None:
-    """Become the parent of each descendant whose parent ends. Otherwise a daemon would escape."""
+    """Become the subreaper for orphaned descendants (Linux only), so that a daemonizing process can't escape."""
     _prctl(_PR_SET_CHILD_SUBREAPER, 1)
 
 
 def _prepare_witness() -> None:
-    # A shell can't trap what was ignored at its start.
+    # A shell can't trap a signal that was ignored when it started.
     for number in PASSED_ON:
         signal.signal(number, signal.SIG_DFL)
     _take_own_signals()

@@ -1,8 +1,9 @@
 """
-The client's side of the admin port, for `raftctl` and for programs.
+The client side of the admin port, for `raftctl` and for programs.
 
-Start at `admin_client`, which has a method for each route. `admin_ports` chooses the server by the rules in `failover`,
-`roll_call` passes over those that are silent, `recipients` makes sure of the receiver, and `asking` sends a request.
+Start reading at `admin_client`, which has a method for each route. `admin_ports` chooses the server using the retry
+policies in `failover`, `roll_call` skips unresponsive servers, `recipients` ensures that a request reaches the intended
+server, and `asking` sends a single request.
 """
 
 from typing import TYPE_CHECKING

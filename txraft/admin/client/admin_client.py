@@ -1,8 +1,8 @@
 """
 The HTTP client for the admin ports of a cluster.
 
-`AdminClient` has a method for each route. It says what to send, and whether the leader or any member must get it.
-`admin_ports` then chooses the server, and repeats the request where that is safe.
+`AdminClient` has a method for each route, which determines what to send, and whether the request must go to the leader
+or may go to any member. `admin_ports` then chooses the server, and retries the request where that is safe.
 """
 
 from __future__ import annotations
@@ -35,20 +35,20 @@ from txraft.errors import NotLeader, TxraftError
 from txraft.net.addresses import format_address, parse_address
 
 RETURN_S = 15.0
-"""Seconds for which a rebuild waits for a server that is down. It may just be restarting."""
+"""How long a rebuild waits for a server that is down, since it may only be restarting."""
 
 
-# Release 0.3 had these modules in one.
+# In release 0.3, these modules were a single module.
 also_has_names_of(__name__, "txraft.admin.client.asking", "txraft.admin.client.admin_ports")
 
 
 class AdminClient:
     """
-    A client for one cluster.
+    A client for the admin API of one cluster.
 
-    `status` and `why` ask the first server that answers. Changes go to the leader, which any server names. If its
-    admin port is out of reach, they go through that server. All Deferreds fail with `ErrorResponse`, `Unreachable`,
-    `NoAnswer` or `BadAnswer`.
+    `status` and `why` use the first server that responds. Changes go to the leader, to which any server can redirect
+    the client. If the leader's admin port is unreachable, the redirecting server relays the change. On errors, the
+    Deferreds fail with `ErrorResponse`, `Unreachable`, `NoAnswer` or `BadAnswer`.
     """
 
     def __init__(
@@ -62,16 +62,16 @@ class AdminClient:
         """
         :param servers: `host:port` of one or more admin ports.
         :param timeout_s: give up on a server after this many seconds of silence. A change may take longer, as long as
-            the leader answers requests for its progress.
-        :param show_progress: called with each answer of `/v1/progress` while a change is pending.
-        :param note: called with a sentence when the client goes on with another server.
+            the leader keeps answering progress requests.
+        :param show_progress: called with each `/v1/progress` response while a change is pending.
+        :param note: called with a message for the user, for example when the client switches to a different server.
         """
         self._ports = AdminPorts(asker, servers, timeout_s, show_progress, note)
         self._asker = asker
         self._timeout_s = timeout_s
         self._note = note
         self._cluster: Answer = {}
-        """The `cluster_id` in the answers about locks. Empty before the first one."""
+        """A dict with the `cluster_id` of the latest lock response. Empty before the first response."""
 
     @property
     def last_asked(self) -> str:
@@ -87,7 +87,7 @@ class AdminClient:
         """The name of `last_asked` in release 0.1."""
         return self.last_asked
 
-    # -- look
+    # -- inspect the cluster
 
     def status(self) -> Deferred[Answer]:
         """Fires with the status of the first server that answers."""
@@ -95,9 +95,10 @@ class AdminClient:
 
     def health(self) -> Deferred[Answer]:
         """
-        Fires with the verdict of the first server that answers. See `Operations.cluster_health`.
+        Fires with the health verdict of the first server that responds. See `Operations.cluster_health`.
 
-        "Unavailable" counts only if no other server says otherwise, because a server that is cut off says so, too.
+        The verdict "unavailable" is returned only if no other server reports a different one, because a server that is
+        merely cut off reports it, too.
         """
         return Deferred.fromCoroutine(self._health())
 
@@ -114,11 +115,11 @@ class AdminClient:
             return first.health
 
     def why(self) -> Deferred[Answer]:
-        """Fires with what blocks the first server that answers."""
+        """Fires with what the first responding server is currently waiting for, such as a leader or a slow disk."""
         return Deferred.fromCoroutine(self._ports.anywhere("/v1/why"))
 
     def members(self) -> Deferred[Answer]:
-        """Fires with the members as the leader knows them. If the leader doesn't answer, any server's answer counts."""
+        """Fires with the leader's view of the members, or with another server's view if the leader doesn't respond."""
         return Deferred.fromCoroutine(self._members())
 
     def plan(
@@ -135,7 +136,10 @@ class AdminClient:
         return Deferred.fromCoroutine(self._ports.at_leader("/v1/members/plan", body))
 
     def search_log(self, request: Answer, pause_s: float = 0) -> Deferred[Answer]:
-        """After a pause, ask for a page of `/v1/log/search`. It comes from the member that lacks the fewest entries."""
+        """
+        Wait for `pause_s`, and then fetch a page of `/v1/log/search` from the member that is missing the fewest
+        entries.
+        """
         return Deferred.fromCoroutine(self._search_log(request, pause_s))
 
     async def _search_log(self, request: Answer, pause_s: float) -> Answer:
@@ -164,13 +168,13 @@ class AdminClient:
                 continue
             with contextlib.suppress(TxraftError):
                 page = await send(server, last=stop - 1)
-                # A member that is far behind hasn't come to the gap.
+                # A member that is far behind reports no gap only because it hasn't reached that point yet.
                 if page["lacks_before"] < stop <= page["commit_index"] + 1:
                     best, chosen = await send(server), server.address
         self.last_asked = chosen
         return best
 
-    # -- change
+    # -- change the members or the leader
 
     def add(self, servers: Iterable[str], learner: bool = False) -> Deferred[Answer]:
         """Add servers as voters, or as learners. Fires with the members once the change is committed."""
@@ -182,15 +186,15 @@ class AdminClient:
         return Deferred.fromCoroutine(self._ports.at_leader("/v1/members/remove", {"servers": [*servers]}))
 
     def replace(self, servers: Mapping[str, str]) -> Deferred[Answer]:
-        """Replace servers in a single change. `servers` has the new server by the id of the old one."""
+        """Replace servers in a single change. `servers` maps each old server's id to the new server."""
         return Deferred.fromCoroutine(self._ports.at_leader("/v1/members/replace", {"servers": dict(servers)}))
 
     def move(self, servers: Mapping[str, str]) -> Deferred[Answer]:
-        """Tell the cluster new addresses of members. `servers` has the new address by server id."""
+        """Tell the cluster that members have new addresses. `servers` maps each server id to its new address."""
         return Deferred.fromCoroutine(self._ports.at_leader("/v1/members/move", {"servers": dict(servers)}))
 
     def cancel(self) -> Deferred[Answer]:
-        """Give up the change whose new servers are still catching up. Fires with the members."""
+        """Cancel the membership change whose new servers are still catching up. Fires with the members."""
         return Deferred.fromCoroutine(self._cancel())
 
     async def _cancel(self) -> Answer:
@@ -204,8 +208,10 @@ class AdminClient:
         )
 
     def bootstrap(self) -> Deferred[Answer]:
-        """Let the first server begin a new cluster without the missing ones. Fires with the members."""
-        # No other server is tried: two of them that don't reach each other would begin two clusters.
+        """
+        Make the first of `servers` start a new cluster without waiting for the missing servers. Fires with the members.
+        """
+        # Don't try another server: two servers that can't reach each other would start two clusters.
         return Deferred.fromCoroutine(self._ports.held_open(self._ports.given[0], "/v1/bootstrap", {}))
 
     def transfer(self, server_id: str) -> Deferred[Answer]:
@@ -219,11 +225,13 @@ class AdminClient:
         return Deferred.fromCoroutine(self._ports.at_leader("/v1/check", {}))
 
     def migrate(self) -> Deferred[Answer]:
-        """Let a failed migration be tried again. See `Operations.migrate` for the answer."""
+        """Retry a failed migration. See `Operations.migrate` for the answer."""
         return Deferred.fromCoroutine(self._ports.at_leader("/v1/migrate", {}))
 
     def rebuild(self, server_id: str, keep: bool = False, force: bool = False) -> Deferred[None]:
-        """Rebuild servers, see `Replicas.rebuild`. Fires when all are rebuilt, except those that stay down."""
+        """
+        Rebuild replicas; see `Replicas.rebuild`. Fires when all of them are rebuilt, except for servers that stay down.
+        """
         return Deferred.fromCoroutine(self._rebuild({"server": server_id, "keep": keep, "force": force}))
 
     async def _rebuild(self, body: Answer) -> None:
@@ -255,7 +263,11 @@ class AdminClient:
         return Deferred.fromCoroutine(self._ports.anywhere("/v1/users"))
 
     def change_user(self, what: str, body: Answer) -> Deferred[Answer]:
-        """Fires like `users` after a change. `what` is "add", "change" or "remove". See `Operations` for `body`."""
+        """
+        Add, change or remove a user, and fire with the resulting users.
+
+        `what` is "add", "change" or "remove". See `Operations` for `body`.
+        """
         return Deferred.fromCoroutine(self._change_user(f"/v1/users/{what}", body))
 
     async def _change_user(self, path: str, body: Answer) -> Answer:
@@ -273,27 +285,34 @@ class AdminClient:
     # -- the data of a typed machine
 
     def methods(self) -> Deferred[Answer]:
-        """Fires with the commands and queries. See `Application.methods`."""
+        """Fires with the commands and queries of the typed class. See `Application.methods`."""
         return Deferred.fromCoroutine(self._ports.at_any("/v1/methods", {}))
 
     def call(self, request: Answer, is_command: bool = True) -> Deferred[Answer]:
-        """Run a method, see `Application.call`. A command that may have run fails with "outcome_unknown"."""
+        """
+        Call a command or query; see `Application.call`. Fails with "outcome_unknown" if a command may or may not have
+        run.
+        """
         return Deferred.fromCoroutine(self._ports.at_any("/v1/call", request, is_once=is_command))
 
     def watch(self, request: Answer, seen: str = "") -> Deferred[Answer]:
-        """Fires when the result of a query differs from the one with the digest `seen`. See `Application.watch`."""
+        """Fires with a query's result once its digest differs from `seen`. See `Application.watch`."""
         return Deferred.fromCoroutine(self._until_changed(request | {"seen": seen}))
 
     async def _until_changed(self, request: Answer) -> Answer:
         with contextlib.suppress(TxraftError):
-            # If results come quickly, no request lasts long enough for this.
+            # Learn the members now: if results arrive quickly, no request lasts long enough to trigger that.
             await self._ports.learn_members(self.last_asked)
         while (answer := await self._ports.at_any("/v1/watch", request))["result_json"] is None:
             await deferLater(self._asker.clock, answer["pause_ms"] / 1000)
         return answer
 
     def state(self, path: Sequence[str], download: Download, show: Callable[[Answer], None]) -> Deferred[Answer]:
-        """Download the value at a path as JSON. `show` gets the server's progress. Also fails with `Interrupted`."""
+        """
+        Download the part of the state at `path` as JSON. `show` is called with the server's progress.
+
+        Can also fail with `Interrupted`.
+        """
         return Deferred.fromCoroutine(self._ports.at_any("/v1/state", {"path": [*path]}, download, show))
 
     def tables(self) -> Deferred[Answer]:
@@ -301,11 +320,14 @@ class AdminClient:
         return Deferred.fromCoroutine(self._ports.at_any("/v1/sql/tables", {}))
 
     def select(self, sql: str) -> Deferred[Answer]:
-        """Fires with the rows of a statement that only reads. See `Sql.select`."""
+        """Run a read-only SQL statement, and fire with its rows. See `Sql.select`."""
         return Deferred.fromCoroutine(self._ports.at_any("/v1/sql", {"sql": sql}))
 
     def repair(self, sql: str, **fields: object) -> Deferred[Answer]:
-        """Run a script, see `Sql.write`. One that may have run fails with "outcome_unknown"."""
+        """
+        Run a SQL script that writes; see `Sql.write`. Fails with "outcome_unknown" if the script may or may not have
+        run.
+        """
         body: Answer = {"sql": sql, **fields}
         limit_ms = 0 if body.get("dry_run") else body.get("time_limit_ms")
         pause_s = WALL_PER_CPU * limit_ms / 1000 if isinstance(limit_ms, int) else 0
@@ -327,7 +349,9 @@ class AdminClient:
         return Deferred.fromCoroutine(self._ports.anywhere(f"/v1/jobs/{state}?{query}"))
 
     def put_job(self, body: Answer) -> Deferred[Answer]:
-        """Queue a job, see `PartRequests.put`. If that may have happened, it fails with "outcome_unknown"."""
+        """
+        Queue a job; see `PartRequests.put`. Fails with "outcome_unknown" if the job may or may not have been queued.
+        """
         return Deferred.fromCoroutine(self._ports.at_any("/v1/jobs/put", body, is_once=True))
 
     def cancel_jobs(self, choice: Answer) -> Deferred[Answer]:
@@ -340,10 +364,11 @@ class AdminClient:
 
     def lock(self, action: str, body: Answer, attempt_s: float, patience_s: float) -> Deferred[Answer]:
         """
-        Send a request about a lock to any member. See `Coordination.lock`. The first answer names all members.
+        Send a lock request to any member. See `Coordination.lock`. The client learns all members from the first
+        response.
 
-        :param attempt_s: how long one server may take.
-        :param patience_s: after this time, ask no server for a second time.
+        :param attempt_s: the timeout for one attempt at one server.
+        :param patience_s: how long to keep retrying. After this time, no server is asked a second time.
         """
         return Deferred.fromCoroutine(self._lock(f"/v1/locks/{action}", body, attempt_s, patience_s))
 
@@ -352,7 +377,8 @@ class AdminClient:
         give_up_at = seconds() + patience_s
 
         async def send(server: str) -> Answer:
-            # Other clusters refuse a request that names ours. The second one to the same server accepts any cluster.
+            # Other clusters reject a request that names our cluster. A second attempt at the same server omits the id,
+            # and so accepts any cluster.
             cluster = {} if server in failover.failures else before
             ask = self._ports.recipients.ask
             post = functools.partial(ask, Recipient(server), "POST", body=body | cluster, timeout_s=attempt_s)
@@ -365,16 +391,17 @@ class AdminClient:
                 raise
 
         def may_wait(error: TxraftError) -> bool:
-            # Before the first answer, the addresses or the token are probably wrong.
+            # Before the first response, a non-transient failure probably means that the addresses or the token are
+            # wrong.
             return seconds() < give_up_at and bool(self._cluster or may_pass(error))
 
-        # The server that has answered last comes first, so a renewal doesn't wait for one that is down.
+        # Start with the server that responded last, so that a renewal doesn't wait for a server that is down.
         failover = AnyServer(self._ports.last_first, lambda error: problem_in(error).code != "bad_request", may_wait)
-        # A renewal may be repeated, and its lease leaves no time for a second round trip.
+        # Don't probe before a renewal: it is safe to repeat, and the lease leaves no time for an extra round trip.
         answer = await self._ports.ask(failover, send, 0 if path.endswith("/renew") else attempt_s)
         self.last_asked, self._cluster = failover.server, {"cluster_id": answer["cluster_id"]}
         self._ports.members_seen = [*filter(None, map(read_address, answer["admin_addresses"]))]
-        # A token of one cluster means nothing in another.
+        # A fencing token from one cluster is meaningless in a different cluster.
         is_void = "token" in body and before not in ({}, self._cluster)
         return answer | {"is_held": False} if is_void else answer
 
@@ -391,9 +418,9 @@ class AdminClient:
     @also_takes(saving="download")
     def backup(self, download: Download, server: str | None = None) -> Deferred[None]:
         """
-        Take a snapshot on a member and download it. It has every write that was acknowledged before the call.
+        Take a snapshot on a member and download it. It contains every write that was acknowledged before the call.
 
-        Also fails with `Interrupted`, or with an exception of `download`.
+        Can also fail with `Interrupted`, or with an exception that `download` raises.
 
         :param server: see `snapshot`.
         """
@@ -408,7 +435,7 @@ class AdminClient:
         leader = self.last_asked
         to = await self._admin_port_of(await self._find(server))
         if leader not in (first, to.address):
-            # The last note said that the leader is asked. Correct that.
+            # The previous note said that the leader is being asked, so tell the user who really makes the backup.
             self._note(f"{to.address} makes the backup, with everything up to entry {index:,}.")
         await self._ports.held_open(to, "/v1/backup", {"at_least": index}, download)
 
@@ -418,10 +445,11 @@ class AdminClient:
         """
         Download an earlier state from the first member that has it. See `Operations.prepare_backup` for `wanted`.
 
-        If a gap in its history keeps a member from verifying the backup, it is used only if no other member can.
+        A member that can't verify the backup because of a gap in its history is used only if no other member can verify
+        it.
 
-        Fires with the last answer of each member that was asked. The backup's source comes last. `show` gets all
-        answers, each with a `server_id`.
+        Fires with the last response of each member that was asked; that of the member that supplied the backup comes
+        last. `show` is called with every response, with a `server_id` added.
         """
         return Deferred.fromCoroutine(self._backup_before(download, wanted | {"id": secrets.token_hex()}, server, show))
 
@@ -440,7 +468,8 @@ class AdminClient:
                     answers.pop(server_id, None)
                     return answers.setdefault(server_id, answer)
                 if unverified and "index" in answer:
-                    # A server drops a backup that nobody asks for, and this replay may take long.
+                    # Keep the unverified backup alive: a server drops a backup that isn't polled, and this replay may
+                    # take long.
                     await self._prepare_backup(next(iter(unverified.values())), body)
                 await deferLater(self._asker.clock, PAUSE_S)
 
@@ -448,9 +477,10 @@ class AdminClient:
             await self._ports.held_open(address, "/v1/backup", {"prepared": body["id"]}, download)
             return [*answers.values()]
 
-        # The leader comes first. It can add a digest to the log, which the others then have, too.
+        # Ask the leader first, because it can append a digest to the log, which the others can then use, too.
         for member in sorted(members, key=lambda each: (not each["is_leader"], each["link"] not in LINKS_UP)):
-            # A further member's failure must not cost the backup that is ready. These errors precede any data.
+            # Once an unverified backup is ready, another member's failure must not lose it. These errors occur before
+            # any data is downloaded.
             harmless = (ErrorResponse, Unreachable, NoAnswer) if unverified else ()
             with contextlib.suppress(*harmless):
                 address = await self._ports.port_of(member, asked)
@@ -484,16 +514,16 @@ class AdminClient:
         member = await self._find(server)
         if not await self._ports.needs_relay(member, self.last_asked):
             return await self._ports.held_open(await self._admin_port_of(member), "/v1/snapshot", {})
-        # A relayed request goes to any server that leads by then, so a named member is asked itself if possible.
+        # A relayed request goes to whichever server leads at that time, so contact a named member directly if possible.
         if server is not None and (to := await self._ports.port_of(member, self.last_asked, PROBE_S)):
             return await self._ports.held_open(to, "/v1/snapshot", {})
         return await self._ports.held_open(self.last_asked, f"/v1/snapshot?{RELAY}", {})
 
     def purge(self, server: str | None = None) -> Deferred[list[Answer]]:
         """
-        Let each member, or only `server`, keep nothing but a new snapshot. See docs/erase.md.
+        Make each member, or only `server`, take a new snapshot and delete its older data. See docs/erase.md.
 
-        Fires with an item for each of them. Its `problem` is empty if that member was purged.
+        Fires with one result per member. The result's `problem` is empty if that member was purged.
         """
         return Deferred.fromCoroutine(self._purge(server))
 
@@ -503,17 +533,23 @@ class AdminClient:
             raise BadRequest(f"{self.last_asked} isn't a member of any cluster; ask a member")
         while True:
             asked, before = self.last_asked, _membership_of(cluster)
-            # One at a time, so that the others serve at full speed. The leader keeps its log until they have it.
+            # One at a time, so that the others serve at full speed. The leader goes last, to keep its log until the
+            # others have it.
             for each in sorted(_named(cluster, server), key=lambda each: each["is_leader"]):
                 results[each["server_id"]] = await self._purge_one(each, asked)
             is_over = server is not None or any(each["problem"] for each in results.values())
-            # A server that was added meanwhile may have got the old log, also under the id of a purged one.
+            # A server that was added in the meantime may have received the old log, even under the id of a purged
+            # server.
             if is_over or _membership_of(cluster := await self._members()) == before:
                 return [*results.values()]
             self._note("The members have changed meanwhile, so they are purged again.")
 
     async def _purge_one(self, member: Answer, asked: str) -> Answer:
-        """:param asked: the admin port that has listed this member."""
+        """
+        Purge one member, and return its result, in which `problem` describes any failure.
+
+        :param asked: the admin port that listed this member.
+        """
         result = {"server_id": member["server_id"], "last_index": None, "bytes": None, "set_aside": [], "problem": ""}
         if member["link"] not in LINKS_UP:
             return result | {"problem": "it is down, or cut off from the others"}
@@ -531,7 +567,12 @@ class AdminClient:
         return result | {name: answer[name] for name in ("last_index", "bytes", "set_aside")}
 
     async def _confirm_purge(self, to: Recipient, answer: Answer) -> None:
-        """Before release 0.9, the answer doesn't say who has purged. The snapshot's exact duration identifies it."""
+        """
+        Raise `BadRequest` unless the purge response `answer` came from the member `to`.
+
+        Before release 0.9, the response doesn't name its server, so compare the snapshot's exact duration with the
+        member's status.
+        """
         status = await self._ports.get(to, "/v1/status")
         taken = status["snapshots"]["taking"]
         is_same = (taken["index"], taken["seconds"]) == (answer["last_index"], answer["seconds"])
@@ -549,7 +590,7 @@ class AdminClient:
 
     async def _find(self, server: str | None) -> Answer:
         """
-        Return a member. For None, wait for a leader and return that.
+        Return the member entry for `server`. If `server` is None, wait for a leader and return its entry.
 
         :raises NotLeader: no leader was elected in time.
         :raises BadRequest: `server` isn't a member.
@@ -573,7 +614,8 @@ class AdminClient:
             except TxraftError as error:
                 self._note(f"The leader does not answer ({error}). Showing what {self.last_asked} knows.")
                 return answer
-        # The leader may have answered through a tunnel. Its own address may then lead anywhere.
+        # If the leader itself responded, perhaps through a tunnel, don't use its advertised address, which could lead
+        # anywhere.
         is_other = leader is not None and leader.get("link") != "this server"
         address = read_address(leader["admin_address"]) if leader and is_other else None
         if address is None or address == self.last_asked:
@@ -589,19 +631,19 @@ class AdminClient:
 
 
 def _membership_of(cluster: Answer) -> object:
-    """Return what changes with the members. A server of release 0.5 doesn't name the index."""
+    """Return a value that changes whenever the membership changes. A release 0.5 server doesn't report the index."""
     return cluster.get("membership_index"), {each["server_id"] for each in cluster["members"]}
 
 
 def _named(cluster: Answer, server: str | None) -> list[Answer]:
-    """Return this member, or all for None."""
+    """Return a list of only the member `server`, or of all members if `server` is None."""
     members: list[Answer] = cluster["members"]
     leader = next((each for each in members if each["is_leader"]), None)
     return members if server is None else [_member(members, server, leader)]
 
 
 def _member(members: Sequence[Answer], server: str, leader: Answer | None) -> Answer:
-    """Return the member with the id `server`, or with this host and the leader's port."""
+    """Return the member whose id is `server`. If `server` has no port, the leader's port is assumed."""
     by_id = {member["server_id"]: member for member in members}
     if by_id and server not in by_id:
         port = parse_address((leader or members[0])["server_id"], None)[1]

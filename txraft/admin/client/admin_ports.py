@@ -1,8 +1,8 @@
 """
-Which admin port gets a request of `AdminClient`, and how the request travels there.
+Routes the requests of `AdminClient`: chooses the admin port, and the way to reach it.
 
-`AdminPorts` finds the leader, goes through a follower if the leader's port is out of reach, and repeats requests where
-that is safe. `failover` has the rules for repeating, and `recipients` gets each request to its server.
+`AdminPorts` finds the leader, relays through a follower if the leader's port is unreachable, and retries requests where
+that is safe. `failover` has the retry policies, and `recipients` ensures that each request reaches the intended server.
 """
 
 from __future__ import annotations
@@ -31,34 +31,37 @@ from txraft.admin.problems import BadAnswer, CallUnknown, Interrupted, NoAnswer,
 from txraft.errors import TxraftError
 
 PAUSE_S = 0.25
-"""Seconds before the same server is asked again. An election takes about as long."""
+"""The delay before retrying the same server. An election takes about this long."""
 
 POLL_S = 0.5
-"""Seconds between two requests for the progress of a change."""
+"""The polling interval for the progress of a change."""
 
 PROBE_S = 1.0
 """
-If the leader's admin port is silent for this many seconds, the request goes through a follower. Any other port
-loses its turn to one that answers.
+How long to wait for an admin port before trying an alternative.
+
+If the port is the leader's, the request is then relayed through a follower. Any other port is skipped in favor of one
+that responds.
 """
 
 ELECTION_S = 2.0
-"""Seconds for which a question is repeated while no server knows a leader."""
+"""How long a read request is retried while no server knows a leader."""
 
 REMEMBER_S = 30.0
-"""Seconds for which the client doesn't wait again for an admin port that was silent."""
+"""How long the client remembers that an admin port didn't respond, and so avoids waiting for it again."""
 
 RELAY = "relay=true"
-"""The parameter that lets a follower pass a request on to the leader."""
+"""The query parameter that allows a follower to forward a request to the leader."""
 
 
 class AdminPorts:
     """
-    The admin ports of one cluster, as far as a client knows them. See `AdminClient` for the arguments.
+    Tracks the known admin ports of one cluster, and sends requests to them. See `AdminClient` for the arguments.
 
-    :ivar given: the ports that the caller has named.
-    :ivar members_seen: the ports of the members. Empty until a change takes long enough to ask for them.
-    :ivar last_asked: the port that got the last request.
+    :ivar given: the ports that the caller has configured.
+    :ivar members_seen: the ports that the members advertise. Empty until a request takes long enough for the client to
+        fetch them.
+    :ivar last_asked: the port that received the last request.
     """
 
     def __init__(
@@ -73,16 +76,19 @@ class AdminPorts:
         self.members_seen: list[str] = []
         self.last_asked = servers[0]
         self._silent_at: dict[tuple[str, float], float] = {}
-        """When the client has last waited in vain, by admin port and timeout."""
+        """When a wait for a port last timed out, keyed by (admin port, timeout)."""
         self._answered = "", -math.inf
-        """The port that has answered the last request, and when."""
+        """The port that answered the last request, and the time of that answer."""
         self._watch_moved_at = -math.inf
         self._unverified: dict[str, tuple[Answer, str]] = {}
-        """For each of `members_seen` that has yet to be used: its member, and the admin port that has listed it."""
+        """
+        The ports in `members_seen` that haven't been verified yet, each with its member and the admin port that listed
+        it.
+        """
         self._cluster_ids: dict[str, str] = {}
-        """For each advertised port that has answered: the cluster that requests to it name."""
+        """The cluster id to include in requests to each advertised port that has been verified."""
         self.listed: list[tuple[Answer, str]] = []
-        """Each member that `learn_members` has heard of, and the admin port that has listed it."""
+        """Each member that `learn_members` has found, with the admin port that listed it."""
         self.recipients = Recipients(asker, servers)
         self._asker = asker
         self._timeout_s = timeout_s
@@ -92,7 +98,10 @@ class AdminPorts:
     # -- send a request
 
     async def anywhere(self, path: str) -> Answer:
-        """Return the answer to a GET request from the first server that can serve it. Wait for an election."""
+        """
+        Send a GET request to each server until one can serve it, and return the response. Waits briefly for an
+        election.
+        """
         seconds = self._asker.clock.seconds
         give_up_at = seconds() + min(ELECTION_S, self._timeout_s)
 
@@ -115,7 +124,7 @@ class AdminPorts:
         try:
             return await self.ask(failover, send)
         finally:
-            # This names the server whose answer or failure the caller gets.
+            # Record the server whose response or failure the caller receives.
             self.last_asked = failover.server
 
     async def at_any(
@@ -128,10 +137,10 @@ class AdminPorts:
         pause_s: float = 0,
     ) -> Answer:
         """
-        Send a request that every member can answer. Try the others for `timeout_s` if that fails.
+        POST a request that any member can handle. If it fails, keep trying other members for up to `timeout_s`.
 
-        :param is_once: repeat the request only if it is certain that nothing was done.
-        :param pause_s: for how long the request itself may keep its server silent.
+        :param is_once: the request isn't idempotent, so retry only if it certainly had no effect.
+        :param pause_s: how long the request itself may block its server, and so keep it from responding.
         """
         seconds, give_up_at = self._asker.clock.seconds, math.inf
 
@@ -143,7 +152,8 @@ class AdminPorts:
             except TxraftError as error:
                 if is_once and isinstance(error, NoAnswer | BadAnswer):
                     raise (error if isinstance(error, NotSent) else CallUnknown(error)) from None
-                # Not from the beginning, because a watch or a download may have run for long before it failed.
+                # Count from the first failure, because a watch or a download may have run for a long time before it
+                # failed.
                 give_up_at = min(give_up_at, seconds() + self._timeout_s)
                 raise
 
@@ -153,7 +163,7 @@ class AdminPorts:
         return await self.ask(AnyServer(self.last_first, is_of_one_server, may_wait), send)
 
     async def at_leader(self, path: str, body: Answer, download: Download | None = None) -> Answer:
-        """Send a request to the leader. Repeat it until the outcome is known, or the download has begun."""
+        """POST a request to the leader. Retry until the outcome is known, or until the download has started."""
         failover = TheLeader(self.last_asked, self._known, self._note)
 
         def send(to: str) -> Awaitable[Answer]:
@@ -169,9 +179,10 @@ class AdminPorts:
         roll_call_s: float | None = None,
     ) -> Answer:
         """
-        Send a request to one server after another, until one answers or `failover` gives up.
+        Call `send` with one server after another, until one responds or `failover` gives up.
 
-        :param roll_call_s: how long to wait for a first sign of life. None means `timeout_s`, and 0 sends at once.
+        :param roll_call_s: the timeout for the status probe that precedes the request. None means `timeout_s`, and 0
+            skips the probe.
         """
         timeout_s = self._timeout_s if roll_call_s is None else roll_call_s
         roll_call = RollCall(self.recipients, timeout_s or self._timeout_s, failover.needs_leader)
@@ -195,11 +206,14 @@ class AdminPorts:
 
     async def _prefer_gateway(self, failover: AnyServer | TheLeader, roll_call: RollCall, may_return: bool) -> bool:
         """
-        Replace an advertised port that has never answered, if a gateway has. Return whether that was the case.
+        Redirect `failover` away from an advertised port that has never responded, if a gateway (balancer or tunnel)
+        has.
 
-        The members' own addresses may be out of reach, so they only get the pause before the gateway's next attempt.
+        Return whether that was the case. Behind a gateway, the members' own addresses may be unreachable, so they are
+        probed only during the pause before the next attempt at the gateway.
 
-        :param may_return: False to raise `Unreachable` instead of choosing a gateway, so that `failover` can give up.
+        :param may_return: if False, raise `Unreachable` instead of going back to a gateway, so that `failover` can give
+            up.
         """
         gateways = self.recipients.gateways
         if not gateways or failover.server in (*self.given, *self._asker._cluster_ids):
@@ -210,13 +224,13 @@ class AdminPorts:
             if not may_return:
                 raise Unreachable(failover.server, "no answer in time")
             server = next(iter(gateways))
-            gateways[server] = gateways.pop(server)  # Each in turn.
+            gateways[server] = gateways.pop(server)  # Round robin.
         if server != failover.server:
             failover.move_to(server)
         return True
 
     async def _pass_over_silent(self, failover: AnyServer | TheLeader, roll_call: RollCall) -> None:
-        """Move on to another server if that one answers, while the chosen one doesn't."""
+        """Probe the server that `failover` has chosen, and switch to a different server if only that one responds."""
         chosen, now = failover.server, self._asker.clock.seconds()
         if chosen == self._answered[0] and now < self._answered[1] + PROBE_S:
             return
@@ -229,7 +243,11 @@ class AdminPorts:
             self._silent_at[chosen, PROBE_S] = self._asker.clock.seconds()
 
     def _recipient(self, server: str | Recipient) -> Recipient:
-        """A configured address may lead to any cluster, as after a restore. An advertised one must lead to ours."""
+        """
+        Return the `Recipient` for an address, bound to our cluster id if a member advertised the address.
+
+        A configured address isn't bound, since it may lead to a new cluster, as after a restore.
+        """
         return server if isinstance(server, Recipient) else Recipient(server, self._cluster_ids.get(server, ""))
 
     async def get(self, server: str | Recipient, path: str) -> Answer:
@@ -245,11 +263,15 @@ class AdminPorts:
         show: Callable[[Answer], None] | None = None,
         pause_s: float = 0,
     ) -> Answer:
-        """Send a request that is answered when its outcome is decided. Give up when the server is silent."""
+        """
+        POST a long-running request, which the server answers only once the outcome is known, and return the response.
+
+        The server's progress is polled in the meantime, and the request fails if the server stops responding.
+        """
         to = self._recipient(to)
         self.last_asked = server = to.address
         channel = await self.recipients.open(to, self._timeout_s)
-        # Only the server that holds the request can tell that it is still working on it.
+        # Only the server that is handling the request can confirm that it is still working on it.
         holder = attrs.evolve(to, server_id=channel.status.get("server_id", to.server_id))
         answer = Deferred.fromCoroutine(channel.ask("POST", path, body, None, download))
         # A download has its own progress bar.
@@ -280,7 +302,10 @@ class AdminPorts:
     async def _watch(
         self, server: Recipient, path: str, show: Callable[[Answer], None], download: Download | None, pause_s: float
     ) -> None:
-        """Show the progress of a change on `server`. Return when the server stops answering."""
+        """
+        Poll `server` while it handles a request, and pass its progress to `show`. Return when the server stops
+        responding.
+        """
         is_relayed = path.endswith(RELAY) and not download
         heard_at = self._asker.clock.seconds()
         while True:
@@ -295,7 +320,7 @@ class AdminPorts:
             except ErrorResponse:
                 continue
             except NotThere:
-                # A balancer may pass over a server that still works.
+                # A balancer may route around a server that is still working.
                 if download and download.received != received:
                     heard_at = self._asker.clock.seconds()
                 if self._asker.clock.seconds() >= heard_at + max(self._timeout_s, pause_s):
@@ -308,9 +333,14 @@ class AdminPorts:
                     return
 
     async def _should_watch_elsewhere(self, holder: Recipient) -> bool:
-        """Return whether another member answers while `holder` is silent."""
+        """
+        Return whether a watch should move to a different server, because `holder` is unresponsive.
+
+        Unless `holder` is behind a balancer, this also requires that another member responds.
+        """
         server, seconds = holder.address, self._asker.clock.seconds
-        # The query itself may keep its server busy. It must not do that to one after the other, and never finish.
+        # Limit how often a watch moves: the query itself may be what blocks its server, and would then block one server
+        # after another without ever finishing.
         if seconds() < self._watch_moved_at + REMEMBER_S:
             return False
         if self.recipients.is_balancer(server):
@@ -326,7 +356,7 @@ class AdminPorts:
                 return True
         return False
 
-    # -- go through a follower
+    # -- relay through a follower
 
     async def or_relayed(
         self,
@@ -337,10 +367,12 @@ class AdminPorts:
         attempt_s: float = 0,
     ) -> Answer:
         """
-        Send a request. If `server` refers to a leader that is out of reach, let it pass the request on.
+        Send a request to `server`. If it redirects to a leader that we can't reach, ask it to relay the request
+        instead.
 
-        :param send: gets the path with its parameters.
-        :param attempt_s: replaces `timeout_s`.
+        :param send: called with the path, including its query parameters.
+        :param attempt_s: if not 0, the timeout for probing the leader after the relay was refused, instead of
+            `timeout_s`.
         """
         try:
             return await send(path)
@@ -354,15 +386,20 @@ class AdminPorts:
         try:
             return await send(f"{path}{'&' if '?' in path else '?'}{RELAY}")
         except ErrorResponse as refusal:
-            # A leader of release 0.6 takes no such request, and its admin port may only be slow.
+            # A release 0.6 leader doesn't accept relayed requests, and its admin port may only be slow, so probe it
+            # again.
             await self._may_follow(server, refusal, attempt_s or self._timeout_s)
             raise
 
     async def _may_follow(self, server: str, refusal: ErrorResponse, timeout_s: float) -> bool:
-        """Return False if a refusal names a leader that is out of reach. Delete its address then, so none uses it."""
+        """
+        Return False if `refusal` redirects to a leader whose admin port is unreachable, and True otherwise.
+
+        An unreachable address is removed from the refusal, so that the failover doesn't follow it.
+        """
         facts = refusal.problem.facts
         leader_id, address = facts.get("leader_id"), facts.get("leader_admin_address")
-        # The next attempt at a balancer may reach the leader.
+        # Don't wait long behind a balancer, since the next attempt through it may reach the leader.
         timeout_s = PAUSE_S if self.recipients.is_balancer(server) else timeout_s
         if leader_id is None or await self._leads_to(leader_id, address, server, timeout_s):
             return True
@@ -370,20 +407,24 @@ class AdminPorts:
         return False
 
     async def needs_relay(self, member: Answer, asked: str) -> bool:
-        """Return whether a member that `asked` has listed is the leader, and out of reach."""
+        """Return whether `member`, as listed by the admin port `asked`, is the leader and can't be reached directly."""
         is_other_leader = member["is_leader"] and member.get("link") != "this server"
         return is_other_leader and not await self._leads_to(
             member["server_id"], member["admin_address"], asked, self._probe_s(asked)
         )
 
     def _probe_s(self, asked: str) -> float:
-        """Return how long to wait for a port that `asked` has named. Behind a gateway, it is probably out of reach."""
+        """
+        Return the timeout for probing a port that `asked` has named. It is shorter if `asked` is a gateway.
+
+        The addresses behind a gateway are probably unreachable.
+        """
         return PAUSE_S if asked in self.recipients.gateways else PROBE_S
 
-    # -- know the ports
+    # -- discover the ports
 
     def _known(self) -> list[str]:
-        """Return the servers that the caller named, then the members that these have named."""
+        """Return all known admin ports: first the configured ones, then those that the members advertise."""
         return [*self.given, *(server for server in self.members_seen if server not in self.given)]
 
     def last_first(self) -> list[str]:
@@ -391,7 +432,12 @@ class AdminPorts:
         return [self.last_asked, *self._known()]
 
     async def learn_members(self, to: str | Recipient) -> None:
-        """Ask while the server still answers. If it dies, the others know what became of a change."""
+        """
+        Fetch the member list from `to`, unless it is already known.
+
+        This is done while the server still responds, so that if it dies, the client can ask the others for the outcome
+        of a change.
+        """
         if not (self.members_seen and self.listed):
             answer = await self.get(to, "/v1/members")
             server = self._recipient(to).address
@@ -402,9 +448,10 @@ class AdminPorts:
 
     async def port_of(self, member: Answer, asked: str, timeout_s: float = 0) -> Recipient | None:
         """
-        Return the way to a member that `asked` has listed, or None if it is out of reach.
+        Return a `Recipient` that reaches `member`, directly or through a gateway, or None if it is unreachable.
 
-        :param timeout_s: how long to wait for its own address, if not for the client's timeout.
+        :param asked: the admin port that listed the member.
+        :param timeout_s: the timeout for the member's own address. 0 means the client's timeout.
         """
         named = Recipient(asked, self._asker._cluster_ids.get(asked, ""), member["server_id"])
         if member["link"] == "this server":
@@ -421,7 +468,7 @@ class AdminPorts:
             to = attrs.evolve(named, address=server)
             return to if await self._answers(to, self._timeout_s) else None
 
-        # All at once, because the member's own address may be far away, or may drop all packets.
+        # Try all routes concurrently, because the member's own address may be far away, or may drop all packets.
         ways = [at_own_address(), *map(through, self.given if self.recipients.gateways else ())]
         ended: DeferredQueue[Recipient | None] = DeferredQueue()
         with contextlib.ExitStack() as searches:
@@ -439,7 +486,11 @@ class AdminPorts:
             return False
 
     async def verify(self, server: str) -> None:
-        """:raises Unreachable: a member has advertised this admin port, but doesn't answer there."""
+        """
+        Before the first use of an advertised admin port, check that the expected member responds there.
+
+        :raises Unreachable: that member doesn't respond there.
+        """
         if server in self._unverified:
             member, asked = self._unverified[server]
             if not await self._leads_to(member.get("server_id"), server, asked, self._timeout_s):
@@ -448,9 +499,11 @@ class AdminPorts:
 
     async def _leads_to(self, server_id: object, advertised: object, asked: str, timeout_s: float) -> bool:
         """
-        Return whether a member answers at the address that `asked` has named. Before 0.7, that is just believed.
+        Return whether the member `server_id` responds at the address `advertised`, which the admin port `asked` has
+        named.
 
-        Behind `ssh -L`, the address may lead nowhere, or even to another cluster. This question changes nothing there.
+        Behind `ssh -L`, the address may lead nowhere, or even to a different cluster, where this status request is
+        harmless. If `asked` runs a release before 0.7, the address is trusted without a check.
         """
         cluster_id, address = self._asker._cluster_ids.get(asked), read_address(advertised)
         if not cluster_id:

@@ -1,7 +1,7 @@
 """
-A single request to a single admin port. `txraft.admin.client.admin_ports` chooses the servers, and repeats requests.
+Sends a single request to a single admin port. `txraft.admin.client.admin_ports` chooses the servers and retries.
 
-`Asker` turns everything that can go wrong into an exception of `txraft.admin.problems`.
+`Asker` converts every kind of failure into an exception from `txraft.admin.problems`.
 """
 
 from __future__ import annotations
@@ -50,10 +50,10 @@ CONNECT_TIMEOUT_S = 5.0
 NEXT_ADDRESS_S = 0.3
 
 VANISHED_S = 60
-"""A connection ends if the server's system has answered nothing for so long."""
+"""The TCP keepalive timeout: a connection is dropped if the server's host hasn't responded for this long."""
 
 MAX_ANSWER_BYTES = 64 << 20
-"""The longest JSON answer. A page of the log, 1,000 entries of 4 KiB, is much shorter."""
+"""The maximum size of a JSON response. A page of the log, 1,000 entries of 4 KiB, is much smaller."""
 
 _NOT_CONNECTED = (ConnectError, ConnectingCancelledError, DNSLookupError, socket.gaierror)
 _NOT_ANSWERED = (
@@ -84,31 +84,34 @@ class ErrorResponse(TxraftError):
 
 
 class NotConnectedYet(Unreachable):
-    """The time for a request ended during the look-up of the name, or while TCP was connecting."""
+    """The request timed out during the DNS lookup or the TCP connect, so it wasn't sent."""
 
 
 def problem_in(error: TxraftError) -> Problem:
-    """Return the problem that the server reported, or the one that this client found."""
+    """Return the `Problem` for an error, whether the server reported it or this client detected it."""
     return error.problem if isinstance(error, ErrorResponse) else problem_of(error)
 
 
 class Download(typing.Protocol):
-    """Takes the file of a backup. An exception in one of its methods ends the request, which fails with it."""
+    """
+    Receives a downloaded file, such as a backup. If a method raises an exception, the request fails with that
+    exception.
+    """
 
     received: int
-    """Bytes that have arrived."""
+    """The number of bytes received so far."""
     size: int | None
-    """Bytes in all; None before `begin`."""
+    """The total size in bytes; None before `begin`."""
 
     def begin(self, size: int) -> None:
-        """A file of `size` bytes follows."""
+        """Prepare to receive a file of `size` bytes."""
 
     def write(self, data: bytes) -> None:
-        """Take the next bytes of the file."""
+        """Receive the next bytes of the file."""
 
 
 Answered, Saving = ErrorResponse, Download
-"""The names in release 0.1."""
+"""Aliases for the names that these classes had in release 0.1."""
 
 
 def read_address(text: object) -> str | None:
@@ -126,13 +129,13 @@ class Asker:
 
     def __init__(self, http: Any, clock: IReactorTime, token: str = "") -> None:
         """
-        :param http: a `treq.client.HTTPClient`, or an object with the same `request`.
-        :param token: the secret in the servers' `admin_token_file`. Empty if they have none.
+        :param http: a `treq.client.HTTPClient`, or an object with a compatible `request` method.
+        :param token: the secret in the servers' `admin_token_file`. Empty if they don't use a token.
         """
         self.clock = clock
         self._http = http
         self._cluster_ids: dict[str, str] = {}
-        """For `AdminPorts`: what each admin port has last said in `CLUSTER_HEADER`."""
+        """The cluster id that each admin port last sent in `CLUSTER_HEADER`. Read by `AdminPorts`."""
         self._headers = {"Accept": "application/json"} | ({"Authorization": f"Bearer {token}"} if token else {})
 
     @also_takes(saving="download")
@@ -146,12 +149,12 @@ class Asker:
         download: Download | None = None,
     ) -> Deferred[Answer]:
         """
-        Send one request to the admin port `server`, `host:port`. Fires with the answer.
+        Send one request to the admin port `server`, given as `host:port`. Fires with the JSON response.
 
-        With `download`, a file in the answer goes there, and the Deferred fires with an empty dict.
+        If `download` is given, the response's file is written to it, and the Deferred fires with an empty dict.
 
         Fails with `Unreachable` (the server didn't get the request), `ErrorResponse`, `NoAnswer` (the outcome is
-        unknown), `Interrupted` (the download had begun), `BadAnswer`, or `CancelledError`.
+        unknown), `Interrupted` (the download had started), `BadAnswer`, or `CancelledError`.
 
         :param timeout_s: seconds until the request fails. None means no limit.
         """
@@ -192,11 +195,11 @@ class Asker:
 @attrs.frozen
 class Endpoints:
     """
-    Makes the connections for a `twisted.web.client.Agent`, and has the system check them while nothing is sent.
+    An endpoint factory for `twisted.web.client.Agent` whose connections use TCP keepalive.
 
-    A server answers some requests after minutes, and firewalls forget a connection that is silent for so long.
+    A server takes minutes to answer some requests, and firewalls drop a connection that is idle for that long.
 
-    :param secure: returns the endpoint that adds TLS to another one.
+    :param secure: wraps an endpoint to add TLS.
     """
 
     reactor: Any
@@ -210,7 +213,10 @@ class Endpoints:
         return _Checked(self.secure(endpoint))
 
     def _keep_order(self, addresses: list[tuple[str, int]]) -> list[tuple[str, int]]:
-        """Let all requests for one name reach the same server, although a name server rotates the addresses."""
+        """
+        Sort resolved addresses in first-seen order, so that requests to one name reach the same server despite DNS
+        rotation.
+        """
         return sorted(addresses, key=lambda address: self._ranks.setdefault(address, len(self._ranks)))
 
 
@@ -229,10 +235,10 @@ class _Checked:
 
 
 class _Literal(EncodedURL):
-    """A URL that treq leaves as it is. Otherwise treq would encode an IPv6 address like a host name."""
+    """A URL that treq doesn't re-encode. Otherwise treq would encode an IPv6 address like a host name."""
 
     zone = ""
-    """The end of a link-local address, such as `%eth0`, which the base class refuses."""
+    """The zone suffix of a link-local IPv6 address, such as `%eth0`, which the base class rejects."""
 
     def to_uri(self) -> EncodedURL:
         return self
@@ -252,10 +258,10 @@ def _url(server: str, path: str) -> str | EncodedURL:
 
 def _cancellable(server: str, exchange: Deferred[Answer]) -> Deferred[Answer]:
     """
-    Return a Deferred with the same result, which always fails with `CancelledError` when it is cancelled.
+    Wrap `exchange` in a Deferred that always fails with `CancelledError` when it is cancelled.
 
-    Twisted turns a cancellation into other errors, such as a failed lookup. The client would then ask the next server.
-    If there was no connection yet, the error's `__cause__` is a `NotConnectedYet` that says why.
+    Twisted turns a cancellation into other errors, such as a failed lookup, which would make the client try the next
+    server. If no connection had been established yet, the error's `__cause__` is a `NotConnectedYet` with the reason.
     """
     cancelled: CancelledError | None = None
 
@@ -293,7 +299,9 @@ async def _save(server: str, response: Any, download: Download) -> None:
 
 
 class _FileBody(Protocol):
-    """Passes a file on to `download`. Unlike `treq.collect`, it can be cancelled, and then closes the connection."""
+    """
+    Streams a response body to `download`. Unlike `treq.collect`, it can be cancelled, which closes the connection.
+    """
 
     def __init__(self, download: Download) -> None:
         self.done: Deferred[None] = Deferred(lambda _: self._give_up())
@@ -321,7 +329,7 @@ class _FileBody(Protocol):
 
 
 async def _typed(server: str, exchange: Deferred[Answer], download: Download | None) -> Answer:
-    """Wait for `exchange`, and turn exceptions of treq and Twisted into ours."""
+    """Wait for `exchange`, and convert treq's and Twisted's exceptions into those of `txraft.admin.problems`."""
     try:
         return await exchange
     except _NOT_CONNECTED as error:
@@ -336,10 +344,10 @@ async def _typed(server: str, exchange: Deferred[Answer], download: Download | N
 
 def read_answer(server: str, status: int, body: bytes) -> Answer:
     """
-    Return the JSON object in an answer with this HTTP status.
+    Decode the body of an HTTP response, and return its JSON object.
 
-    :raises ErrorResponse: the answer is an error of a txraft server.
-    :raises BadAnswer: the answer doesn't come from a txraft server.
+    :raises ErrorResponse: the response is an error from a txraft server.
+    :raises BadAnswer: the response doesn't come from a txraft server.
     """
     try:
         answer = json.loads(body)

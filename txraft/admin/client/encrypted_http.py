@@ -1,4 +1,4 @@
-"""The HTTP client for admin ports that encrypt. It needs pyOpenSSL, so import it only where TLS is configured."""
+"""The HTTP client for admin ports that use TLS. It needs pyOpenSSL, so import it only where TLS is configured."""
 
 from __future__ import annotations
 
@@ -18,13 +18,14 @@ from txraft.util.watched import Watched
 
 class EncryptedHttp:
     """
-    Sends requests with TLS, and shows a certificate.
+    Sends HTTP requests over TLS, with a client certificate.
 
-    Their URLs begin with http, because Twisted would compare the address in an https URL with the certificate. But each
-    server of the cluster may answer, whatever its address is.
+    The URLs still start with http, because for https, Twisted would check the URL's host against the certificate. We
+    accept any server of the cluster, whatever its address.
 
-    :param credentials: each connection uses the newest ones, since a command such as `raftctl lock` may run for days.
-    :param plain: for servers that don't encrypt yet; None if all of them do.
+    :param credentials: each connection uses the latest version, since a command such as `raftctl lock` may run for
+        days.
+    :param plain: the fallback client for servers that don't use TLS yet; None if all of them do.
     """
 
     def __init__(self, credentials: Watched[Credentials], reactor: Any, plain: HTTPClient | None) -> None:
@@ -41,7 +42,7 @@ class EncryptedHttp:
         return self._tls.endpoint(endpoint)
 
     def with_pool(self, pool: HTTPConnectionPool) -> EncryptedHttp:
-        """Return a copy that keeps its connections in this pool, with or without TLS."""
+        """Return a copy of this client that uses `pool` for both its TLS and its plain connections."""
         http = copy.copy(self)
         http._plain = with_pool(self._plain, pool)
         http._encrypted = with_pool(self._encrypted, pool)
@@ -55,5 +56,5 @@ class EncryptedHttp:
             is_of_tls = any(isinstance(reason.value, SSL.Error) for reason in error.reasons)
             if self._plain is None or not is_of_tls:
                 raise
-        # The server hasn't understood the request, so it hasn't executed it.
+        # The server didn't understand the TLS handshake, so it didn't execute the request, and retrying is safe.
         return await self._plain.request(*args, **kwargs)

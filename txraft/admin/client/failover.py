@@ -1,7 +1,8 @@
 """
-Which server `AdminPorts` asks next after a failure, and when it gives up. There is no I/O here.
+Retry policies: which server `AdminPorts` tries next after a failure, and when it gives up. There is no I/O here.
 
-The client has one loop. It follows `TheLeader` for a change that only the leader can make, and else `AnyServer`.
+The client has a single retry loop. It uses the policy `TheLeader` for changes that only the leader can make, and
+`AnyServer` for everything else.
 """
 
 from __future__ import annotations
@@ -13,27 +14,27 @@ from txraft.admin.problems import BadAnswer, NoAnswer, NotSent, Unreachable, as_
 from txraft.errors import TxraftError
 
 ATTEMPTS = 20
-"""Attempts to make one change, on all servers together."""
+"""The maximum number of attempts for one change, summed over all servers."""
 
 _NOT_HERE = {"not_leader", "quarantined", "stopped"}
-"""Error codes after which nothing was done, and another server may do it."""
+"""Error codes that mean that the request had no effect, and that a different server may be able to handle it."""
 
 _NOT_NOW = {"change_under_way", "outcome_unknown"}
 """
-Error codes after which a change is repeated at the same server.
+Error codes after which a change is retried at the same server.
 
-That is safe even if the first attempt took effect, because each request names the wanted state of the cluster.
+That is safe even if the first attempt took effect, because each request names the desired state of the cluster.
 """
 
 _PASSING = {*_NOT_HERE, *_NOT_NOW, "overloaded", "disk_full", "failed"}
-"""Error codes after which a request may succeed a little later."""
+"""Error codes that are transient: the request may succeed a little later."""
 
 Known = Callable[[], Sequence[str]]
-"""Returns the admin ports that the client knows, in the order to ask. It may learn of more during a request."""
+"""A function that returns the known admin ports, in the order to try them. The list can grow during a request."""
 
 
 class Unavailable(TxraftError):
-    """A server has answered, but `health` has the verdict "unavailable"."""
+    """A server responded to a health request with the verdict "unavailable". `health` is that response."""
 
     def __init__(self, health: Answer) -> None:
         super().__init__("the cluster is unavailable")
@@ -41,27 +42,32 @@ class Unavailable(TxraftError):
 
 
 def knows_no_leader(error: TxraftError) -> bool:
-    """Return whether a server has refused a request for lack of a leader, as during an election."""
+    """Return whether a server refused the request with `not_leader`, as happens during an election."""
     return _code_of(error) == "not_leader"
 
 
 def is_of_one_server(error: TxraftError) -> bool:
-    """Return whether another member may succeed with a request that each of them can execute."""
+    """
+    Return whether `error` is specific to one server, so that a different member may succeed with the same request.
+    """
     return isinstance(error, Unreachable | NoAnswer | BadAnswer) or _code_of(error) in _NOT_HERE
 
 
 def may_pass(error: TxraftError) -> bool:
-    """Return whether the same server may succeed a little later."""
+    """Return whether `error` is transient, so that retrying at the same server may succeed."""
     return problem_in(error).code in _PASSING or has_timed_out(error) or isinstance(error, NotConnectedYet)
 
 
 class AnyServer:
     """
-    Asks each server in turn, in rounds. A leader that a refusal names comes next.
+    The retry policy for requests that any member can handle: try each server in turn, possibly for several rounds.
 
-    :ivar server: the server to ask now. After `go_on` has raised a failure, the one that it came from.
+    If a refusal names the leader, the leader is tried next.
+
+    :ivar server: the server to send the next attempt to. After `go_on` has raised a failure, the server that it came
+        from.
     :ivar failures: the last failure of each server in this round.
-    :ivar once_more: servers to ask for a second time in this round, after all others.
+    :ivar once_more: servers to try a second time in this round, after all the others.
     """
 
     def __init__(
@@ -72,9 +78,9 @@ class AnyServer:
         needs_leader: bool = True,
     ) -> None:
         """
-        :param may_repeat: returns whether another server may get the request after this failure.
-        :param may_wait: returns whether this failure is a reason for another round.
-        :param needs_leader: False if a server that is cut off answers as well as any other.
+        :param may_repeat: returns whether the request may be sent to another server after the given failure.
+        :param may_wait: returns whether the given failure justifies pausing and starting another round.
+        :param needs_leader: False if a server that is cut off from the leader can answer as well as any other.
         """
         self.needs_leader = needs_leader
         self._known, self._may_repeat, self._may_wait = known, may_repeat, may_wait
@@ -83,22 +89,24 @@ class AnyServer:
         self.once_more: list[str] = []
 
     def stand_ins(self, more: Sequence[str]) -> list[str]:
-        """Return those of the known servers, and of `more`, that may replace `server`. The best comes first."""
+        """Return the servers that could be tried instead of `server`, best first, from the known servers and `more`."""
         if self.server in self.failures:
             return []
         untried = [each for each in (*self._known(), *more) if each not in self.failures]
         return untried + [each for each, error in self.failures.items() if self._may_wait(error)]
 
     def move_to(self, server: str) -> None:
-        """Ask one of `stand_ins` instead of `server`, which hasn't failed and so keeps its turn."""
+        """
+        Switch to `server`, one of the `stand_ins`. The previous server doesn't count as failed, and can be tried later.
+        """
         self.server = server
         self.failures.pop(server, None)
 
     def go_on(self, error: TxraftError) -> bool:
         """
-        Choose another `server`, since this one has failed. Return whether the client must pause before it asks.
+        Record that `server` failed with `error`, and choose the next server. Return whether to pause before trying it.
 
-        :raises TxraftError: the request has failed for good.
+        :raises TxraftError: the request has finally failed.
         """
         if not self._may_repeat(error):
             raise error
@@ -115,7 +123,11 @@ class AnyServer:
 
 
 def _how_telling(error: TxraftError) -> tuple[bool, ...]:
-    """A verdict tells more than a refusal, and a server that runs tells more than one that is down."""
+    """
+    Return a sort key for choosing the most informative error to report.
+
+    A health verdict ranks above a refusal, and an error from a running server ranks above a server being down.
+    """
     return isinstance(error, Unavailable), isinstance(error, ErrorResponse), may_pass(error), _may_have_run(error)
 
 
@@ -124,24 +136,32 @@ def _may_have_run(error: TxraftError) -> bool:
 
 
 class TheLeader:
-    """Follows the redirects to the leader, and repeats a change until its outcome is known."""
+    """
+    The retry policy for leader-only changes: follow redirects to the leader, and retry until the outcome is known.
+    """
 
     needs_leader = False
-    """See `AnyServer`. A server without a leader refuses a change at once."""
+    """See `AnyServer`. False, because a server without a leader refuses a change immediately."""
 
     def __init__(self, first: str, known: Known, note: Callable[[str], None]) -> None:
-        """:param note: called with a sentence when another server is asked."""
+        """:param note: called with a message for the user whenever the client switches to a different server."""
         self.server, self._known, self._note = first, known, note
         self.is_relayed = False
-        """Set by the client: whether the last attempt went through a follower. If that may have run, none follows."""
+        """
+        Whether the last attempt was relayed through a follower; set by the client.
+
+        A relayed attempt that may have taken effect is never retried.
+        """
         self._asked: list[str] = []
         self._is_named = False
         self._silent: set[str] = set()
-        """The servers that haven't answered since any server did."""
+        """The servers that have failed to respond since the last response from any server."""
         self._unknown: TxraftError | None = None
         """The last failure after which the change may have taken effect."""
         self._refusal: TxraftError | None = None
-        """The last refusal, such as for lack of a leader. It tells more than a server that is down."""
+        """
+        The last refusal, such as `not_leader`. It is reported in preference to an error about a server that is down.
+        """
 
     @property
     def is_nothing_done(self) -> bool:
@@ -149,18 +169,23 @@ class TheLeader:
         return self._unknown is None
 
     def stand_ins(self, more: Sequence[str]) -> list[str]:
-        """See `AnyServer.stand_ins`. There are none for a server that was named as the leader."""
+        """
+        Return the servers that could be tried instead of `server`, or none if a redirect named `server` as the leader.
+        """
         if self._is_named:
             return []
         return sorted((each for each in (*self._known(), *more) if each not in self._silent), key=self._asked.count)
 
     def move_to(self, server: str) -> None:
-        """See `AnyServer.move_to`."""
+        """Switch to `server`, one of the `stand_ins`, and tell the user. See `AnyServer.move_to`."""
         self._note(f"No answer from {self.server} yet. Asking {server}.")
         self.server = server
 
     def go_on(self, error: TxraftError) -> bool:
-        """See `AnyServer.go_on`."""
+        """
+        Choose the next server after `error`, and return whether to pause first, or raise to give up. See
+        `AnyServer.go_on`.
+        """
         if not (isinstance(error, Unreachable | NoAnswer) or _code_of(error) in _NOT_HERE | _NOT_NOW):
             if isinstance(error, ErrorResponse):
                 error.is_repeated = self._unknown is not None
@@ -176,7 +201,7 @@ class TheLeader:
             # The last attempt may say that nothing was done, although an earlier one took effect.
             raise self._unknown or (error if is_all_silent else self._refusal or error)
         self.server, self._is_named = self._after(self.server, error), _leader_in(error) is not None
-        # To be sent back to a server means that an election or another change is under way.
+        # Pause before returning to a server that we have already tried: an election or another change is in progress.
         return self.server in self._asked
 
     def _after(self, failed: str, error: TxraftError) -> str:
@@ -192,7 +217,7 @@ class TheLeader:
 
 
 def _code_of(error: TxraftError) -> str | None:
-    """Return the code with which a server has answered, or None if it hasn't."""
+    """Return the error code of the server's response, or None if `error` isn't an error response."""
     return error.code if isinstance(error, ErrorResponse) else None
 
 

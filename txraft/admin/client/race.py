@@ -1,4 +1,4 @@
-"""Runs several requests at once, so that a silent admin port doesn't hold up one that answers."""
+"""Runs several requests concurrently, so that an unresponsive admin port doesn't delay a responsive one."""
 
 from collections.abc import Coroutine
 from typing import Any, Generic, TypeVar
@@ -11,10 +11,10 @@ K = TypeVar("K")
 
 class Race(Generic[K]):
     """
-    Concurrent attempts, each under a key. The caller staggers them, picks the winner, and then calls `close`.
+    A set of concurrent attempts, each with a key. The caller staggers them, picks the winner, and then calls `close`.
 
-    :ivar attempts: every attempt from `start` until `take`, even if it has ended.
-    :ivar outcomes: the result or `Failure` of each of these attempts that has ended, the earliest first.
+    :ivar attempts: every attempt from `start` until `take`, even if it has finished.
+    :ivar outcomes: the result or `Failure` of each finished attempt, in order of completion.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -33,7 +33,7 @@ class Race(Generic[K]):
             self._waiter.callback(None)
 
     async def wait(self, timeout_s: float) -> None:
-        """Wait until one more attempt ends, or until the timeout, which is no error."""
+        """Wait until another attempt finishes, or until the timeout expires. A timeout doesn't raise."""
         self._waiter = Deferred()
         await self._waiter.addTimeout(timeout_s, self._clock, lambda *_: None)
 

@@ -1,11 +1,12 @@
 """
-Gets a request to the server that it is meant for.
+Ensures that a request reaches the server that it is intended for.
 
-An address proves nothing: behind a balancer, the next connection may reach another server, or a frozen one. So:
+An address alone doesn't guarantee that: behind a load balancer, the next connection may reach a different or frozen
+server. Therefore:
 
-- A request for one server or one cluster names it, and any other receiver refuses it.
-- At a configured address that is no member's own, the client first asks for the status on the connection that will
-  carry the request. If the server there is silent or the wrong one, the client opens another connection.
+- A request for a specific server or cluster includes its id, and any other receiver refuses the request.
+- At a configured address that isn't a member's own, the client first requests the status on the connection that will
+  carry the request. If that server is unresponsive or the wrong one, the client opens another connection.
 """
 
 from __future__ import annotations
@@ -30,18 +31,24 @@ from txraft.admin.client.race import Race
 from txraft.admin.problems import BadAnswer, NoAnswer, NotSent, Unreachable, has_timed_out
 
 NEXT_CONNECTION_S = 0.5
-"""For each connection that is silent, the client waits this long before it opens another one."""
+"""The delay before opening another connection, multiplied by the number of connections still awaiting a response."""
 
 TRIES = 15
-"""Connections for each server that an address has led to. A random balancer misses a server once in 100,000 times."""
+"""
+The maximum number of connections to open per distinct server seen behind an address.
+
+With this many, a random balancer misses a given server about once in 100,000 searches.
+"""
 
 BROKEN_TRIES = 3
-"""So many connections in a row may be closed without an answer. A balancer does that if its server is down."""
+"""
+Give up after this many consecutive connections close without a response, as a balancer's do if its server is down.
+"""
 
 
 @attrs.frozen
 class Recipient:
-    """An admin port, and the cluster and the server that must answer there. An empty id means any."""
+    """An admin port's address, and the cluster and server expected to respond there. An empty id matches any."""
 
     address: str
     cluster_id: str = ""
@@ -56,7 +63,7 @@ class Recipient:
 
 
 class NotThere(Unreachable):
-    """Other servers answer at the recipient's address. Nothing was done."""
+    """Only servers other than the intended recipient respond at its address. The request had no effect."""
 
     def __init__(self, to: Recipient) -> None:
         super().__init__(to.address, f"{to.server_id or f'the cluster {to.cluster_id}'} doesn't answer there")
@@ -64,7 +71,9 @@ class NotThere(Unreachable):
 
 @implementer(IStreamClientEndpoint)
 class _Pool(HTTPConnectionPool):
-    """Keeps a connection between requests. Once `is_sealed`, it opens no other."""
+    """
+    A connection pool that can be pinned: once `is_sealed` is set, it reuses its connection but never opens a new one.
+    """
 
     retryAutomatically = False
     is_sealed = False
@@ -73,12 +82,14 @@ class _Pool(HTTPConnectionPool):
         return super().getConnection(key, self if self.is_sealed else endpoint)
 
     def connect(self, protocolFactory: Any) -> Deferred[Any]:
-        """Be the endpoint of a sealed pool."""
+        """Fail to connect. A sealed pool uses itself as the endpoint, so that no new connection is opened."""
         return fail(ConnectError(string="the connection was closed between two requests"))
 
 
 def with_pool(http: Any, pool: HTTPConnectionPool) -> Any:
-    """Return a copy of an `Asker`'s HTTP client that uses this pool, or None if its kind doesn't allow that."""
+    """
+    Return a copy of an `Asker`'s HTTP client that uses `pool`, or None if that type of client doesn't support pools.
+    """
     if hasattr(type(http), "with_pool"):
         return http.with_pool(pool)
     if not (isinstance(http, HTTPClient) and isinstance(getattr(http, "_agent", None), Agent)):
@@ -91,9 +102,11 @@ def with_pool(http: Any, pool: HTTPConnectionPool) -> Any:
 
 class Channel:
     """
-    Requests to one recipient. From `ask_status` on, they use one connection while that lasts. Always call `close`.
+    Sends requests to one recipient. After `ask_status`, they all use the same connection while it stays open.
 
-    :ivar status: the answer to `ask_status`. Empty if there was none.
+    Always call `close`.
+
+    :ivar status: the response to `ask_status`. Empty if there was none.
     """
 
     def __init__(self, asker: Asker, to: Recipient) -> None:
@@ -103,11 +116,12 @@ class Channel:
         self._asker = copy.copy(asker)
         self.pooled_http = with_pool(asker._http, self._connections)
         if to.server_id:
-            # The next member of a purge must not be looked for in another cluster that has answered here.
+            # Use a separate dict: if a different cluster responds here, a purge must not look for its next member in
+            # that cluster.
             self._asker._cluster_ids = {}
 
     async def ask_status(self, timeout_s: float | None) -> bool:
-        """Return whether the recipient is at the other end."""
+        """Fetch the status on this channel's connection, and return whether it came from the intended recipient."""
         self._asker._http = self.pooled_http or self._asker._http
         self.status = await self._asker.ask(self.to.address, "GET", "/v1/status", timeout_s=timeout_s)
         return self.to.has_sent(self.status)
@@ -115,10 +129,14 @@ class Channel:
     async def ask(
         self, method: str, path: str, body: Answer | None, timeout_s: float | None, download: Download | None = None
     ) -> Answer:
-        """Do the same as `Asker.ask`. :raises NotThere: only other servers have got the request, and refused it."""
+        """
+        Like `Asker.ask`, but include the recipient's ids, so that any other server refuses the request.
+
+        :raises NotThere: the request only reached other servers, which refused it.
+        """
         address, names = self.to.address, self.to.names
         named = f"{path}{'&' if '?' in path else '?'}{urlencode(names)}" if names else path
-        # A proxy for HTTP may choose another server for each request of a connection.
+        # Retry, because an HTTP proxy may route each request on a connection to a different server.
         for _ in range(TRIES if self.to.server_id else 1):
             try:
                 return await self._asker.ask(address, method, named, body, timeout_s, download)
@@ -126,7 +144,8 @@ class Channel:
                 is_old = any(str(error).startswith(f"{name}: unknown parameter") for name in names)
                 if not is_old and error.code != "wrong_server":
                     raise
-            # Before release 0.9, a server can't check the names. The second question exposes such a proxy.
+            # Before release 0.9, a server can't check the ids, so check its status instead. Asking twice detects such a
+            # proxy.
             if is_old and await self.ask_status(timeout_s):
                 self._connections.is_sealed = True
                 if not await self.ask_status(timeout_s):
@@ -140,10 +159,10 @@ class Channel:
 
 class Recipients:
     """
-    Opens channels to the admin ports of one cluster.
+    Opens channels to the admin ports of one cluster, and detects which configured addresses are gateways.
 
-    :ivar gateways: the configured addresses that have answered and are no member's own, such as a balancer or a tunnel.
-        Each counts its connections by the id of the server that has answered.
+    :ivar gateways: the configured addresses that have responded but aren't a member's own, such as a balancer or a
+        tunnel. For each, the number of connections that reached each server id.
     """
 
     def __init__(self, asker: Asker, given: Collection[str]) -> None:
@@ -151,7 +170,7 @@ class Recipients:
         self.gateways: dict[str, Counter[str]] = {}
         self._asker = asker
         self._indirect = {*given}
-        """The configured addresses, except those that a member has turned out to advertise."""
+        """The configured addresses that may be gateways: all except those that turned out to be a member's own."""
 
     def is_balancer(self, address: str) -> bool:
         return len(self.gateways.get(address, ())) > 1
@@ -164,7 +183,11 @@ class Recipients:
             return await channel.ask(method, path, body, timeout_s)
 
     async def open(self, to: Recipient, timeout_s: float) -> Channel:
-        """:raises TxraftError: no connection has led to the recipient. It hasn't got a request."""
+        """
+        Return a `Channel` to the recipient. If the address may be a gateway, first find a connection that reaches it.
+
+        :raises TxraftError: no connection reached the recipient. The actual request hasn't been sent.
+        """
         channel = Channel(self._asker, to)
         if to.address not in self._indirect or channel.pooled_http is None:
             return channel
@@ -176,19 +199,22 @@ class Recipients:
         except NoAnswer as error:
             raise NotSent(error.server, error.why) from None
         finally:
-            # Only now, so that a balancer that counts connections has turned to its other servers.
+            # Close the other connections only now, so that a least-connections balancer has moved on to its other
+            # servers.
             race.close()
             for each in opened - {found}:
                 each.close()
         return found
 
     async def _search(self, to: Recipient, timeout_s: float, race: Race[Channel], opened: set[Channel]) -> Channel:
-        """Return the first channel on which the recipient answers. Add each new channel to `opened`."""
+        """
+        Open connections until one reaches the recipient, and return its channel. Each new channel is added to `opened`.
+        """
         broken = 0
         outcome = None
         while True:
             seen = self.gateways.get(to.address, Counter())
-            # So many connections have led to the same server that the next one will, too.
+            # If this many connections have all reached the same wrong server, the next one will, too.
             is_tunnel = len(seen) == 1 and seen.total() >= TRIES and outcome is False
             if len(opened) < TRIES * max(1, len(seen)) and not is_tunnel:
                 new = Channel(self._asker, to)
@@ -204,7 +230,8 @@ class Recipients:
                 self._classify(to.address, channel.status)
             error: Any = getattr(outcome, "value", None)
             broken = broken + 1 if error else 0
-            # A server may refuse the token, and a proxy this path. The request itself then gets its own answer.
+            # A server may reject the token, and a proxy may reject the status path. Let the actual request get its own
+            # response.
             is_refused = isinstance(error, ErrorResponse) or (isinstance(error, BadAnswer) and broken == BROKEN_TRIES)
             if outcome is True or is_refused:
                 return channel

@@ -1,9 +1,10 @@
 """
-Finds an admin port that answers, before a request is sent.
+Probes admin ports to find a responsive one before a request is sent.
 
-The system of a frozen server still accepts connections, and a host that has vanished refuses none. After a request has
-been sent, neither can be told from a slow command, which must not be repeated. So the client first asks a question that
-costs nothing. A server is never given up for being slow: it only loses its turn to one that has answered.
+The kernel of a frozen server still accepts connections, and a host that has vanished doesn't refuse them. Once a
+request has been sent, neither case can be distinguished from a slow command, which must not be retried. So the client
+first sends a cheap status request. A server is never abandoned for being slow; a server that has responded is merely
+tried before it.
 """
 
 from __future__ import annotations
@@ -23,17 +24,17 @@ from txraft.net.lookups import Lookup, begin_lookup
 from txraft.net.tcp import has_system_resolver
 
 LOOK_S = 0.25
-"""Seconds between two looks for further servers to ask. The addresses of a name may come late."""
+"""The interval between checks for additional servers to probe, since a host name's addresses may be resolved late."""
 
 LINKS_UP = ("connected", "this server")
-"""The `link` of a member that a server reaches."""
+"""The values of a member's `link` field that mean that the reporting server can reach that member."""
 
 
 class RollCall:
     """
-    The questions that precede one request. They stay pending between its attempts, until `close`.
+    The status probes that precede one request. Probes stay pending across the request's attempts, until `close`.
 
-    :param needs_leader: prefer a server that reaches the leader.
+    :param needs_leader: prefer a server that is connected to the leader.
     """
 
     def __init__(self, asker: Recipients, timeout_s: float, needs_leader: bool) -> None:
@@ -45,18 +46,21 @@ class RollCall:
         self, server: str, stand_ins: Callable[[Sequence[str]], list[str]], head_start_s: float
     ) -> str:
         """
-        Return `server`. If it is silent for `head_start_s`, or lacks a leader, return a stand-in that does better.
+        Probe `server`, and return the server to send the request to.
 
-        :param stand_ins: gets the single addresses behind host names, and returns the servers that may be asked.
+        That is `server` itself, unless it doesn't respond within `head_start_s` or has no leader, and an alternative
+        does better.
+
+        :param stand_ins: called with the individual addresses behind host names; returns the alternative servers.
         :raises Unreachable: `server` can't be reached.
-        :raises NotSent: neither `server` nor a stand-in has answered within the timeout.
+        :raises NotSent: neither `server` nor an alternative responded within the timeout.
         """
         (host, port), seconds = parse_address(server, 80), self._asker.clock.seconds
         if has_system_resolver(self._asker.clock) and not is_ip_address(host) and host != "localhost":
             self._lookups[server] = begin_lookup(host, port)
         elif {*stand_ins(self._addresses())} <= {server} and server not in self._race.attempts:
             return server
-        # A question that is pending from an earlier attempt has had its head start.
+        # A probe that is still pending from an earlier attempt has already had its head start.
         late_at = seconds() + (LOOK_S if server in self._race.attempts else head_start_s)
         self._ask(server)
         while server not in self._race.outcomes:
@@ -65,16 +69,20 @@ class RollCall:
                 return self._take(max(answers, key=lambda each: _has_leader(answers[each])))
             await self._race.wait(LOOK_S if is_late else late_at - seconds())
         if self._needs_leader and isinstance(status := self._race.outcomes[server], dict) and not _has_leader(status):
-            # Only once, so that each server still gets its turn.
+            # Do this only once, so that every server is still tried eventually.
             self._needs_leader = False
             server = await self.with_leader(stand_ins(self._addresses()), late_at) or server
         return self._take(server)
 
     async def with_leader(self, servers: list[str], late_at: float) -> str | None:
-        """Return a server that reaches a leader. A server that is cut off would keep a request for seconds."""
+        """
+        Return one of `servers` that is connected to a leader, or None if none is found by the time `late_at`.
+
+        A server that is cut off would hold a request for seconds.
+        """
         seconds = self._asker.clock.seconds
         for server in servers:
-            # It may have started since its last question failed.
+            # Probe again: the server may have started since its last probe failed.
             if isinstance(self._race.outcomes.get(server), Failure):
                 self._race.take(server)
         while not (found := [each for each, status in self._answers_of(servers).items() if _has_leader(status)]):
@@ -84,13 +92,21 @@ class RollCall:
         return found[0]
 
     def _answers_of(self, servers: list[str]) -> dict[str, Answer]:
-        """Ask servers, and return the statuses so far. A refusal doesn't count: it may come from another program."""
+        """
+        Start probing `servers`, and return the statuses received so far.
+
+        An error response doesn't count, because it may come from some other program.
+        """
         for server in servers:
             self._ask(server)
         return {each: outcome for each in servers if isinstance(outcome := self._race.outcomes.get(each), dict)}
 
     def _take(self, server: str) -> str:
-        """Return a server whose question has ended, or raise its failure. A later attempt asks it again."""
+        """
+        Consume the finished probe of `server`, and return `server`. Raise if it was unreachable or timed out.
+
+        A later attempt probes the server again.
+        """
         error = outcome.value if isinstance(outcome := self._race.take(server), Failure) else None
         if isinstance(error, Unreachable):
             raise error
@@ -99,11 +115,13 @@ class RollCall:
         return server
 
     def close(self) -> None:
-        """Cancel the pending questions."""
+        """Cancel the pending probes."""
         self._race.close()
 
     def _addresses(self) -> list[str]:
-        """Return the addresses of each name that may stand for several servers."""
+        """
+        Return the addresses resolved so far for each host name that has several, and so may stand for several servers.
+        """
         found = []
         for lookup in self._lookups.values():
             with contextlib.suppress(OSError, UnicodeError):

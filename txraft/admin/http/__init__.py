@@ -1,13 +1,17 @@
-"""The admin port. Start at `service`. `api` has the routes under `/v1`, `schema` their types, `page` the dashboard."""
+"""
+The HTTP admin port. Start reading at `service`.
+
+`api` has the routes under `/v1`, `schema` has their types, and `page` serves the dashboard.
+"""
 
 FILE_TYPE = "application/octet-stream"
 """The content type of a backup."""
 
 CLUSTER_HEADER = "Txraft-Cluster"
-"""Has the cluster's id in responses of the API, from release 0.7 on. Such a server also takes `relay=true`."""
+"""The response header with the cluster id, sent since release 0.7. A server that sends it also accepts `relay=true`."""
 
 FREQUENT = ("/v1/backup/prepare", "/v1/locks/acquire", "/v1/locks/renew", "/v1/log/search", "/v1/methods", "/v1/watch")
-"""These are logged only if they fail. Each holder of a lock, each waiter and each watch asks every few seconds."""
+"""Routes that are logged only if they fail, because each lock holder, waiter and watch calls them every few seconds."""
 
 RELAYED_READS = {
     *("/v1/members", "/v1/members/plan", "/v1/progress", "/v1/read_index", "/v1/users"),
@@ -21,4 +25,8 @@ RELAYED = RELAYED_READS | {
     *("/v1/call", "/v1/sql/write", "/v1/jobs/put", "/v1/jobs/cancel", "/v1/jobs/retry", "/v1/jobs/drop"),
     *("/v1/locks/acquire", "/v1/locks/renew", "/v1/locks/release", "/v1/locks/once", "/v1/locks/finish"),
 }
-"""All that a leader runs for another member. Only a server that gives no results needs it for the machine's data."""
+"""
+All routes that the leader executes on behalf of another member.
+
+The routes for the machine's data are relayed only by a server that can't serve results itself, such as a standby.
+"""

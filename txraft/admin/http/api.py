@@ -1,8 +1,8 @@
 """
 The JSON API under `/v1`.
 
-`ROUTES` is the table of everything that the API can do. It decides which requests are valid, how they are executed,
-and what the OpenAPI document says.
+`ROUTES` is the table of everything that the API can do. It determines which requests are valid, how they are executed,
+and the content of the OpenAPI document.
 """
 
 from __future__ import annotations
@@ -55,11 +55,12 @@ _log = Logger()
 @attrs.frozen
 class Route:
     """
-    One method at one path.
+    One operation of the JSON API: its path, its request and response types, and its handler.
 
-    `handle` gets the checked query parameters and body fields. It returns a value, or a Deferred of one. `respond`
-    turns the value into a response. `answer` is the value's type in `txraft.admin.answers`, or None if the response is
-    a file. `body` and `parameters` are types of `txraft.admin.http.schema`. `body` is None for GET.
+    `handle` receives the validated query parameters and body fields, and returns a value or a Deferred of one.
+    `respond` turns that value into a response. `answer` is the value's type in `txraft.admin.answers`, or None if the
+    response is a file. `body` and `parameters` are types from `txraft.admin.http.schema`. The method is GET if `body`
+    is None, and otherwise POST.
     """
 
     path: str
@@ -514,7 +515,7 @@ def api_endpoints(operations: Operations) -> list[Endpoint]:
 
 
 def _endpoint(route: Route, operations: Operations) -> Endpoint:
-    # The rows of a script may fill an entry, and are longer in Base64.
+    # The rows of a script may be as large as a whole entry, and Base64 makes them a third larger.
     rows_bytes = operations.node.settings.max_command_bytes * 4 // 3 if route.body is schema.SqlScript else 0
     max_bytes = MAX_BODY_BYTES + rows_bytes
 
@@ -539,7 +540,7 @@ def _endpoint(route: Route, operations: Operations) -> Endpoint:
 
 def _run(operations: Operations, route: Route, values: dict[str, Any], for_monitor: bool) -> Deferred[Any]:
     def hide_failure(failure: Failure) -> Failure:
-        # A server that has stopped by itself refuses requests with the text of its failure.
+        # A server that has failed includes the failure's text in its refusals. Hide the private part from monitors.
         private = private_in_failure(operations.node.failure)
         if private and private in failure.getErrorMessage():
             raise Stopped(hide(failure.getErrorMessage(), private))
@@ -551,13 +552,16 @@ def _run(operations: Operations, route: Route, values: dict[str, Any], for_monit
 
 
 async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
-    """Run a request on the leader, at most once. If no other server is known to lead, this one answers."""
+    """
+    Run a request on the leader, at most once, relaying it if necessary. If no other server is known to lead, run it
+    here.
+    """
     route, values, relay = _ROUTES_BY_PATH[request.path], request.values, operations.relay
     leader_id = relay.tunnels.other_leader_id
     if leader_id is None:
         return await _run(operations, route, values, request.is_monitor)
     if route.name == "backup":
-        # The file comes from this server, and stays off the members' links.
+        # Take only the read index from the leader and make the file here, to keep it off the peer connections.
         found = await at_leader(operations, RelayedRequest("/v1/read_index", {}, request.caller))
         return await operations.backup(**{"at_least": found["index"]} | values)
     try:
@@ -566,7 +570,7 @@ async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
         if route.path in RELAYED_READS:
             raise relay.refusal(leader_id) from None
         if route.name in ("add", "remove", "replace", "move"):
-            # The change itself may have closed the link, as when it removes the leader.
+            # The change itself may have closed the link, e.g. by removing the leader, so check whether it took effect.
             with contextlib.suppress(Refusal):
                 return await operations.confirm(
                     **{"learners" if values.get("learner") else route.name: values["servers"]}
@@ -579,7 +583,7 @@ async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
 
 
 def run_relayed(operations: Operations, request: RelayedRequest) -> Deferred[Any]:
-    """Run a request that another member has passed on, with the rights of its caller."""
+    """Run a request that another member has relayed to this server, with the permissions of the original caller."""
     if request.path not in RELAYED:
         raise NotFound(f"the leader doesn't run {request.path[:80]!r} for another server; ask it directly")
     route = _ROUTES_BY_PATH[request.path]
@@ -611,7 +615,7 @@ header, and POST requests from pages of other origins."""
 
 
 def document() -> dict[str, Any]:
-    """Return the OpenAPI document, ready for JSON."""
+    """Return the OpenAPI document as a JSON-serializable dict."""
     routes = [*ROUTES, _DOCUMENT_ROUTE]
     types = [answers.Error, *(each for route in routes for each in (route.answer, route.body) if each is not None)]
     found, drafts = msgspec.json.schema_components(types, ref_template="#/components/schemas/{name}")
@@ -636,7 +640,11 @@ def document() -> dict[str, Any]:
 
 
 def _add_components(user: object, drafts: dict[str, Any], components: dict[str, Any]) -> None:
-    """Add the schemas that `user` refers to, in the order of their first use. `drafts` has those of msgspec."""
+    """
+    Recursively add to `components` the schemas that the JSON value `user` references, in order of first use.
+
+    `drafts` holds the schemas as msgspec generated them, by name.
+    """
     for name in re.findall(r"#/components/schemas/(\w+)", json.dumps(user)):
         if name not in components:
             components[name] = _completed(drafts[name], getattr(answers, name, None))
@@ -645,11 +653,11 @@ def _add_components(user: object, drafts: dict[str, Any], components: dict[str, 
 
 def _completed(draft: dict[str, Any], answer: Any) -> dict[str, Any]:
     if "additionalProperties" in draft:
-        return draft  # A request.
-    # An attrs class has all fields in its answers, also those with a default.
+        return draft  # A request type, which is already complete.
+    # A response built from an attrs class always has every field, including those with a default.
     properties = required = draft["properties"]
     if is_typeddict(answer):
-        # msgspec sorts these fields by name. Readers of the document want them as they are declared.
+        # msgspec sorts these fields by name, but the declaration order is easier to read.
         properties = {name: properties[name] for name in answer.__annotations__}
         required = [name for name in properties if name in draft["required"]]
     return draft | {"properties": properties, "required": [*required], "additionalProperties": False}

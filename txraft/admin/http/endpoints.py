@@ -1,5 +1,5 @@
 """
-Reading requests and writing responses: what every endpoint of the admin port needs.
+Helpers for reading requests and writing responses, shared by all endpoints of the admin port.
 
 An endpoint reads query parameters, a JSON body or a form with `read_query`, `read_json` or `read_form`. It returns a
 `Response` or a `FileResponse`, or raises an exception that `txraft.admin.problems` knows.
@@ -26,10 +26,10 @@ from txraft.seams import ISnapshotReader
 from txraft.util.duplicates import DuplicateName, require_unique_names
 
 MAX_BODY_BYTES = 64 * 1024
-"""The server refuses longer request bodies, except at an `Endpoint` with a limit of its own."""
+"""The default size limit for a request body. An `Endpoint` can set its own limit."""
 
 MAX_DISCARDED_BYTES = 1024 * 1024
-"""The server reads and discards up to this much beyond the limit, so that it can still answer."""
+"""How much of an oversized body the server reads and discards beyond the limit, so that it can still send an error."""
 
 SECURITY_HEADERS = {
     "Content-Security-Policy": (
@@ -40,7 +40,7 @@ SECURITY_HEADERS = {
     "X-Frame-Options": "DENY",
     "Cross-Origin-Resource-Policy": "same-origin",
     "Cross-Origin-Opener-Policy": "same-origin",
-    # With no-referrer, browsers would hide the origin of our own forms from us, too.
+    # With no-referrer, browsers would also hide the origin of our own forms from us.
     "Referrer-Policy": "same-origin",
     "Cache-Control": "no-store",
     "Server": "txraft",
@@ -50,7 +50,7 @@ SECURITY_HEADERS = {
 
 @attrs.frozen
 class Response:
-    """A response. `headers` come in addition to `SECURITY_HEADERS`."""
+    """An HTTP response with an in-memory body. `headers` are sent in addition to `SECURITY_HEADERS`."""
 
     code: int
     content_type: str
@@ -60,7 +60,9 @@ class Response:
 
 @attrs.frozen
 class FileResponse:
-    """A response with a file of `size` bytes, for download as `name`. The recipient must close `reader`."""
+    """
+    An HTTP response that sends `size` bytes as a download called `name`. Whoever gets this object must close `reader`.
+    """
 
     name: str
     size: int
@@ -73,10 +75,10 @@ AnyResponse = Response | FileResponse
 @attrs.frozen
 class Endpoint:
     """
-    One method at one path.
+    The handler for one HTTP method at one path.
 
     `handle` returns a response, or a Deferred of one. It may raise any exception; `render_problem` turns the exception
-    into a response. An endpoint that `is_open` answers every client, also one without a token.
+    into a response. If `is_open` is true, the endpoint requires no authentication.
     """
 
     method: str
@@ -96,24 +98,24 @@ def client_of(request: Request) -> str:
     certificate = certificate_of(request.channel.transport)
     if certificate is None:
         return address
-    # Imported only here, because a server without TLS may lack the packages.
+    # Imported here, because a server without TLS may not have the required packages.
     from txraft.net.certificates import owner_in
 
     return f"{owner_in(certificate)} at {address}"
 
 
 def is_monitor(request: Request) -> bool:
-    """Return whether the client has only the token for monitoring, so that it may see no users' data."""
+    """Return whether the client authenticated with only the monitoring token, and so must not see user data."""
     return getattr(request, "is_monitor", False)
 
 
 def read_query(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]:
     """
-    Return the query parameters of `request`, with defaults for absent ones.
+    Return the validated query parameters of `request`, with defaults for absent ones.
 
-    :param fields: the parameters. Text becomes an integer or a boolean if the field is one.
+    :param fields: the struct that declares the parameters. Values are converted for integer and boolean fields.
     :raises BadRequest: a parameter is unknown, repeated, or doesn't match its field.
-    :raises Forbidden: it is marked with `x-returns-data`, but the client may only monitor this server.
+    :raises Forbidden: a parameter is marked with `x-returns-data`, but the client has only the monitoring token.
     """
     parameters, found = properties_of(fields), {}
     for name, text in _decode(request.args or {}).items():
@@ -129,13 +131,15 @@ def read_query(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]
 
 
 def take_text(request: Request, name: str, default: str) -> str:
-    """Return a query parameter, and hide it from `read_query`."""
+    """
+    Remove a query parameter from `request`, so that `read_query` doesn't see it, and return its value or `default`.
+    """
     values = (request.args or {}).pop(name.encode(), [default.encode()])
     return _decode({name.encode(): values})[name]
 
 
 def take_flag(request: Request, name: str) -> bool:
-    """Return a query parameter that is true or false, and hide it from `read_query`."""
+    """Remove a boolean query parameter from `request`, so that `read_query` doesn't see it, and return its value."""
     flag = _convert(take_text(request, name, "false"), "boolean")
     if not isinstance(flag, bool):
         raise BadRequest(_mismatch(name, flag, {"type": "boolean"}))
@@ -158,7 +162,7 @@ def read_json(request: Request, fields: type[msgspec.Struct], max_bytes: int = M
     :raises TooLarge: the body is longer than `max_bytes`.
     """
     body = _read_body(request, max_bytes)
-    # Another site's page can make a browser send a form without asking us first, but not JSON.
+    # Require JSON against CSRF: another site's page can make a browser send a form without a preflight, but not JSON.
     media_type = _media_type(request)
     if media_type != "application/json":
         shown = f"not {media_type[:80]!r}" if media_type else "but it is missing"
@@ -169,7 +173,7 @@ def read_json(request: Request, fields: type[msgspec.Struct], max_bytes: int = M
     except DuplicateName as error:
         raise BadRequest(f"in the body, {error}") from None
     except UnicodeEncodeError:
-        # JSON allows half of a surrogate pair. `raftctl` sends that for an argument that isn't UTF-8.
+        # JSON allows lone surrogates, which `raftctl` sends for an argument that isn't valid UTF-8.
         raise BadRequest("the body has text that is not UTF-8") from None
     except (ValueError, ArithmeticError, RecursionError):
         raise BadRequest("the body is not valid JSON") from None
@@ -185,9 +189,10 @@ def properties_of(fields: type[msgspec.Struct]) -> dict[str, Any]:
 
 def checked(value: object, fields: type[msgspec.Struct]) -> dict[str, Any]:
     """
-    Return a JSON object with the defaults of `fields`.
+    Validate `value` against the struct `fields`, and return it as a dict with the defaults filled in.
 
-    :raises BadRequest: msgspec refuses the value. Its own message has neither the wrong value nor the right choices.
+    :raises BadRequest: validation failed. The message is our own, because msgspec's shows neither the invalid value nor
+        the valid choices.
     """
     try:
         return dict(msgspec.to_builtins(msgspec.convert(value, fields)))
@@ -197,7 +202,11 @@ def checked(value: object, fields: type[msgspec.Struct]) -> dict[str, Any]:
 
 
 def _explain(value: Any, fields: type[msgspec.Struct], path: str) -> str:
-    """Return what is wrong with `value`, in the words of JSON. `path` is msgspec's, such as "servers[1]`"."""
+    """
+    Return a message, in JSON terms, that says why `value` doesn't match `fields`.
+
+    `path` is the location from msgspec's error message, such as "servers[1]`".
+    """
     properties = properties_of(fields)
     if not isinstance(value, dict):
         return _mismatch("the body", value, {"type": "object"})
@@ -223,11 +232,15 @@ _JSON_TYPES: dict[str, tuple[type, str, str, str, str]] = {
     "integer": (int, "an integer", "minimum", "maximum", ""),
     "boolean": (bool, "true or false", "", "", ""),
 }
-"""For a type of JSON Schema: its class, its name in a message, the keywords of its bounds, and their unit."""
+"""For each JSON Schema type: its Python class, its name in messages, the keywords for its bounds, and their unit."""
 
 
 def _mismatch(at: str, value: Any, schema: Mapping[str, Any]) -> str:
-    """Return a message if `value` has the wrong type or size. Of an object or array, it shows only the type."""
+    """
+    Return an error message if `value` has the wrong type or size for `schema`, or else an empty string.
+
+    `at` names the field. For an object or array, the message shows only the type, not the content.
+    """
     cls, wanted, lower, upper, unit = _JSON_TYPES.get(schema.get("type", ""), (None, "", "", "", ""))
     if type(value) is not cls:
         shown = repr(value[:80] + "..." * (len(value) > 80)) if isinstance(value, str) else json.dumps(value)[:80]
@@ -288,22 +301,22 @@ def _decode(parameters: Mapping[bytes, list[bytes]]) -> dict[str, str]:
 
 
 def json_response(value: object, code: int = 200, headers: tuple[tuple[str, str], ...] = ()) -> Response:
-    """Return `value` as JSON."""
+    """Return a response with `value` encoded as JSON."""
     return Response(code, "application/json", json.dumps(value, indent=1).encode() + b"\n", headers)
 
 
 def text_response(text: str, code: int = 200, headers: tuple[tuple[str, str], ...] = ()) -> Response:
-    """Return `text` as plain text."""
+    """Return a plain-text response."""
     return Response(code, "text/plain; charset=utf-8", text.encode() + b"\n", headers)
 
 
 def json_problem(problem: Problem) -> Response:
-    """Return a problem as JSON, for paths under `/v1`."""
+    """Return the JSON error response for a problem. Used for paths under `/v1`."""
     return json_response(problem.as_json(), problem.kind.http_status, _problem_headers(problem))
 
 
 def text_problem(problem: Problem) -> Response:
-    """Return a problem as a sentence, for all other paths."""
+    """Return the plain-text error response for a problem. Used for paths outside `/v1`."""
     return text_response(problem.sentence, problem.kind.http_status, _problem_headers(problem))
 
 

@@ -1,7 +1,8 @@
 """
-Access to the admin port: certificates and tokens, and protection from other web pages in an operator's browser.
+Access control for the admin port: certificates, tokens, and protection against other sites in an operator's browser.
 
-`txraft.net.origins` explains the second. Here, another page may send requests that change nothing.
+`txraft.net.origins` explains the browser protection. On this port, cross-origin requests are allowed if they change
+nothing.
 """
 
 from __future__ import annotations
@@ -27,13 +28,13 @@ SAFE_METHODS = (b"GET", b"HEAD")
 @attrs.define
 class Gate:
     """
-    Decides which requests are allowed.
+    Decides which requests to the admin port are allowed.
 
-    `host_names` are this server's names. `localhost` and IP addresses are always allowed.
+    `host_names` are the names accepted in the Host header. `localhost` and IP addresses are always accepted.
 
-    The owner of an operator's certificate needs no token. The same holds for a server's certificate if `is_member`
+    A client with an operator's certificate needs no token. Neither does one with a server's certificate, if `is_member`
     returns True for its id, because a member could change the cluster anyway. If `token` is None, every client that
-    connects without TLS is allowed. `monitor_token` is for clients that only look. They get neither data nor backups.
+    connects without TLS is allowed. `monitor_token` grants read-only access, without user data or backups.
     """
 
     host_names: frozenset[str]
@@ -43,10 +44,10 @@ class Gate:
 
     def check(self, request: Request) -> None:
         """
-        Return if `request` is allowed.
+        Authorize `request`, and raise if it isn't allowed.
 
-        :raises Forbidden: the Host header is unknown, the request comes from a page of another origin, it needs more
-            than the token for monitoring, or the certificate is of a server that isn't a member.
+        :raises Forbidden: the Host header is unknown, the request comes from a page of a different origin, the
+            monitoring token is insufficient for it, or the certificate belongs to a server that isn't a member.
         :raises Unauthorized: there is no operator's certificate, and the token is missing or wrong.
         """
         host = request.getHeader(b"host")
@@ -61,7 +62,7 @@ class Gate:
             raise Forbidden("the request comes from a web page of another origin; use this server's own page")
 
     def is_operator(self, request: Request) -> bool:
-        """Return whether the client has all rights. The headers of the request are enough for this."""
+        """Return whether the client has full access. This can be called before the request's body has arrived."""
         certificate = certificate_of(request.channel.transport)
         if certificate is not None:
             operator, server_ids = _names_in(certificate)
@@ -72,7 +73,10 @@ class Gate:
         return is_same(self.token, _credential(request.getHeader(b"authorization")))
 
     def _check_monitor(self, request: Request) -> None:
-        """Check a request that isn't an operator's, and mark it, so that `read_query` refuses to return data."""
+        """
+        Authorize a non-operator's request with the monitoring token, and mark it so that `read_query` refuses user
+        data.
+        """
         claimed = _credential(request.getHeader(b"authorization"))
         if self.monitor_token is None or not is_same(self.monitor_token, claimed):
             raise _refusal(certificate_of(request.channel.transport))
@@ -83,14 +87,14 @@ class Gate:
 
 def _names_in(certificate: Any) -> tuple[str, list[str]]:
     """Return the operator's name and the server ids in a certificate. Each is empty if there is none."""
-    # Imported only here, because a server without TLS may lack the packages.
+    # Imported here, because a server without TLS may not have the required packages.
     from txraft.net.certificates import operator_in, server_ids_in
 
     return operator_in(certificate), server_ids_in(certificate)
 
 
 def _refusal(certificate: Any) -> Forbidden | Unauthorized:
-    """Return the error for a client without rights, which has this certificate or None."""
+    """Return the error for an unauthorized client. `certificate` is its certificate, or None."""
     if certificate is None:
         return Unauthorized("the token is missing or wrong")
     _, server_ids = _names_in(certificate)
@@ -101,12 +105,15 @@ def _refusal(certificate: Any) -> Forbidden | Unauthorized:
 
 
 def is_same(secret: bytes, claimed: bytes) -> bool:
-    """Return whether both are equal. The time doesn't depend on how many bytes are equal."""
+    """Compare a secret with a claimed value in constant time."""
     return hmac.compare_digest(hashlib.sha256(secret).digest(), hashlib.sha256(claimed).digest())
 
 
 def _credential(header: bytes | None) -> bytes:
-    """Return the token of `Bearer`, or the password of `Basic`, which browsers use. Empty if there is neither."""
+    """
+    Return the `Bearer` token or the `Basic` password (used by browsers) in an Authorization header, or else empty
+    bytes.
+    """
     scheme, _, value = (header or b"").partition(b" ")
     if scheme.lower() == b"bearer":
         return value.strip()

@@ -1,12 +1,12 @@
 """
 The paths of raftcore's admin port, for scripts that already use them.
 
-They answer with one line of text, `STATUS leader`, when the request is decided. `STATUS` is OK, NOT_LEADER,
+They respond with one line of text, `STATUS leader`, once the outcome is known. `STATUS` is OK, NOT_LEADER,
 EMPTY_SERVER, IN_CFG, NOT_IN_CFG, INVALID_SERVER, LIMIT (another change is in progress), TIMEOUT or ERROR. `leader` is
-the address of the leader's admin port, or its id if the address is unknown. Without a leader, it is left out. The HTTP
-status is always 200. If the state machine doesn't take the content of `/append_log_entry`, a second line says why.
+the address of the leader's admin port, or its id if the address is unknown. It is omitted if there is no leader. The
+HTTP status is always 200. If the state machine rejects the content of `/append_log_entry`, a second line says why.
 
-raftcore also changes the cluster on GET. Here, a change needs POST.
+raftcore also changes the cluster on GET. Here, a change requires POST.
 """
 
 from __future__ import annotations
@@ -23,11 +23,13 @@ from txraft.admin.problems import BadRequest, problem_of
 from txraft.errors import CommandRefused, NotLeader
 
 Ask = Callable[[Operations, dict[str, str]], Any]
-"""Returns a STATUS word, or any other value for OK, or a Deferred of either. It may raise."""
+"""
+The handler for a raftcore path. It returns a STATUS word, any non-string for OK, or a Deferred of either. It may raise.
+"""
 
 
 def original_endpoints(operations: Operations) -> list[Endpoint]:
-    """Return the endpoints of raftcore's paths, except its page."""
+    """Return the endpoints for raftcore's paths, except for its status page."""
     changes: dict[str, Ask] = {
         "/append_log_entry": _append,
         "/add_server": _add,
@@ -39,7 +41,7 @@ def original_endpoints(operations: Operations) -> list[Endpoint]:
 
 
 def _list(operations: Operations) -> Response:
-    """Return `OK leader` or `NOT_LEADER leader`, and then one line for each server that this one knows."""
+    """Respond with `OK leader` or `NOT_LEADER leader`, followed by one line for each member that this server knows."""
     word = "OK" if operations.node.status().role == "leader" else "NOT_LEADER"
     lines = [_line(operations, word), *(member["server_id"] for member in operations.members())]
     return text_response("\n".join(lines))
@@ -82,7 +84,9 @@ def _servers(form: dict[str, str]) -> list[str]:
 
 
 def _roles(operations: Operations) -> dict[str, str] | None:
-    """Return the members' roles by server id, or None if this server isn't the leader: its view may be old."""
+    """
+    Return the members' roles by server id, or None if this server isn't the leader, since its view may then be stale.
+    """
     status = operations.node.status()
     return {member.server_id: member.role for member in status.members} if status.role == "leader" else None
 

@@ -1,9 +1,8 @@
 """
 The web pages for operators: the dashboard at `/`, the application at `/application`, and the log at `/stat`.
 
-Their files are in `static/`. The first two have no data: their scripts use the API, which checks the rights.
-The log's page is made here, and works without scripts.
-`twisted.web.template` escapes every value.
+Their files are in `static/`. The first two pages contain no data: their scripts fetch it from the API, which checks
+permissions. The log page is rendered here, and works without scripts. `twisted.web.template` escapes every value.
 """
 
 from __future__ import annotations
@@ -61,7 +60,7 @@ def page_endpoints(operations: Operations) -> list[Endpoint]:
 
 
 class _LogPage(Element):
-    """The verdict, the facts of this server, and a page of its log."""
+    """The `/stat` page: the cluster's verdict, this server's status, and a page of its log."""
 
     def __init__(self, status: Answer, log: Answer, query: dict[str, Any]) -> None:
         super().__init__(XMLString(_files()["log.html"]))
@@ -122,7 +121,7 @@ def _entry(entry: Answer) -> Tag:
 
 
 def _time(time_ms: int) -> str:
-    """Return a leader's wall time as text. Empty for 0: the first entry is older than the first leader."""
+    """Format an entry's timestamp in UTC. Return "" for 0, which the first entry has because no leader appended it."""
     if not time_ms:
         return ""
     try:

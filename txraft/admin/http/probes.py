@@ -1,7 +1,7 @@
 """
-`/livez`, `/readyz` and `/metrics`. `metrics_port` serves nothing else.
+The endpoints `/livez`, `/readyz` and `/metrics`, which are all that `metrics_port` serves.
 
-The admin port has them, too. There, `/metrics` needs a token like any other path, but the probes don't.
+The admin port serves them, too. There, `/metrics` needs a token like any other path, but the probes don't.
 """
 
 from __future__ import annotations
@@ -13,10 +13,12 @@ from txraft.admin.operations.operations import Operations
 
 
 def probe_endpoints(operations: Operations) -> list[Endpoint]:
-    """Return the three endpoints. They ignore query parameters, which some monitors add."""
+    """
+    Return the `/livez`, `/readyz` and `/metrics` endpoints. They ignore query parameters, which some monitors add.
+    """
 
     def live(request: Request) -> Response:
-        # A server without a leader is alive. A restart would only make that worse.
+        # A server without a leader still counts as alive, because restarting it would only make things worse.
         failure = operations.node.failure
         return text_response("ok") if failure is None else text_response("This server has failed.", 503)
 

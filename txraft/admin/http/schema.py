@@ -1,7 +1,7 @@
 """
-The requests of the JSON API, as types. They check requests, and make their schemas in the OpenAPI document.
+The request types of the JSON API. They validate requests, and provide the schemas for the OpenAPI document.
 
-A field with the default `UNSET` may be left out, but can't be null. The answers are in `txraft.admin.answers`.
+A field with the default `UNSET` may be omitted, but can't be null. The response types are in `txraft.admin.answers`.
 """
 
 from __future__ import annotations
@@ -133,7 +133,9 @@ class _Call(Fields):
 
 
 class Call(_Call):
-    """An argument may be in any one of the four fields. docs/json.md says how JSON and texts have each type."""
+    """
+    Each argument may be in any one of the four argument fields. docs/json.md gives each type's JSON and text form.
+    """
 
     id: Annotated[str, Meta(max_length=64), about("unique; if this server gets it again, no command runs again")] = ""
 

@@ -1,8 +1,8 @@
 """
 The admin port of one server, as a Twisted service.
 
-`HttpService` owns a port. `AdminResource` finds the endpoint for each request and sends its response. `FileSender`
-sends a file piece by piece, as fast as the client reads and `snapshot_bandwidth` allows.
+`HttpService` owns a listening port. `AdminResource` dispatches each request to its endpoint and sends the response.
+`FileSender` streams a file in chunks, as fast as the client reads and `snapshot_bandwidth` allows.
 """
 
 from __future__ import annotations
@@ -57,7 +57,7 @@ from txraft.net.tcp import Pace
 from txraft.util.presence import Presence
 
 MAX_CONNECTIONS = 200
-"""At this limit, a new connection replaces one that has no request in progress."""
+"""At this limit, a new connection evicts one that has no request in progress."""
 
 IDLE_S = 60
 """The server closes a connection after this time without a request."""
@@ -66,20 +66,24 @@ PIECE_BYTES = 1 << 18
 """A file is read in pieces of this size, so that memory use doesn't depend on its size."""
 
 STALL_S = 60
-"""The server cuts a download if the client reads nothing for this long, because the file can't be deleted meanwhile."""
+"""
+A download is aborted if the client reads nothing for this long, because the file can't be deleted while it is sent.
+"""
 
 _log = Logger()
 
 
 def host_names(server_id: str, admin_address: str) -> frozenset[str]:
-    """Return the names under which this server may be requested, besides `localhost` and IP addresses."""
+    """Return the host names that are accepted in the Host header, besides `localhost` and IP addresses."""
     hosts = [parse_address(address, None)[0] for address in (server_id, admin_address) if address]
     return frozenset([*hosts, socket.gethostname().lower()])
 
 
 @implementer(IHalfCloseableProtocol)
 class _Connection(ProtocolWrapper):
-    """A connection whose client may close its side, and still gets the responses that are due (RFC 9112 §9.6)."""
+    """
+    A connection that supports half-close: a client that has stopped sending still gets its responses (RFC 9112 §9.6).
+    """
 
     factory: Any
     presence = Presence.WAITING
@@ -91,7 +95,7 @@ class _Connection(ProtocolWrapper):
         if request is None:
             self.loseConnection()
         else:
-            # By then, Twisted has begun the next request, if the client has sent one.
+            # By the time this request finishes, Twisted has started the next one, if the client has sent one.
             request.notifyFinish().addCallbacks(lambda _: self.readConnectionLost(), lambda _: None)
 
     def writeConnectionLost(self) -> None:
@@ -108,7 +112,11 @@ class HttpService(PortService):
         self.resource = resource
 
     def _drain(self) -> Deferred[None]:
-        """Cut downloads, and answer all other requests. The node is stopping, too, and decides each pending change."""
+        """
+        Abort the downloads, and wait until all other requests are answered.
+
+        The node is stopping too, which resolves every pending change.
+        """
         self.resource.cut_files()
         return self.resource.when_idle()
 
@@ -126,8 +134,9 @@ class AdminService(HttpService):
         bandwidth: int,
     ) -> None:
         """
-        :param admin_address: host:port that other servers name for this one's admin port. Empty: they name none.
-        :param bandwidth: the most bytes per second for each download. 0: no limit.
+        :param admin_address: the host:port that other servers advertise for this admin port. Empty if they shouldn't
+            advertise it.
+        :param bandwidth: the limit for each download, in bytes per second. 0 means no limit.
         """
         super().__init__(reactor, AdminResource(operations, gate, reactor, bandwidth), endpoint)
         self._operations = operations
@@ -156,14 +165,16 @@ def all_endpoints(operations: Operations) -> list[Endpoint]:
 
 
 class AdminResource(Resource):
-    """Answers every request. `pending` are the requests without a response yet, in order of arrival."""
+    """
+    The root resource, which authorizes and dispatches every request. `pending` holds the unanswered ones, oldest first.
+    """
 
     isLeaf = True
     known_paths = "see / for the web page, and /v1/openapi.json for the API"
     make_endpoints = staticmethod(all_endpoints)
 
     def __init__(self, operations: Operations, gate: Gate, clock: IReactorTime, bandwidth: int) -> None:
-        """:param bandwidth: the most bytes per second for each download. 0: no limit."""
+        """:param bandwidth: the limit for each download, in bytes per second. 0 means no limit."""
         super().__init__()
         self._clock = clock
         self.bandwidth = bandwidth
@@ -177,7 +188,7 @@ class AdminResource(Resource):
         self._is_stopping = False
 
     def render(self, request: Request) -> int:
-        """Start to answer `request`."""
+        """Start handling `request`. The response is sent asynchronously."""
         self.pending[request] = None
         served = Deferred.fromCoroutine(self._serve(request))
         served.addErrback(lambda failure: _log.failure("cannot send a response", failure))
@@ -194,12 +205,12 @@ class AdminResource(Resource):
         except Exception as error:
             response = self._render_problem(error, request)
         if request.method == b"POST":
-            # Without parameters, because they may be private data.
+            # Log the path without its parameters, which may contain private data.
             path = request.path.decode("latin-1")[:80]
             code = response.code if isinstance(response, Response) else 200
             if code != 200 or path not in FREQUENT:
                 _log.info("{client} asked for {path}: {code}", client=client, path=path, code=code)
-        # If the client has disconnected, its request has still been carried out. Only the response is dropped.
+        # If the client has disconnected, its request has still been executed. Only the response is dropped.
         if isinstance(response, FileResponse):
             if disconnected or self._is_stopping:
                 response.reader.close()
@@ -216,22 +227,27 @@ class AdminResource(Resource):
         del self._senders[sender]
 
     def max_body_bytes(self, request: Request, path: bytes) -> int:
-        """Return how much to keep of the body of a request whose headers have arrived. Only an operator gets more."""
+        """
+        Return the body size limit for a request whose headers have arrived. Only an operator can exceed the default.
+        """
         endpoint = self._methods_by_path.get(path, {}).get("POST")
         limit = endpoint.max_body_bytes if endpoint else MAX_BODY_BYTES
         return limit if limit > MAX_BODY_BYTES and self.gate.is_operator(request) else MAX_BODY_BYTES
 
     def is_serving(self, connection: Any) -> bool:
-        """Return whether a request of this connection waits for its response. Without the token, none ever waits."""
+        """
+        Return whether this connection has a pending request. Unauthorized requests are refused immediately, so never
+        count.
+        """
         return self.request_of(connection) is not None
 
     def request_of(self, connection: Any) -> Request | None:
-        """Return the request of this connection that waits for its response, or None."""
+        """Return the request on this connection that is awaiting its response, or None."""
         waiting = (each for each in self.pending if not each.finished and each.channel is not None)
         return next((each for each in waiting if each.channel.transport is connection), None)
 
     def cut_files(self) -> None:
-        """Cut all downloads, now and later, because they could delay the stop for hours."""
+        """Abort all current downloads and refuse future ones, because they could delay shutdown for hours."""
         self._is_stopping = True
         for sender in list(self._senders):
             sender.cut("this server is stopping")
@@ -293,7 +309,9 @@ class MetricsResource(AdminResource):
 
 
 class _Channel(HTTPChannel):
-    """Remembers the first line of the newest request. Twisted tells a request its path only after the body."""
+    """
+    An `HTTPChannel` that remembers the latest request line, because Twisted sets a request's path only after the body.
+    """
 
     request_line = b""
 
@@ -305,22 +323,30 @@ class _Channel(HTTPChannel):
 
 
 class _Request(SiteRequest):
-    """A request that follows RFC 9112, and keeps only as much of its body as our endpoints accept."""
+    """A request that follows RFC 9112, and buffers only as much of its body as our endpoints accept."""
 
     _body_bytes = _max_bytes = 0
 
     def gotLength(self, length: int | None) -> None:
-        """Keep the body in memory: Twisted would write a long one to a file. Only the channel knows the path yet."""
+        """
+        Set up an in-memory body buffer and its size limit; Twisted would write a long body to a file.
+
+        At this point, only the channel knows the request's path.
+        """
         channel: Any = self.channel
         path = split_target(channel.request_line.split(b" ")[1])[1].partition(b"?")[0]
         self.content, self._max_bytes = io.BytesIO(), channel.site.resource.max_body_bytes(self, path)
 
     def requestReceived(self, command: bytes, path: bytes, version: bytes) -> None:
-        """Twisted takes a whole URL for a path, and finds `close` only in a header without commas."""
+        """
+        Work around two gaps in Twisted's parsing, and then process the request.
+
+        Twisted treats an absolute URL as a path, and recognizes `Connection: close` only in a header without commas.
+        """
         host, path = split_target(path)
         if host is not None:
             self.requestHeaders.setRawHeaders(b"Host", [host])
-        # After `identity`, a proxy may see another end of the body, and so another next request (§6.3).
+        # With `identity`, a proxy may disagree about where the body ends and the next request starts (§6.3).
         codings = [each.lower() for each in self.requestHeaders.getRawHeaders(b"Transfer-Encoding", [])]
         if b"identity" in codings or asks_to_close(self.requestHeaders.getRawHeaders(b"Connection", [])):
             self.channel.persistent = False
@@ -328,7 +354,10 @@ class _Request(SiteRequest):
         super().requestReceived(command, path, version)
 
     def handleContentChunk(self, data: bytes) -> None:
-        """Keep one byte more than allowed, so that the endpoint sees the excess. Disconnect if the body never ends."""
+        """
+        Buffer up to one byte over the limit, so that the endpoint detects the excess. Disconnect if the body is far too
+        long.
+        """
         room = max(0, self._max_bytes + 1 - self._body_bytes)
         self._body_bytes += len(data)
         if room:
@@ -350,20 +379,20 @@ class AdminSite(Site):
         )
 
     def log(self, request: Request) -> None:
-        """Called by Twisted for each response, but not if the client has disconnected before."""
+        """Do nothing: `AdminResource` logs instead, because Twisted skips this call if the client has disconnected."""
 
 
 @implementer(IPushProducer)
 class FileSender:
     """
-    Sends one file as the response to a request.
+    Streams one file as the response to a request.
 
-    If the file can't be read to its end, the sender cuts the connection, so that the client notices the missing part.
+    If the file can't be read to its end, the connection is aborted, so that the client notices the truncation.
     """
 
     def __init__(self, request: Request, file: FileResponse, clock: IReactorTime, bandwidth: int) -> None:
         self.done: Deferred[None] = Deferred()
-        """Fires when the file is sent or the transfer is cut. Never fails."""
+        """Fires when the file has been sent or the transfer was aborted. Never fails."""
         self._request = request
         self._file = file
         self._clock = clock
@@ -375,7 +404,7 @@ class FileSender:
         self._is_over = False
 
     def start(self) -> None:
-        """Send the head, and then the first piece."""
+        """Send the response headers, and start sending the file."""
         self._request.notifyFinish().addErrback(lambda _: self.stopProducing())
         disposition = ("Content-Disposition", f'attachment; filename="{self._file.name}"')
         write_head(self._request, 200, FILE_TYPE, self._file.size, (disposition,))
@@ -383,7 +412,7 @@ class FileSender:
         self._send_next()
 
     def cut(self, why: str) -> None:
-        """Stop sending, and close the connection."""
+        """Abort the download and its connection, and log `why`."""
         if not self._is_over:
             _log.warn("download of {name} was cut at byte {at}: {why}", name=self._file.name, at=self._offset, why=why)
             transport: Any = self._request.channel.transport
@@ -425,12 +454,12 @@ class FileSender:
     # -- IPushProducer
 
     def pauseProducing(self) -> None:
-        """Wait, because the client reads more slowly than we send."""
+        """Pause, because the client is reading more slowly than we are sending."""
         self._is_paused = True
         self._request.channel.setTimeout(STALL_S)
 
     def resumeProducing(self) -> None:
-        """Go on, because the client has read something."""
+        """Resume, because the client has read some data."""
         self._is_paused = False
         self._request.channel.setTimeout(None)
         self._send_next()

@@ -1,6 +1,6 @@
 """
-The manhole: a prompt inside a running server, by telnet or ssh. It is off by default.
+The manhole: an interactive prompt inside a running server, over telnet or ssh. It is off by default.
 
-`telnet` and `ssh` identify the user, with the help of `passwords` and of public keys. `terminal` and `python_mode` are
-the two prompts. `commands` has the commands, and runs them.
+`telnet` authenticates users with `passwords`, and `ssh` with public keys. `terminal` and `python_mode` are the two
+prompts. `commands` defines and runs the commands.
 """

@@ -1,8 +1,8 @@
 """
-The commands of the manhole: the grammar of a line, the table of commands, and running one for a user.
+The manhole's commands: the syntax of an input line, the command table, and running a command for a user.
 
-`parse` turns a line into a `Call`, and evaluates nothing. `Commands` is the table, with the help for each command.
-`CommandRunner` runs commands for one user, writes them to the log, and reports their progress.
+`parse` turns a line into a `Call` without evaluating anything. `Commands` is the table, with the help for each command.
+`CommandRunner` runs commands for one user, logs them, and reports their progress.
 """
 
 from __future__ import annotations
@@ -34,13 +34,13 @@ from txraft.util.clock import RepeatedCall
 MAX_LINE_CHARACTERS = 1000
 
 MAX_RUNNING = 8
-"""One user can run this many commands at a time, including queued changes, and one `cancel` besides."""
+"""The maximum number of concurrent commands per user, including queued changes. One extra `cancel` is allowed."""
 
 ELECTION_S = 10.0
-"""How long a queued change looks for a leader, since the change before it may have removed the leader."""
+"""How long a queued change waits for a leader, since the previous change may have removed the leader."""
 
 PROGRESS_S = 1.0
-"""The user sees the progress of a change this often, if there is any."""
+"""The interval at which a change's progress is polled and, if it differs, shown to the user."""
 
 Lines = list[str]
 Literal = str | int
@@ -51,7 +51,7 @@ Literal = str | int
 
 @attrs.frozen
 class Call:
-    """The name of a command, which may be unknown, and its arguments, which may be wrong."""
+    """A parsed input line: a command name and its arguments, neither of which has been validated yet."""
 
     name: str
     positional: tuple[Literal, ...] = ()
@@ -64,11 +64,11 @@ class Call:
 
 def parse(line: str) -> Call | None:
     """
-    Return the call in a line such as `log(1, 20)` or `log 1 20`, or None if the line is blank.
+    Parse a line such as `log(1, 20)` or `log 1 20` into a `Call`, or return None if the line is blank.
 
-    Python's parser reads the form with parentheses. Anything but one call with strings and integers is refused.
+    The form with parentheses uses Python's parser, but only a single call with string and integer literals is accepted.
 
-    :raises BadRequest: the line isn't a command. The message doesn't repeat the line, which may be a mistyped password.
+    :raises BadRequest: the line isn't a command. The message doesn't echo the line, which may be a mistyped password.
     """
     if len(line) > MAX_LINE_CHARACTERS:
         raise BadRequest(f"the line is longer than {MAX_LINE_CHARACTERS} characters")
@@ -146,9 +146,9 @@ class Command:
 
     def bind(self, commands: Commands, call: Call) -> Callable[[], Any]:
         """
-        Return `run` with the arguments of `call`.
+        Return `run` with the arguments of `call` bound to it.
 
-        :raises BadRequest: they don't fit. The message doesn't repeat them.
+        :raises BadRequest: the arguments don't match the signature. The message doesn't echo them.
         """
         run = functools.partial(self.run, commands)
         signature = inspect.signature(run, eval_str=True)
@@ -166,17 +166,19 @@ class Command:
 
 
 _COMMANDS: dict[str, Command] = {}
-"""By name, in the order of the help."""
+"""All commands by name, in the order in which `help` lists them."""
 
 _RAFTCTL_NAMES = {"add": "add_server", "remove": "remove_server", "replace": "replace_server", "move": "move_server"}
-"""raftctl's names work, too."""
+"""Aliases, so that raftctl's command names work, too."""
 
 _CHANGES = {*_RAFTCTL_NAMES, *_RAFTCTL_NAMES.values(), "add_learner", "transfer"}
-"""The commands of which the cluster takes only one at a time."""
+"""The membership and leadership changes, of which the cluster accepts only one at a time."""
 
 
 def _command(usage: str, summary: str, *details: str) -> Callable[[Callable[..., Any]], None]:
-    """Make a method of `Commands` the command with which `usage` begins."""
+    """
+    Return a decorator that registers a method of `Commands` as a command. The command's name is taken from `usage`.
+    """
 
     def register(run: Callable[..., Any]) -> None:
         _COMMANDS[usage.partition("(")[0]] = Command(usage, summary, "\n".join(details), run)
@@ -190,7 +192,7 @@ _TAKES_TIME = "You get the prompt back at once. The result appears when there is
 
 @attrs.frozen
 class Commands:
-    """The commands of one server. `caller` names their user in the leader's log."""
+    """The manhole commands for one server. `caller` identifies the user in the leader's log messages."""
 
     operations: Operations
     caller: str = ""
@@ -205,9 +207,9 @@ class Commands:
 
     def prepare(self, call: Call) -> Callable[[], Deferred[Lines]]:
         """
-        Check `call`, and return a function that carries it out. After the check, `call` is safe to log.
+        Validate `call`, and return a function that executes it. Once validated, `call` is safe to log.
 
-        :raises BadRequest: the command is unknown, or takes other arguments. The message doesn't repeat them.
+        :raises BadRequest: the command is unknown, or takes different arguments. The message doesn't echo them.
         """
         run = self._find(call.name).bind(self, call)
         return lambda: maybeDeferred(run)
@@ -329,7 +331,7 @@ def _show_members(answer: Answer) -> Lines:
 
 @attrs.frozen
 class User:
-    """A user who has logged in, by `way` (telnet or ssh) from `peer` (host:port)."""
+    """A logged-in user. `way` is the protocol (telnet or ssh), and `peer` is the client's host:port."""
 
     name: str
     way: str
@@ -350,7 +352,11 @@ class Outcome:
 
 @attrs.define
 class QueuedChange:
-    """A change, which equals its repetitions however they are spelled. `callers` wait for its result."""
+    """
+    A pending membership or leadership change. `callers` are the Deferreds that wait for its result.
+
+    Two requests for the same change compare equal, however they were spelled.
+    """
 
     name: str
     servers: list[tuple[str, int]]
@@ -359,13 +365,13 @@ class QueuedChange:
 
     @classmethod
     def of(cls, call: Call, leader_id: str) -> QueuedChange:
-        """Describe a checked call. A server without a port has the leader's."""
+        """Create the `QueuedChange` for a validated call. A server without a port gets the leader's port."""
         name = _RAFTCTL_NAMES.get(call.name, call.name)
         texts = inspect.signature(_COMMANDS[name].run).bind(None, *call.positional, **call.named).args[1:]
         try:
             servers = [parse_address(text, parse_address(leader_id, 1)[1]) for text in texts]
         except ValueError:
-            servers = [(text, 0) for text in texts]  # The leader explains the mistake.
+            servers = [(text, 0) for text in texts]  # The leader will report the invalid address.
         return cls(name, servers if name in ("replace_server", "move_server") else sorted(servers))
 
     def overlaps(self, other: QueuedChange) -> bool:
@@ -374,7 +380,7 @@ class QueuedChange:
 
 
 class ChangeQueue:
-    """Runs the changes of one login in order, so that a user can paste several lines."""
+    """Runs one login session's membership and leadership changes in order, so that a user can paste several lines."""
 
     def __init__(self, clock: IReactorTime) -> None:
         self._clock = clock
@@ -384,11 +390,13 @@ class ChangeQueue:
 
     @property
     def waiting_count(self) -> int:
-        """How many changes have yet to begin."""
+        """The number of queued changes that haven't started yet."""
         return len(self._lock.waiting)
 
     def run_or_join(self, change: QueuedChange, run: Callable[[], Deferred[Lines]]) -> Deferred[Lines]:
-        """Like `run`, but a repetition shares the result of a pending change, so that one `cancel` ends both."""
+        """
+        Queue a change like `run`, but let a duplicate share a pending change's result, so that one `cancel` ends both.
+        """
         latest = next(filter(change.overlaps, reversed(self._pending)), None)
         if latest is not None and latest == change and not latest.is_cancelled:
             latest.callers.append(Deferred())
@@ -404,12 +412,16 @@ class ChangeQueue:
         return change.callers[0]
 
     def note_cancel(self) -> None:
-        """Let a repetition that follows a `cancel` begin anew, although the leader hasn't answered yet."""
+        """Mark the running change as cancelled before the leader confirms it, so that a repeat starts a new change."""
         if self._pending:
             self._pending[0].is_cancelled = True
 
     def run(self, change: Callable[[], Deferred[Lines]], is_removal: bool) -> Deferred[Lines]:
-        """Run `change` after the earlier ones. If one fails, refuse a removal, which may rely on an addition."""
+        """
+        Run `change` after the changes queued before it.
+
+        If one of those fails, a removal is refused, because it may rely on an earlier addition.
+        """
         failures_before = self._failures
         patience_s = ELECTION_S if self._lock.locked else 0
 
@@ -434,14 +446,14 @@ class ChangeQueue:
             try:
                 return await change()
             except TxraftError as error:
-                # The code also covers a refusal that the former leader has sent.
+                # Check the code rather than the class, to also match a refusal that the former leader has sent.
                 if problem_of(error).code != "not_leader":
                     raise
             await deferLater(self._clock, PROGRESS_S)
         return await change()
 
     def when_done(self) -> Deferred[None]:
-        """Fire when all changes so far have ended, and have shown their results."""
+        """Return a Deferred that fires when all changes queued so far have finished and have shown their results."""
         return self._lock.run(deferLater, self._clock, 0)
 
 
@@ -470,9 +482,9 @@ class CommandRunner:
 
     def run(self, call: Call) -> Outcome | Deferred[Outcome]:
         """
-        Run a command. Return its outcome if it is done at once, or a Deferred, which never fails.
+        Run a command. Return its outcome if it finishes immediately, or else a Deferred, which never fails.
 
-        The command goes on if the user disconnects.
+        The command keeps running if the user disconnects.
         """
         try:
             if self._running >= MAX_RUNNING + (call.name == "cancel"):
@@ -499,7 +511,7 @@ class CommandRunner:
         return done.addCallback(self._finish)
 
     def log(self, command: str) -> None:
-        """Write to the log that the user runs `command`, which must not contain secrets."""
+        """Log that the user is running `command`, which must not contain secrets."""
         self._logger.info(
             "manhole: {user}, by {way} from {peer}: {command}",
             user=self.user.name,
@@ -509,7 +521,7 @@ class CommandRunner:
         )
 
     def close(self) -> None:
-        """Show no more progress, because the user has disconnected. Running commands go on."""
+        """Stop showing progress, because the user has disconnected. Running commands continue."""
         if self._progress_timer.running:
             self._progress_timer.stop()
 
@@ -558,7 +570,11 @@ class CommandRunner:
 
 
 def _way_to_leader(error: NotLeader) -> str:
-    """The leader's id has its port for servers, where no operator can log in. Its manhole's port isn't known here."""
+    """
+    Return advice on how to reach the leader.
+
+    The leader's id has its peer port, where an operator can't log in, and its manhole port isn't known here.
+    """
     manhole = "Log in to the leader's manhole: on its host, at the manhole_port or manhole_ssh_port of its raft.conf."
     return f"{manhole} Or use raftctl with --server {error.admin_address}." if error.admin_address else manhole
 

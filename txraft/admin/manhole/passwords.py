@@ -1,8 +1,8 @@
 """
-Passwords for the telnet manhole: the password file, and the check of a login.
+Passwords for the telnet manhole: the password file, and login verification.
 
-The file has a line `user:hash` for each user. Blank lines and lines that start with # are ignored. A hash is
-one of `txraft.sessions.passwords`. `raftctl manhole-password` writes these lines.
+The file has a line `user:hash` for each user. Blank lines and lines that start with # are ignored. The hash format is
+that of `txraft.sessions.passwords`. `raftctl manhole-password` writes these lines.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ MAX_WAIT_S = 600.0
 """The wait doubles after each further wrong password, up to this limit."""
 
 MAX_NAMES = 1000
-"""The server counts wrong passwords for this many user names, and then forgets the oldest."""
+"""Wrong passwords are tracked for at most this many user names. Beyond that, the oldest name is forgotten."""
 
 RunInThread = Callable[..., Deferred[Any]]
 """Calls a function with arguments in another thread. Returns a Deferred of the result."""
@@ -81,9 +81,10 @@ class LoginRefused(TxraftError):
 
 class Lockout:
     """
-    Makes a user wait after several wrong passwords in a row. Until then, even the right password is refused.
+    Locks a user out for a while after several wrong passwords in a row. During the lockout, even the right one is
+    refused.
 
-    Unknown names have to wait, too. Otherwise an attacker could find out which users exist.
+    Unknown names are locked out, too. Otherwise an attacker could find out which users exist.
     """
 
     def __init__(self, clock: IReactorTime) -> None:
@@ -118,7 +119,7 @@ class Gatekeeper:
         self._path = path
         self._lockout = Lockout(clock)
         self._run_in_thread = run_in_thread
-        # Check one password at a time, because scrypt needs much time and memory.
+        # Check one password at a time, because scrypt needs a lot of time and memory.
         self._lock = DeferredLock()
         self._decoy: PasswordHash | None = None
 
@@ -151,7 +152,9 @@ class Gatekeeper:
         return checked.addErrback(self._fail).addCallback(self._decide, name, shown, peer)
 
     def _check(self, expected: PasswordHash | None, password: bytes) -> bool:
-        """Return whether the password is right. For an unknown user, which is None, the check takes as long."""
+        """
+        Return whether the password is correct. For an unknown user (`expected` is None), the check takes just as long.
+        """
         if expected is None:
             self._decoy = self._decoy or PasswordHash.of(b"")
             self._decoy.matches(password)

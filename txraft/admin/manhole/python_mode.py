@@ -29,11 +29,14 @@ class Text(str):
 
 
 class CommandFailed(TxraftError):
-    """A command failed after its Deferred was returned. The message is the command's output."""
+    """A manhole command failed asynchronously. The message is the command's output."""
 
 
 class Interpreter(ManholeInterpreter):
-    """Runs Python, shows errors of txraft as sentences, and logs each statement without the content of its strings."""
+    """
+    The Python interpreter. It shows txraft's errors as plain messages, and logs each statement with its strings
+    redacted.
+    """
 
     def __init__(self, terminal: PythonTerminal, namespace: dict[str, Any]) -> None:
         super().__init__(terminal, namespace)
@@ -56,7 +59,7 @@ class Interpreter(ManholeInterpreter):
             self._terminal.quit()
 
     def displayhook(self, obj: object) -> None:
-        # If a Deferred waits for another one, conch would show that one as its result.
+        # If a Deferred is chained to another Deferred, conch would show the inner one as its result.
         if isinstance(obj, Deferred) and isinstance(getattr(obj, "result", None), Deferred):
             obj = _copy_of(obj)
         super().displayhook(obj)
@@ -73,7 +76,9 @@ class Interpreter(ManholeInterpreter):
 
 
 def _copy_of(waiting: Deferred[Any]) -> Deferred[Any]:
-    """Return a new Deferred that gets the same result. It also takes over a failure."""
+    """
+    Return a new Deferred that fires with the same result as `waiting`. A failure is moved to it, rather than copied.
+    """
     other: Deferred[Any] = Deferred()
 
     def pass_on(result: Any) -> Any:
@@ -99,7 +104,7 @@ class PythonTerminal(BoundedTerminal, Manhole):
         self.interpreter = Interpreter(self, self.namespace)
 
     def addOutput(self, data: str, isAsync: bool | None = None) -> None:
-        # conch's own way to keep the line that is being typed raises an exception.
+        # conch's own code for preserving the line that is being typed raises an exception, so use ours.
         if isAsync:
             self.say(data)
         else:
@@ -113,14 +118,14 @@ class PythonTerminal(BoundedTerminal, Manhole):
 
 
 def namespace(runner: CommandRunner) -> dict[str, Any]:
-    """Return the names at the prompt: each command as a function, `node`, and `operations`."""
+    """Return the global namespace of the Python prompt: a function for each command, plus `node` and `operations`."""
     operations = runner.commands.operations
     functions = {name: CommandFunction(runner, name) for name in runner.commands.names()}
     return functions | {"node": operations.node, "operations": operations}
 
 
 class CommandFunction:
-    """A command as a function. Its repr explains it, because the greeting says to type `help`, without parentheses."""
+    """A manhole command as a Python callable. Its repr is its help, since the greeting says to type a bare `help`."""
 
     def __init__(self, runner: CommandRunner, name: str) -> None:
         self._runner = runner

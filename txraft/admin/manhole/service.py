@@ -23,7 +23,7 @@ _TERMINALS = {"admin": AdminTerminal, "python": PythonTerminal}
 
 @attrs.frozen
 class Manhole:
-    """Makes the services. `mode` is the value of `manhole_mode`."""
+    """Creates the manhole's telnet and ssh services. `mode` is the value of `manhole_mode`."""
 
     operations: Operations
     clock: IReactorTime
@@ -34,7 +34,7 @@ class Manhole:
         """
         Return the service for telnet.
 
-        :param run_in_thread: runs a function in another thread than the reactor's.
+        :param run_in_thread: runs a function outside the reactor thread.
         :raises ConfigError: the password file can't be used.
         """
         read_passwords(password_file)

@@ -1,10 +1,11 @@
 """
-The manhole by ssh, with public keys only. RFC 4252, 4254.
+The manhole over ssh, with public key authentication only. RFC 4252, 4254.
 
-A client gets the prompt on a terminal, or sends commands without one: `ssh server members`, or lines on standard input.
+A client with a terminal gets the prompt. Without a terminal, it can send commands as in `ssh server members`, or as
+lines on standard input.
 
-This module needs the extra `ssh`. It imports the reactor, because conch's ssh does, so import it only when a server
-is made.
+This module needs the extra `ssh`. It imports the reactor, because conch's ssh does, so import it only when a server is
+being created.
 """
 
 from __future__ import annotations
@@ -41,13 +42,13 @@ from txraft.admin.private_files import read_private, write_private
 from txraft.errors import ConfigError
 
 LOGIN_S = 60
-"""The server disconnects a client that hasn't logged in by then."""
+"""The server disconnects a client that hasn't logged in within this time."""
 
 MAX_SESSIONS = 4
-"""The limit for sessions on one connection."""
+"""The maximum number of sessions on one connection."""
 
 MAX_WAITING_BYTES = 64 * 1024
-"""The limit for commands that wait on standard input."""
+"""The maximum total size of the commands that have arrived on standard input but haven't run yet."""
 
 _INVALID_KEY = (BadKeyError, EncryptedKeyError, ValueError, IndexError, KeyError, TypeError)
 """conch raises any of these for text that isn't a key."""
@@ -167,7 +168,9 @@ class KeyChecker:
 
 
 class CommandStream:
-    """Runs commands from lines of text. Each command starts when the one before it is done."""
+    """
+    Runs commands from lines of text, for an ssh session without a prompt. Each starts when the previous one is done.
+    """
 
     def __init__(
         self,
@@ -193,7 +196,9 @@ class CommandStream:
         self._status = 0
 
     def receive(self, data: bytes) -> None:
-        """Take input, and run the commands in its complete lines. After `quit`, or too many commands, ignore it."""
+        """
+        Accept input, and run the commands in its complete lines. Input after `quit` or a buffer overflow is ignored.
+        """
         if self._is_complete or self._is_ended:
             return
         *lines, self._rest = (self._rest + data).split(b"\n")
@@ -205,7 +210,7 @@ class CommandStream:
         self._go_on()
 
     def finish(self) -> None:
-        """End the input. The last line needs no newline."""
+        """Signal the end of input. A last line without a newline is still run."""
         if self._is_ended:
             return
         if self._rest:
@@ -215,7 +220,7 @@ class CommandStream:
         self._go_on()
 
     def close(self) -> None:
-        """Forget waiting commands, because the user has disconnected. The running one goes on."""
+        """Discard the queued commands, because the user has disconnected. The running command continues."""
         self._is_ended = True
         self._lines.clear()
         self._runner.close()
@@ -255,7 +260,7 @@ class CommandStream:
 
 @attrs.frozen
 class Context:
-    """The parts of the server that a session needs."""
+    """The server objects that an ssh session needs."""
 
     commands: Commands
     make_terminal: MakeTerminal
@@ -280,7 +285,7 @@ class Channel(session.SSHSession):
 
 
 class ManholeUser(ConchUser):
-    """A user who has logged in. They can open sessions, but use no forwarding and no subsystems."""
+    """A logged-in user, who can open sessions but can't use forwarding or subsystems."""
 
     def __init__(self, name: str, context: Context) -> None:
         super().__init__()
@@ -318,7 +323,7 @@ class Realm:
 
 @attrs.frozen
 class Pipe:
-    """A transport that calls two functions."""
+    """A minimal transport whose `write` and `loseConnection` are arbitrary callables."""
 
     write: Callable[[bytes], None]
     loseConnection: Callable[[], None]
@@ -326,7 +331,7 @@ class Pipe:
 
 @implementer(ISession)
 class Session:
-    """One session: the prompt if the client has a terminal, and a `CommandStream` otherwise."""
+    """One ssh session. It shows the prompt if the client has a terminal, and otherwise runs a `CommandStream`."""
 
     def __init__(self, avatar: ManholeUser) -> None:
         self._avatar = avatar
@@ -334,7 +339,7 @@ class Session:
         self._lines: CommandStream | None = None
         self._size: tuple[int, int] | None = None
 
-    # -- requests from the client. `processProtocol` is the way back to it.
+    # -- requests from the client. Output goes back to it through `processProtocol`.
 
     def getPty(self, term: bytes, windowSize: tuple[int, int, int, int], modes: object) -> None:
         rows, columns = windowSize[:2]
@@ -395,7 +400,9 @@ def _end(processProtocol: session.SSHSessionProcessProtocol, status: int) -> Non
 
 
 class UserAuth(userauth.SSHUserAuthServer):
-    """The login. It logs the result, and disconnects after `LOGIN_S` or a dozen wrong keys."""
+    """
+    The ssh authentication service. It logs the result, and disconnects after `LOGIN_S` or a dozen failed attempts.
+    """
 
     loginTimeout = LOGIN_S
     attemptsBeforeDisconnect = 12
@@ -439,9 +446,10 @@ class Transport(transport.SSHServerTransport):
 
     def sendExtInfo(self, extensions: list[tuple[bytes, bytes]]) -> None:
         """
-        Tell the client which keys may log in.
+        Tell the client which key algorithms it may log in with.
 
-        Twisted names only the types of the server's own keys. Then OpenSSH wouldn't offer a user's key of another type.
+        Twisted lists only the types of the server's own keys, so OpenSSH wouldn't offer a user's key of a different
+        type.
         """
         known = [each for each in transport.SSHServerTransport.supportedPublicKeys if each not in _WEAK_SIGNATURES]
         super().sendExtInfo([(b"server-sig-algs", b",".join(known))])
@@ -458,7 +466,7 @@ class Transport(transport.SSHServerTransport):
 
     @property
     def is_logged_in(self) -> bool:
-        """Whether the client has shown a right key."""
+        """Whether the client has authenticated with an authorized key."""
         return hasattr(self, "avatar")
 
     def _too_slow(self) -> None:
@@ -470,7 +478,7 @@ class Transport(transport.SSHServerTransport):
 
 
 class Connection(connection.SSHConnection):
-    """The sessions of one client."""
+    """conch's connection service, which carries one client's sessions, with quieter logging."""
 
     _log = _QUIET
 

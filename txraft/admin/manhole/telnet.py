@@ -1,7 +1,7 @@
 """
-The manhole by telnet: a login with user and password, and then the prompt. RFC 854, 857, 858, 1073.
+The manhole over telnet: a login with user name and password, and then the prompt. RFC 854, 857, 858, 1073.
 
-Telnet isn't encrypted, so the configuration allows loopback addresses only.
+Telnet isn't encrypted, so the configuration allows only loopback addresses.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ from txraft.admin.manhole.terminal import MakeTerminal, Screen
 from txraft.sessions.passwords import MAX_PASSWORD_BYTES
 
 LOGIN_S = 60.0
-"""The server disconnects a client that hasn't logged in by then."""
+"""The server disconnects a client that hasn't logged in within this time."""
 
 FAILURE_DELAY_S = 1.0
 """The server waits this long before it answers a wrong password."""
@@ -57,8 +57,8 @@ class TelnetConsole(Telnet):
         self._make_terminal = make_terminal
         self._clock = clock
         self._screen: Screen | None = None
-        # Whether the client wants us to echo what is typed. None: it has never agreed. Scripts don't, and still
-        # expect the echo at the prompt.
+        # Whether the client wants us to echo its input. None if it has never agreed to that. Scripts never do, but
+        # still expect the echo at the prompt.
         self._echoes: bool | None = None
         self._name: bytes | None = None
         self._line = b""
@@ -71,7 +71,7 @@ class TelnetConsole(Telnet):
 
     @property
     def is_logged_in(self) -> bool:
-        """Whether the client has given a right password."""
+        """Whether the client has logged in with a correct password."""
         return self._screen is not None
 
     @property
@@ -144,7 +144,7 @@ class TelnetConsole(Telnet):
     # -- the login
 
     def _receive_login(self, data: bytes) -> None:
-        """Take keys that are typed before the prompt. A line ends with CR or LF."""
+        """Process keystrokes that arrive during the login. A line ends with CR or LF."""
         self._typed_ahead += data
         if len(self._typed_ahead) > MAX_AHEAD_BYTES:
             self.loseConnection()

@@ -28,14 +28,16 @@ _CTRL_A, _CTRL_C, _CTRL_D, _CTRL_E, _CTRL_U = b"\x01", b"\x03", b"\x04", b"\x05"
 
 
 class Screen(insults.ServerProtocol):
-    """Translates between bytes and keys."""
+    """
+    The terminal protocol: decodes input bytes into keystrokes, and suppresses our echo if the client echoes locally.
+    """
 
     transport: Any
     terminalProtocol: Any
     echoes = True
-    """False if the client itself shows what is typed."""
+    """Whether the server echoes input. False if the client does that itself."""
     is_echo_next = False
-    """Set this before a write that only repeats what was typed."""
+    """Set this to True to mark the next write as an echo of input, which is dropped if `echoes` is False."""
 
     def write(self, data: bytes) -> None:
         is_shown, self.is_echo_next = self.echoes or not self.is_echo_next, False
@@ -58,10 +60,10 @@ class Screen(insults.ServerProtocol):
 
 class BoundedTerminal(HistoricRecvLine):
     """
-    The part of the prompt that both modes share.
+    The line editor shared by the admin prompt and the Python prompt, with limits on line and history length.
 
-    conch moves the cursor by the items of `lineBuffer`. So each item is the UTF-8 of one column: a character with its
-    accents, or nothing for the right half of a wide character.
+    conch moves the cursor by one item of `lineBuffer` per column. So each item is the UTF-8 for one column: a character
+    with its combining marks, or empty for the right half of a wide character.
     """
 
     max_line_characters = MAX_LINE_CHARACTERS
@@ -110,7 +112,7 @@ class BoundedTerminal(HistoricRecvLine):
             self.characterReceived(keyID, False)
 
     def characterReceived(self, ch: bytes, moreCharactersComing: bool) -> None:
-        """Take one byte, from the keyboard or the history."""
+        """Insert one byte of UTF-8, which comes from the keyboard or the history."""
         self._insert(self._decoder.decode(ch))
 
     def _insert(self, text: str) -> None:
@@ -156,7 +158,9 @@ class BoundedTerminal(HistoricRecvLine):
         self.historyPosition = len(self.historyLines)
 
     def quit(self) -> None:
-        """Close the connection. If changes are queued, first show their results, since they may yet be refused."""
+        """
+        Close the connection. If changes are queued, wait for their results first, since they may still be refused.
+        """
         if not self.runner.changes.waiting_count:
             self._close()
             return
@@ -209,7 +213,7 @@ class AdminTerminal(BoundedTerminal):
         self.keyHandlers[_CTRL_C] = self.handle_CTRL_C
 
     def handle_CTRL_C(self) -> None:
-        """Discard the line. Running commands go on."""
+        """Discard the line that is being typed. Running commands continue."""
         self.lineBuffer, self.lineBufferIndex = [], 0
         self.terminal.nextLine()
         self.terminal.write(self.ps[0])

@@ -1,8 +1,8 @@
 """
-What operators can do with the data of a typed machine: list its methods, call them, and look at its state.
+Operations on the data of a typed class: list its methods, call them, and inspect its state.
 
-Every server can do all of it. Work that grows with the data is done by a forked child, which sees the state as it was
-at the fork. So the answer is consistent, and the server goes on sending heartbeats.
+Any server can handle all of them. Work that grows with the data size is done in a forked child, which sees the state as
+it was at the fork. So the result is consistent, and the server keeps sending heartbeats.
 """
 
 from __future__ import annotations
@@ -32,51 +32,59 @@ if TYPE_CHECKING:
     Job = Callable[[Any, Spend], bytes]
 
 INLINE_VALUES = 10_000
-"""A job with more values than this is left to a child."""
+"""A read of the state that visits more values than this is moved to a forked child."""
 
 INLINE_BYTES = 64 << 10
-"""The same for the conversion of a result with more bytes."""
+"""A method result larger than this is converted to JSON in a forked child."""
 
 MAX_RESULT_BYTES = 16 << 20
-"""The longest JSON of a result. Unlike the state, it is sent in one piece."""
+"""The maximum size of a method result as JSON. Unlike the state, a result is sent in one piece."""
 
 CHILD_SILENCE_S = 60
-"""A child that makes no progress for so long is killed. It sorts a set, for example, in one step."""
+"""
+A forked child that reports no progress for this long is killed. Some steps, such as sorting a set, can't report any.
+"""
 
 MAX_WATCHES = 50
-"""The most requests that wait for a new result here. Further callers poll, so connections stay free."""
+"""
+The maximum number of watch requests waiting on this server. Additional callers poll, which keeps connections free.
+"""
 
 KEPT_IDS = 1000
-"""A server remembers the `id` of so many commands."""
+"""The number of recent command `id`s that a server remembers, to detect repeated requests."""
 
 
 class _TooLarge(BaseException):
-    """Ends a job on the reactor's thread."""
+    """
+    Aborts a read of the state that is too large for the reactor thread, so that it can be redone in a forked child.
+    """
 
 
 class _TooManyWatches(Exception):
-    """Ends a watch that would have to wait."""
+    """Aborts a watch that would have to wait while `MAX_WATCHES` others are already waiting."""
 
 
 class Application:
     """
-    The typed machine of one server. The coroutines fail like `Host.read`, or with `NotTyped`.
+    Gives operators access to the typed class on one server. The coroutines fail like `Host.read`, or with `NotTyped`.
 
-    Only a server with such a machine imports `txraft.typed`.
+    `txraft.typed` is imported lazily, so that only a server with a typed class loads it.
     """
 
     def __init__(self, host: Host, machine: object, forker: IForker | None) -> None:
-        """:param forker: None: this process does all the work."""
+        """:param forker: runs large jobs in a forked child. If None, all work is done in this process."""
         self._host, self._machine, self._forker = host, machine, forker
         self._waiting: set[Callable[[Any], bool]] = set()
-        """The `is_news` of each watch that waits."""
+        """The `is_news` callback of each watch that is currently waiting."""
         self._ids: deque[str] = deque(maxlen=KEPT_IDS)
-        # A child may need as much memory as the server, so there is only one.
+        # A child may need as much memory as the server, so only one runs at a time.
         self._child = DeferredLock()
         self._written: memoryview | None = None
 
     async def _replica(self) -> Any:
-        """Return the machine, once it has every acknowledged write. Use it before the next `await`."""
+        """
+        Wait until the machine has applied every acknowledged write, and return it. Use it before the next `await`.
+        """
         if not IMachineWithParts.providedBy(self._machine):
             name = self._host.status().machine.name
             advice = "redis-cli, such as with SCAN and GET" if name == "kv" else "its own client"
@@ -108,13 +116,13 @@ class Application:
 
     async def call(self, id: str = "", **request: Any) -> Called:
         """
-        Run a command at most once, or a query. See `schema.Call` for the request.
+        Run a query, or run a command at most once. See `schema.Call` for the request.
 
         Also fails with `NotFound`, `BadArgument`, `Raised` or `CallUnknown`, and like `Host.propose`.
         """
         method, call = await self._prepare(**request)
         if id and method.is_command:
-            # A browser sends a POST again by itself if a connection that it has used before breaks.
+            # A browser automatically resends a POST if a reused connection breaks.
             if id in self._ids:
                 raise CallUnknown(OutcomeUnknown(0, "its request has come twice, so the first answer may be lost"))
             self._ids.append(id)
@@ -126,9 +134,10 @@ class Application:
 
     async def watch(self, seen: str = "", wait_ms: int = 0, **request: Any) -> Watched:
         """
-        Return a query's `result_json` and its `digest`, as soon as that differs from `seen`. Fails like `call`.
+        Return a query's `result_json` and `digest` as soon as the digest differs from `seen`. Fails like `call`.
 
-        After `wait_ms`, the result is None. The caller then waits for `pause_ms`, and asks again.
+        If that doesn't happen within `wait_ms`, `result_json` is None. The caller should then wait for `pause_ms`, and
+        ask again.
         """
         method, call = await self._prepare(**request)
         if method.is_command:
@@ -138,7 +147,7 @@ class Application:
             return _digest(outcome) != seen
 
         def take_a_place() -> None:
-            # Only a request that has to wait counts. News is always answered.
+            # The limit applies only to requests that have to wait. A changed result is always returned.
             if len(self._waiting) >= MAX_WATCHES:
                 raise _TooManyWatches
             self._waiting.add(is_news)
@@ -193,7 +202,7 @@ class Application:
             data = convert() if self._forker is None or is_small else await self._child.run(self._forker.run, convert)
             return (data or b"").decode()
         except MethodRaised as error:
-            # A machine with a `Database` undoes the command.
+            # A machine with a `Database` rolls the command back.
             stays = method.is_command and getattr(self._machine, "transactions", None) is None
             message, attributes = f"{method.name} raised {error}", error.attributes_json()
             raise Raised(message, error.name, error.message, error.notes, stays, attributes) from None
@@ -205,7 +214,9 @@ class Application:
     # -- the state
 
     async def page(self, path: Sequence[str] = (), offset: int = 0, count: int = 50) -> StatePage:
-        """Return some items of the value at a path. Also fails with `NotFound`."""
+        """
+        Return up to `count` items, starting at `offset`, of the state's value at `path`. Also fails with `NotFound`.
+        """
 
         def job(value: Any, spend: Spend) -> bytes:
             from txraft.typed.json.json_state import page_of
@@ -224,7 +235,7 @@ class Application:
         )
 
     async def state(self, path: Sequence[str] = ()) -> JsonFile:
-        """Return the value at a path as JSON. Also fails with `NotFound`."""
+        """Return the state's value at `path` as a JSON file. Also fails with `NotFound`."""
 
         def if_small(value: Any, spend: Spend) -> bytes:
             from txraft.typed.json.json_state import weigh
@@ -240,15 +251,16 @@ class Application:
         return JsonFile(packed)
 
     def progress(self) -> Showing | None:
-        """Return how far a child has come with writing the state, or None if no child does that."""
+        """Return the progress of the forked child that is encoding the state, or None if there is no such child."""
         written = self._written
         return Showing(done=written[0], total=written[1]) if written is not None and written[1] else None
 
     async def _look(self, path: Sequence[str], inline: Job, in_child: Job) -> tuple[bytes, int]:
         """
-        Return what a job makes of the value at a path, and the index of the last entry in that state.
+        Run a job on the state's value at `path`. Return the job's result, and the applied index of that state.
 
-        :param in_child: replaces the job `inline` if that is too much work.
+        :param inline: the job to try first, on the reactor thread.
+        :param in_child: the job to run in a forked child instead, if `inline` turns out to be too much work.
         """
         try:
             tree, index = await self._tree(path), self._host.status().applied_index
@@ -260,7 +272,7 @@ class Application:
         return data[:-1], index
 
     async def _in_child(self, job: Job, path: Sequence[str]) -> tuple[bytes, int]:
-        # Anew, since this job may have waited for another one. The fork follows in the same reactor turn.
+        # Read the state again, since this job may have waited for another. The fork follows in the same reactor turn.
         tree, index = await self._tree(path), self._host.status().applied_index
 
         def run(alive: Callable[[], None]) -> bytes:
@@ -276,7 +288,10 @@ class Application:
             self._written = None
 
     async def _tree(self, path: Sequence[str]) -> Mapping[str, Any]:
-        """Return the state, as far as this path needs it. Use it before the next `await`."""
+        """
+        Return the state as a tree, with the database's tables only if `path` needs them. Use it before the next
+        `await`.
+        """
         replica = await self._replica()
         from txraft.typed.json.json_state import state_tree
 
@@ -296,7 +311,11 @@ def _instead_of_rows(table: Any) -> str:
 
 
 def _apply(job: Job, tree: Mapping[str, Any], path: Sequence[str], spend: Spend) -> bytes:
-    """Return a job's result and `=`, or the message for a wrong path and `!`. A child can only return bytes."""
+    """
+    Run `job` on the value at `path`. Return its result followed by `=`, or an error message followed by `!`.
+
+    The error is for a path that doesn't exist. It is encoded like this because a forked child can only return bytes.
+    """
     from txraft.typed.json.json_state import NoSuchPath, find
 
     try:
@@ -306,7 +325,7 @@ def _apply(job: Job, tree: Mapping[str, Any], path: Sequence[str], spend: Spend)
 
 
 class JsonFile:
-    """JSON that is kept compressed until it is read, from its beginning to its end. See `FileResponse`."""
+    """A reader for `FileResponse` over JSON that is held compressed in memory. It can only be read sequentially."""
 
     def __init__(self, packed: bytes) -> None:
         self.size = int.from_bytes(packed[-8:])
@@ -314,10 +333,10 @@ class JsonFile:
         self._unpack = zlib.decompressobj()
 
     def read(self, offset: int, length: int) -> Deferred[bytes]:
-        """Fire with the next bytes, at most `length`."""
+        """Fire with the next at most `length` bytes. `offset` is ignored."""
         data = b""
         while not data and not self._unpack.eof:
-            # In slices, since zlib copies what it hasn't used.
+            # Feed zlib in slices, since it copies any input that it hasn't consumed.
             more = self._unpack.unconsumed_tail
             if not more:
                 more, self._packed = bytes(self._packed[:length]), self._packed[length:]
@@ -331,7 +350,11 @@ class JsonFile:
 
 
 def _packed(value: object, written: memoryview, spend: Spend) -> bytes:
-    """Return the content of a `JsonFile`. `written` gets the items that are done, and their total."""
+    """
+    Encode `value` as compressed JSON for a `JsonFile`.
+
+    `written` is updated with the progress: the number of items done, and their total.
+    """
     from txraft.typed.json.json_values import count_items, pieces
 
     def count_written(count: int) -> None:

@@ -1,7 +1,8 @@
 """
-What operators can do with the `Locks`, `Jobs` and `Schedule` parts of a server's machine, whichever machine that is.
+Operations on the `Locks`, `Jobs` and `Schedule` parts of a server's state machine, whichever machine that is.
 
-Every server can do all of it, not only the leader. No request has a session. All but `put` and `cancel` are idempotent.
+Any server can handle them, not only the leader. The requests don't use sessions. All but `put` and `cancel` are
+idempotent.
 """
 
 from __future__ import annotations
@@ -28,25 +29,27 @@ _Row = TypeVar("_Row", bound=answers.Row)
 MAX_ROWS = 1000
 
 MAX_WAITING = 100
-"""The most requests that wait for a lock here. Further callers poll, so connections stay free for renewals."""
+"""
+The maximum number of lock requests waiting on this server. Additional callers poll, to leave connections for renewals.
+"""
 
 MAX_MEASURED = 100
-"""The most queues of a part that have metrics of their own. So many names of `once` have, too."""
+"""The maximum number of queues, and of `once` names, per part that get their own metrics."""
 
 _CLASSES: dict[str, Literal["jobs", "locks", "schedule"]] = {"Jobs": "jobs", "Locks": "locks", "Schedule": "schedule"}
 
 
 class Coordination:
-    """The parts of one server. The coroutines fail like `Host.propose`, or with `BadRequest`."""
+    """Gives operators access to one server's parts. The coroutines fail like `Host.propose`, or with `BadRequest`."""
 
     def __init__(self, host: Host, machine: Any) -> None:
         self._host, self._machine = host, machine
         self._is_typed: bool = IMachineWithParts.providedBy(machine)
 
-    # -- look
+    # -- inspect
 
     async def overview(self, count: int = 50) -> answers.Jobs:
-        """Return the parts, and up to `count` rows of each list."""
+        """Return the machine's parts, and up to `count` each of its queues, locks, last runs and schedules."""
         kinds = {path: kind for name, kind in _CLASSES.items() for path in self._parts(name)}
         if kinds:
             await self._host.read_many(())
@@ -85,7 +88,7 @@ class Coordination:
         ]
 
     def _from_now(self, due: timedelta | None) -> float | None:
-        # An idle cluster appends no entries, so its machine's time stands still.
+        # An idle cluster appends no entries, so the machine's clock lags behind. Correct for that.
         behind_s = max(0, self._host.elapsed_ms() / 1000 - self._machine.machine.elapsed.total_seconds())
         return None if due is None else round(due.total_seconds() - behind_s, 3)
 
@@ -99,10 +102,11 @@ class Coordination:
         payloads: bool = False,
     ) -> answers.ListedJobs | answers.FailedJobs:
         """
-        Return up to `count` `jobs`, by part and id. Failed ones are by part, queue and id.
+        Return up to `count` jobs in the given state, ordered by part and id. Failed jobs are ordered by part, queue and
+        id.
 
         :param state: "waiting", "running" or "failed".
-        :param payloads: include users' data: payloads, keys and errors.
+        :param payloads: whether to include user data: payloads, keys and errors.
         """
         if not self._parts("Jobs"):
             return answers.ListedJobs(jobs=[], is_cut=False)
@@ -128,7 +132,7 @@ class Coordination:
         return row
 
     def collect(self) -> Iterator[Metric]:
-        """Called by `prometheus_client`."""
+        """Yield the metrics of the queues, locks and `once` runs. Called by `prometheus_client`."""
         from prometheus_client.core import CounterMetricFamily, GaugeMetricFamily
 
         if not (self._parts("Jobs") or self._parts("Locks")):
@@ -152,7 +156,7 @@ class Coordination:
     # -- jobs
 
     async def put(self, **fields: Any) -> answers.Queued:
-        """See `PartRequests.put`."""
+        """Queue a job. See `PartRequests.put`."""
         return await self._requests("Jobs").put(**fields)
 
     async def cancel(
@@ -180,13 +184,14 @@ class Coordination:
         Retry or drop failed jobs.
 
         :param action: "retry" or "drop".
-        :param force: also drop jobs that wait or run.
+        :param force: also drop jobs that are waiting or running.
         """
         if bool(ids) == all or (ids and queue is not None) or (all and force):
             raise BadRequest("send either ids, or all=true; queue is only for all=true, and force only for ids")
         requests = self._requests("Jobs")
         if force:
-            # Not the part that has these ids now: they may have just finished in the part that the caller means.
+            # Don't infer the part from which one has these ids: the jobs may have just finished in the part that the
+            # caller means.
             return await self._each(requests.path_of("Jobs", part), action, ids, True)
         failing = await self._failing(part, queue)
         if all:
@@ -206,12 +211,18 @@ class Coordination:
         return answers.Settled(count=sum(done), skipped=skipped)
 
     async def _failing(self, part: str | None, queue: str | None) -> list[tuple[str, str, Any]]:
-        """Return path, name and part of the chosen queues that have failed jobs. None chooses all."""
+        """
+        Return (part path, queue name, part) for each queue that has failed jobs.
+
+        `part` and `queue` restrict the search; None means all.
+        """
         parts = await self._jobs_now(part)
         return [(path, name, jobs) for path, jobs in parts.items() for name in jobs._txraft_failing(queue)]
 
     async def _jobs_now(self, part: str | None) -> dict[str, Any]:
-        """Return the chosen `Jobs` by path, when they have every write that was acknowledged before."""
+        """
+        Wait until every acknowledged write is applied, and return the `Jobs` part `part` (or all if None), by path.
+        """
         paths = choose_parts("Jobs", [*self._parts("Jobs")], part)
         await self._host.read_many(())
         return {path: jobs for path, jobs in self._parts("Jobs").items() if path in paths}
@@ -220,10 +231,13 @@ class Coordination:
 
     async def lock(self, action: str, part: str | None = None, cluster_id: str | None = None, **fields: Any) -> object:
         """
-        See `PartRequests.lock`. The answer also has what the caller needs when this server fails: the members'
-        `admin_addresses`, and the `cluster_id`.
+        Handle a lock request; see `PartRequests.lock`.
 
-        :param cluster_id: that of an earlier answer. An address such as 127.0.0.1 may lead to another cluster.
+        The response also includes what the caller needs to fail over to another server: the members' `admin_addresses`,
+        and the `cluster_id`.
+
+        :param cluster_id: the id from an earlier response. If given, it must match, since an address such as 127.0.0.1
+            may lead to a different cluster.
         """
         if cluster_id not in (None, self._host.status().cluster_id):
             raise NotFound(f"this server isn't part of the cluster {cluster_id}")
@@ -235,7 +249,11 @@ class Coordination:
     # -- find and call the parts
 
     def _parts(self, kind: str) -> dict[str, Any]:
-        """Return the parts of a class of `txraft.parts`, by path. Only a server with a typed machine imports that."""
+        """
+        Return the machine's parts that are instances of the `txraft.parts` class named `kind`, by path.
+
+        `txraft.parts` is imported only on a server with a typed class.
+        """
         if not self._is_typed:
             return {}
         from txraft import parts
@@ -245,7 +263,11 @@ class Coordination:
         return {path: part for path, part in found.items() if isinstance(part, getattr(parts, kind))}
 
     def _requests(self, kind: str) -> PartRequests:
-        """:raises BadRequest: the machine has no part of this class."""
+        """
+        Return a `PartRequests` for this server's machine.
+
+        :raises BadRequest: the machine has no part of the class named `kind`.
+        """
         choose_parts(kind, [*self._parts(kind)], None)
         from txraft.admin.part_requests import PartRequests
 
@@ -257,7 +279,7 @@ class Coordination:
 
 
 class _HostTransport:
-    """See `txraft.admin.part_requests.Transport`."""
+    """Sends part requests to the local server's machine. Implements `txraft.admin.part_requests.Transport`."""
 
     def __init__(self, host: Host, machine: Any) -> None:
         self._host, self._machine = host, machine
@@ -286,14 +308,16 @@ class _HostTransport:
 
 def _own(part: Any, name: str) -> Any:
     """
-    Return a method as txraft has it. A subclass may have had this name before; see `txraft.typed.model.revisions`.
+    Return txraft's own implementation of the part's method `name`, bypassing any override.
+
+    A user's subclass may have used this name before txraft added the method; see `txraft.typed.model.revisions`.
     """
     base = next(each for each in type(part).__mro__ if name in vars(each).get("_txraft_added", ()))
     return getattr(base, name).__get__(part)
 
 
 def _rows_to_ask_for(count: int, rows: Sequence[object]) -> int:
-    """Ask for one row more than the caller wants. If that one comes, the list is cut."""
+    """Return how many more rows to fetch, given `rows` so far: one more than `count` in total, to detect truncation."""
     return min(count + 1 - len(rows), MAX_ROWS)
 
 
@@ -305,7 +329,11 @@ def _is_cut(count: int, rows: Sequence[object]) -> bool:
 def _first_jobs(
     places: Sequence[tuple[str, str | None, Any]], state: str, after: int, count: int
 ) -> tuple[list[tuple[str, Any]], bool]:
-    """Return up to `count` jobs of these queues, each with the path of its part, and whether there may be more."""
+    """
+    Return up to `count` jobs as (part path, job) pairs, and whether there may be more.
+
+    `places` lists the queues to search, as (part path, queue name, part).
+    """
     rows: list[tuple[str, Any]] = []
     for path, queue, jobs in places:
         rows += [(path, job) for job in _own(jobs, "listing")(queue, state, _rows_to_ask_for(count, rows), after)]
@@ -387,7 +415,7 @@ def _run_metrics(parts: dict[str, Any]) -> list[Metric]:
     for path, part in parts.items():
         for run in _runs(path, part, MAX_MEASURED):
             labels = [path, run["name"]]
-            # With the process id, each run would begin a new series.
+            # Use only the host name: with the process id, each run would start a new time series.
             started.add_metric([*labels, run["owner"].partition(":")[0]], run["started_s"])
             succeeded.add_metric(labels, run["succeeded_s"] or 0)
             if run["ended_s"] is not None and run["status"] is not None:

@@ -1,4 +1,4 @@
-"""What operators see of an entry of the log, in `raftctl log` and at the admin port."""
+"""Formats log entries for operators, for `raftctl log` and the admin port."""
 
 from __future__ import annotations
 
@@ -15,14 +15,14 @@ from txraft.sessions.table import Opening, decode_entry
 from txraft.sessions.users import LETTER, UserChange
 
 Spell = Callable[[bytes], list[str]]
-"""Returns a text for each call in a command of the state machine."""
+"""A function that formats a state machine's command, returning one string for each call in it."""
 
 
 def call_in(kind: EntryKind, data: bytes) -> str | None:
     """
-    Return the command of a typed machine, such as `deposit("ann", 20)`. None if the entry has no such command.
+    Format the typed class call in an entry, such as `deposit("ann", 20)`. Return None if the entry has no such call.
 
-    A server with another machine must not call this, since the imports would stall it.
+    A server with a different kind of state machine must not call this, since the imports would stall it.
     """
     from txraft.typed.calls.prefixes import REPAIR, SCRIPT
     from txraft.typed.json.json_calls import show_call
@@ -46,7 +46,7 @@ def call_in(kind: EntryKind, data: bytes) -> str | None:
 
 
 def without_secrets(kind: EntryKind, data: bytes) -> bytes:
-    """Return the data of an entry. In a change of a user, the word `hidden` replaces the hash of the password."""
+    """Return an entry's data, with the password hash replaced by the word `hidden` if the entry changes a user."""
     if kind is not EntryKind.SESSION or not data.startswith(LETTER):
         return data
     try:
@@ -57,7 +57,11 @@ def without_secrets(kind: EntryKind, data: bytes) -> bytes:
 
 
 def spelling_of(machine: object, plugin: object = None) -> Spell:
-    """Return the function for a machine's commands. It imports nothing, so a forked child may call it."""
+    """
+    Return the function that formats this machine's commands as text.
+
+    That function imports nothing, so it is safe to call in a forked child.
+    """
     if callable(to_text := getattr(plugin, "command_to_text", None)):
         return lambda command: [_by_plugin(to_text, command)]
     if IMachineWithParts.providedBy(machine):
@@ -77,7 +81,7 @@ def _raw(command: bytes) -> str:
 
 def _by_plugin(to_text: Callable[[bytes], str], command: bytes) -> str:
     try:
-        # JSON can't carry a lone surrogate, and an empty text would hide the entry.
+        # JSON can't carry a lone surrogate, and an empty string would hide the entry.
         return _raw(str.encode(to_text(command), errors="backslashreplace") or command)
     except Exception as error:
         return f"{_raw(command)} (command_to_text failed with {type(error).__name__})"
@@ -85,9 +89,10 @@ def _by_plugin(to_text: Callable[[bytes], str], command: bytes) -> str:
 
 def describe(kind: EntryKind, data: bytes, spell: Spell, with_routine: bool = True) -> list[str]:
     """
-    Return what any entry does, or each of its calls. The texts may be long, and have control characters.
+    Describe an entry of any kind, with one string per call. The strings may be long, and may contain control
+    characters.
 
-    :param with_routine: False: return nothing for an entry that txraft appends in its normal course.
+    :param with_routine: if False, return an empty list for txraft's routine entries, such as no-ops and comparisons.
     """
     try:
         if kind is EntryKind.COMMAND:

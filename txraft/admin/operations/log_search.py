@@ -1,8 +1,8 @@
 """
 Searches the committed entries of a running server, in its history and its log, for `raftctl log`.
 
-A forked child makes each page. So neither the disk, nor a million calls, nor a slow pattern delays the server. The
-server keeps nothing between two pages, and the next one may come from another member.
+Each page of results is produced in a forked child, so that the server isn't delayed by the disk, a million calls or a
+slow pattern. The server keeps no state between pages, so the next page may come from a different member.
 """
 
 from __future__ import annotations
@@ -31,11 +31,11 @@ from txraft.storage.history_reader import LogArchive
 
 PAGE_S = 1.0
 PAGE_BYTES = 1 << 20
-"""A page ends after this time, or at this size. It never divides an entry."""
+"""A page ends after `PAGE_S` seconds of searching, or at this size. An entry is never split across pages."""
 
 LIMIT_S = 20
 MAX_BYTES = 1 << 30
-"""The limits of time and memory for the child process that searches one page."""
+"""The time and memory limits for the forked child that searches one page."""
 
 SHOWN_CHARACTERS = 200
 
@@ -92,7 +92,11 @@ class LogSearch:
                 raise Stopped(f"this server can't read its log: {error}") from None
 
     async def read(self, work: Callable[[], T]) -> T:
-        """Run another function that reads the log's files, and return its JSON value. Fails with `Stopped`."""
+        """
+        Run `work`, any function that reads the log files, in a forked child if possible. Fails with `Stopped`.
+
+        Return the result of `work`, which must be JSON-serializable.
+        """
         if self._forker is None:
             return work()
         job = Bounded(lambda: json.dumps(work()).encode(), MAX_BYTES)
@@ -118,7 +122,7 @@ def _page(raft: Raft, archive: LogArchive | None, wanted: Wanted, spell: Spell, 
     if wanted.first <= min(wanted.last, raft.commit_index):
         shorten, size, deadline = _shortener(wanted), 0, 0.0
         for run, index, data in _entries(raft, archive, wanted, page):
-            # The time begins here, so a slow seek can't make each page short.
+            # Start the clock at the first entry, so that a slow seek doesn't make every page short.
             deadline = deadline or time.monotonic() + seconds
             for text in filter(None, map(shorten, describe(run.kind, data, spell, wanted.all))):
                 kind: Any = run.kind.name.lower()
@@ -160,7 +164,9 @@ def _entries(
 
 
 def runs_between(raft: Raft, archive: LogArchive | None, first: int, stop: int) -> Iterator[EntryRun]:
-    """Yield the entries that this server has from `first` on: those on its disk, then those in memory before `stop`."""
+    """
+    Yield this server's entries from index `first` onwards: first those on disk, then those in memory before `stop`.
+    """
     log = raft.log
     if archive is not None and first < log.first_index:
         head = max(log.base_index, min(raft.commit_index, log.durable_index))
@@ -170,7 +176,7 @@ def runs_between(raft: Raft, archive: LogArchive | None, first: int, stop: int) 
             if first >= log.first_index:
                 break
     if first < log.first_index:
-        # A run without entries shows the gap, also if nothing follows it.
+        # An empty run marks the gap, even if no entries follow it.
         yield EntryRun(log.first_index, 0, EntryKind.NOOP, log.time_ms(log.base_index), [])
     for start in range(max(first, log.first_index), stop, _STEP_ENTRIES):
         yield from log.runs(start, min(start + _STEP_ENTRIES, stop))
@@ -180,7 +186,7 @@ def _shortener(wanted: Wanted) -> Callable[[str], str]:
     """Return a function that filters and truncates a call's text for display. It returns "" if no pattern matches."""
     patterns = []
     for each in wanted.grep:
-        # As a text, too, since `deposit("ann"` and `price * 2` aren't meant as regular expressions.
+        # Also match it literally, since `deposit("ann"` and `price * 2` aren't meant as regular expressions.
         for source in dict.fromkeys([r"\s+".join(map(re.escape, re.split(" +", each))), each]):
             with contextlib.suppress(re.error, OverflowError, RecursionError, ValueError):
                 patterns.append(re.compile(source, re.IGNORECASE | re.MULTILINE))

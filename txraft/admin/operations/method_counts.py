@@ -1,4 +1,4 @@
-"""The calls, errors and time of each method of a typed machine on one server, for the API and for Prometheus."""
+"""Per-method call counts, error counts and run times of a typed class on one server, for the API and for Prometheus."""
 
 from __future__ import annotations
 
@@ -19,7 +19,9 @@ _METRICS: dict[Literal["calls", "errors", "seconds"], str] = {
 
 
 class MethodCounts:
-    """Reads what `txraft.typed.counts` has counted. It has no user's data, and works without a leader."""
+    """
+    Reports the method statistics from `txraft.typed.counts`. They contain no user data, and don't require a leader.
+    """
 
     def __init__(self, machine: object) -> None:
         self._machine = machine
@@ -33,7 +35,7 @@ class MethodCounts:
         ]
 
     def collect(self) -> Iterator[Metric]:
-        """Called by `prometheus_client`."""
+        """Yield the per-method counters. Called by `prometheus_client`."""
         from prometheus_client.core import CounterMetricFamily
 
         rows = self.rows()

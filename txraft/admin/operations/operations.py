@@ -1,7 +1,7 @@
 """
 Everything that operators can do with a running server. The HTTP API and the manhole only call these methods.
 
-Answers are JSON values: dicts, lists, strings, numbers and None. `txraft.admin.answers` describes their fields, and
+Results are JSON values: dicts, lists, strings, numbers and None. `txraft.admin.answers` describes their fields, and
 `txraft.admin.problems` lists the exceptions.
 """
 
@@ -60,17 +60,17 @@ if TYPE_CHECKING:
 Answer = dict[str, Any]
 
 MAX_PAGE = 1000
-"""The most entries on one page of the log."""
+"""The maximum number of entries on one page of the log."""
 
 MAX_PAYLOAD_BYTES = 4096
-"""The most bytes that are shown of one entry."""
+"""The maximum number of bytes shown of an entry's payload."""
 
 REDIAL_S = 1.5
-"""Within this time, a server has tried again to reach a peer that had no link."""
+"""How long to wait to be sure that this server has tried to reconnect to a disconnected peer."""
 
 
 def as_answer(fields: Mapping[str, object]) -> Answer:
-    """Return an answer in which dicts have replaced the records, such as a `MemberStatus`."""
+    """Return `fields` as a plain dict, with attrs records such as `MemberStatus` converted to dicts."""
 
     def plain(value: Any) -> object:
         # Not `msgspec.to_builtins`, which changes the order of a record's fields.
@@ -99,16 +99,20 @@ def sql_of(host: Host, node: RaftNode) -> Sql:
 
 
 class EarlierStates(Protocol):
-    """Makes backups from a server's history, one at a time."""
+    """Creates backups of earlier states from a server's history, one at a time."""
 
     @property
     def reach(self) -> Reach | None: ...
 
     def prepare(self, id: str, index: int | None, time_ms: int | None, unverified: bool) -> Answer:
-        """See `Operations.prepare_backup`."""
+        """Start preparing a backup, or report its progress. See `Operations.prepare_backup`."""
 
     def take(self, id: str) -> HeldSnapshot:
-        """Return a backup that is ready, once. :raises SnapshotRefused: there is none with this id."""
+        """
+        Return the prepared backup with this id. It can be taken only once.
+
+        :raises SnapshotRefused: no backup with this id is ready.
+        """
 
 
 class Operations:
@@ -128,26 +132,26 @@ class Operations:
         plugin: object = None,
     ) -> None:
         """
-        :param probe: gets a server id and an address. Fires with "reachable" if this server can talk to that one, else
-            with the reason. Never fails.
-        :param read_server_id: turns what an operator types into a server id, or raises `ValueError`. By default, an id
-            is `host:port`, and a host alone gets the port of this server.
-        :param read_command: turns what an operator types into a command for the state machine, or raises
+        :param probe: called with a server id and an address. Fires with "reachable" if this server can connect to that
+            server, or else with the reason. Never fails.
+        :param read_server_id: converts an operator's input into a server id, or raises `ValueError`. By default, an id
+            is `host:port`, and a bare host gets this server's port.
+        :param read_command: converts an operator's input into a command for the state machine, or raises
             `CommandRefused`.
-        :param warnings: returns sentences about this server that the node doesn't know.
+        :param warnings: returns additional warnings about this server, which the node doesn't know about.
         :param certificate_end_s: see `Metrics`.
         :param refused_names: returns the names in `refused.txt`.
         :param forker: see `Application`.
-        :param plugin: that of the state machine, for its `command_to_text`.
+        :param plugin: the state machine's plugin, used for its `command_to_text`.
         """
         self.node = node
         self.health = Health(node, seconds, warnings)
         self.history = History()
         self.archive: LogArchive | None = None
-        """Reads the log and the history on this server's disk. None if the server has a store of its own."""
+        """Reads the log and the history on this server's disk. None if the server uses a custom log store."""
         self.earlier: EarlierStates | None = None
         self._certificate_end_s = certificate_end_s
-        # These reach the machine like the ports for clients do.
+        # These access the machine through a `Host`, as the client ports do.
         host = Host(node, node.inspector.clock)
         self.application = Application(host, node.machine, forker)
         self.coordination = Coordination(host, node.machine)
@@ -165,7 +169,9 @@ class Operations:
         self._is_public = False
 
     def for_monitoring(self) -> Operations:
-        """Return operations whose status, health and history lack the texts that may contain users' data."""
+        """
+        Return a copy for monitoring clients, whose status, health and history omit texts that may contain user data.
+        """
         public = copy.copy(self)
         public._is_public = True
         return public
@@ -177,11 +183,13 @@ class Operations:
         health = self.health.look()
         return attrs.evolve(health, verdict=self.health.public_verdict()) if self._is_public else health
 
-    # -- look
+    # -- inspect
 
     @functools.cached_property
     def metrics(self) -> Metrics:
-        """The metrics of this server. A server that is never scraped doesn't import `prometheus_client`."""
+        """
+        This server's metrics. Created lazily, so that `prometheus_client` is imported only if the server is scraped.
+        """
         from txraft.monitoring.metrics import Metrics
 
         metrics = Metrics(self.health, self._certificate_end_s)
@@ -210,7 +218,7 @@ class Operations:
         return attrs.asdict(self._look())
 
     def recent(self) -> Answer:
-        """Return `answers.History`. Its `now_s` is this server's time in seconds since 1970."""
+        """Return the recent load samples and events as `answers.History`. Its `now_s` is this server's Unix time."""
         history = self.history
         events = history.public_events if self._is_public else history.events
         return as_answer(answers.History(now_s=time.time(), samples=[*history.samples], events=[*events]))
@@ -220,7 +228,7 @@ class Operations:
         return [*map(attrs.asdict, self.members_in(self.node.status()))]
 
     def members_in(self, status: NodeStatus) -> list[answers.Member]:
-        """Return the members of a status, with what the API adds to each."""
+        """Return the members in `status`, extended with the API's `is_leader` and `is_silent` fields."""
         return [
             answers.Member(
                 **attrs.asdict(member),
@@ -236,22 +244,27 @@ class Operations:
         return isinstance(role, Leader) and member.server_id in role.progress and role.is_silent(member.server_id)
 
     def is_member(self, server_id: str) -> bool:
-        """Return whether a server is a member of the cluster, as far as this server knows, or this server itself."""
+        """Return whether `server_id` is this server's own id, or that of a member as far as this server knows."""
         raft = self.node.raft
         members = raft.membership.members if raft is not None else ()
         return server_id == self.node.settings.server_id or server_id in members
 
     def why(self) -> list[str]:
-        """Return a sentence for everything that blocks this server, or soon will. Empty if it is healthy."""
+        """Return a sentence for each thing that is blocking this server, or soon will. Empty if it is healthy."""
         return [*self._status().waiting_for, *self._warnings()]
 
     def notes(self) -> list[str]:
-        """Return advice that may last for ever. It isn't in `why`, which programs take for a health check."""
+        """
+        Return advice that may apply indefinitely. It is separate from `why`, which programs use as a health check.
+        """
         node = self.node
         return [*node.inspector.notes(self._is_public), *bootstrap_list_warnings(node.raft, node.settings.bootstrap)]
 
     def progress(self) -> Answer:
-        """Return `answers.Progress` for a pending change. Only the leader has any."""
+        """
+        Return `answers.Progress`: the progress of a pending change (known only to the leader), or of encoding the
+        state.
+        """
         status = self.node.status()
         progress = answers.Progress(
             leader_id=status.leader_id,
@@ -268,10 +281,10 @@ class Operations:
 
     def log(self, first: int | None = None, count: int = 50, payloads: bool = False) -> Answer:
         """
-        Return `answers.Log` with up to `count` entries from index `first` on, or the last ones if `first` is None.
+        Return `answers.Log` with up to `count` entries starting at index `first`, or the last ones if `first` is None.
 
-        With `payloads`, each entry has the first `MAX_PAYLOAD_BYTES` of its data as text, with backslash escapes for
-        bytes that aren't UTF-8. This blocks while it reads older entries from disk, unlike `read_log`.
+        With `payloads`, each entry includes the first `MAX_PAYLOAD_BYTES` of its data as text, with backslash escapes
+        for bytes that aren't UTF-8. Unlike `read_log`, this blocks while it reads older entries from disk.
 
         :raises BadRequest: `count` isn't from 1 to `MAX_PAGE`, or `first` is negative.
         :raises Stopped: the server hasn't started.
@@ -287,7 +300,7 @@ class Operations:
         )
         entries = [*islice(found, count)]
         if (found_index := entries[0]["index"] if entries else log.first_index) > begin:
-            # A file was deleted meanwhile, or is damaged.
+            # A log file has been deleted in the meantime, or is damaged.
             first_index = found_index
         page = answers.Log(
             first_index=first_index,
@@ -299,15 +312,18 @@ class Operations:
         return as_answer(page)
 
     def read_log(self, first: int | None = None, count: int = 50, payloads: bool = False) -> Deferred[Answer]:
-        """Fire with the page that `log` returns. If that needs the disk, a child process reads it."""
+        """Like `log`, but without blocking: if the page has to be read from disk, a forked child reads it."""
         if self._page_limits(first, count)[1] >= self._raft().log.first_index:
             return succeed(self.log(first, count, payloads))
         if payloads and extras_of(self.node.machine).running_class is not None:
-            call_in(EntryKind.NOOP, b"")  # This does the imports, which could hang in a child.
+            call_in(EntryKind.NOOP, b"")  # Trigger its lazy imports now, because they could hang in a forked child.
         return Deferred.fromCoroutine(self.log_search.read(lambda: self.log(first, count, payloads)))
 
     def _page_limits(self, first: int | None, count: int) -> tuple[int, int]:
-        """Check a request for a page. Return the first index of the log, and the first index of the page."""
+        """
+        Validate a request for a log page. Return the log's first available index, and the index at which the page
+        starts.
+        """
         raft = self._raft()
         if not 1 <= count <= MAX_PAGE:
             raise BadRequest(f"count: expected a number from 1 to {MAX_PAGE}, not {count}")
@@ -316,7 +332,7 @@ class Operations:
         lowest = raft.log.first_index if self.archive is None else self.node.inspector.first_kept_index(raft)
         return lowest, max(raft.log.last_index - count + 1 if first is None else first, lowest)
 
-    # -- change
+    # -- change the cluster
 
     def change(
         self,
@@ -328,24 +344,29 @@ class Operations:
         dry_run: bool = False,
     ) -> Deferred[Answer]:
         """
-        Change the members. Fires with `answers.Changed` once the change is committed. Its notes are sentences
-        about parts of the change that were already so. Its warnings name risks.
+        Change the membership. Fires with `answers.Changed` once the change is committed.
 
-        Servers are `host:port`; a host alone gets the port of this server. Fails like `RaftNode.change_membership`, or
-        with `BadRequest`.
+        Its notes mention the parts of the change that were already in effect, and its warnings name risks. Servers are
+        given as `host:port`; a bare host gets this server's port. Fails like `RaftNode.change_membership`, or with
+        `BadRequest`.
 
         :param add: servers that become voters.
         :param remove: servers to remove.
         :param learners: servers that become learners, which have no vote.
-        :param replace: new servers by the old server that each one replaces. They get the role of the old one.
-        :param move: new addresses by member. Members keep their role and data.
+        :param replace: maps each old server to the new server that replaces it and takes over its role.
+        :param move: maps members to their new addresses. They keep their role and data.
         :param dry_run: change nothing, and fire with `answers.Plan`.
         """
         change = maybeDeferred(self._read_change, add, remove, learners, replace, move)
         return change.addCallback(lambda read: Deferred.fromCoroutine(self._change(read, dry_run)))
 
     async def confirm(self, **parts: Any) -> Answer:
-        """Answer like `change` if the members are as asked, but change nothing. Else raise a `Refusal`."""
+        """
+        Check that a membership change is already committed, without changing anything. `parts` are arguments of
+        `change`.
+
+        Return the same result as `change`, or raise a `Refusal` if the change isn't complete.
+        """
         await self.node.read_many(())
         raft = self._raft()
         committed = raft.memberships.at(raft.commit_index)
@@ -357,7 +378,7 @@ class Operations:
         return self._changed([], self._may_return(change, members))
 
     def cancel(self) -> Deferred[Answer]:
-        """Give up the change whose new servers are still catching up. Fires and fails like `change`."""
+        """Cancel the membership change whose new servers are still catching up. Fires and fails like `change`."""
         return self.node.cancel_catch_up().addCallback(lambda _: self._changed(["The change was cancelled."]))
 
     def transfer(self, server_id: str) -> Deferred[Answer]:
@@ -365,7 +386,7 @@ class Operations:
         return maybeDeferred(self.server_id, server_id).addCallback(self._transfer)
 
     def bootstrap(self) -> Deferred[Answer]:
-        """Begin a new cluster without the missing servers. Fires like `change`. Fails like `RaftNode.bootstrap`."""
+        """Start a new cluster without the missing servers. Fires like `change`. Fails like `RaftNode.bootstrap`."""
 
         def done(first: Membership) -> Answer:
             missing = ", ".join(sorted({*self.node.settings.bootstrap} - {*first.members}))
@@ -378,13 +399,14 @@ class Operations:
         """
         Take a snapshot on this server now. Fires with `answers.Snapshot` once it is on disk.
 
-        Fails like `RaftNode.take_snapshot`, but with `SnapshotRefused` for a `StorageError`: the server goes on.
+        Fails like `RaftNode.take_snapshot`, except that a `StorageError` becomes `SnapshotRefused`, because the server
+        keeps running.
         """
         before = self.node.status().snapshots.taking.taken
         return self.node.take_snapshot().addCallbacks(self._snapshot, _no_snapshot, (before,))
 
     def purge(self) -> Deferred[Answer]:
-        """Take a snapshot, and delete what is older. Fires like `snapshot`."""
+        """Take a snapshot, and delete this server's older snapshots, log and history. Fires like `snapshot`."""
 
         async def purge() -> Answer:
             before = self.node.status().snapshots.taking.taken
@@ -402,19 +424,24 @@ class Operations:
         return self.node.replicas.check().addCallback(_compared)
 
     def rebuild(self, server: str, keep: bool = False, force: bool = False) -> Deferred[Answer]:
-        """Begin a rebuild. Fires with the `index` of its entry. See `Replicas.rebuild`; `status` shows the progress."""
+        """
+        Start rebuilding a replica, and fire with the `index` of the rebuild's log entry.
+
+        See `Replicas.rebuild`. `status` shows the progress.
+        """
         begun = maybeDeferred(self.server_id, server).addCallback(self.node.replicas.rebuild, keep, force)
         return begun.addCallback(lambda index: as_answer(answers.Rebuilding(index=index)))
 
     def migrate(self) -> Deferred[Answer]:
-        """Let a failed migration be tried again. Fires with its name in `migration`. Fails like `Migrations.retry`."""
+        """Retry a failed migration. Fires with its name in `migration`. Fails like `Migrations.retry`."""
         begun = maybeDeferred(self.node.migrations.retry)
         return begun.addCallback(lambda title: as_answer(answers.Migrating(migration=title)))
 
     def read_index(self) -> Deferred[Answer]:
         """
-        Fires with an `index`. The entries up to it include every write that was acknowledged before the call. Fails
-        like `RaftNode.read`, with `NotLeader` on other servers than the leader.
+        Fires with an `index` such that the entries up to it include every write that was acknowledged before the call.
+
+        Fails like `RaftNode.read`, and with `NotLeader` on any server but the leader.
         """
         confirmed = self.node.read_many((), forward=False)
         return confirmed.addCallback(lambda _: as_answer(answers.ReadIndex(index=self._raft().applied_index)))
@@ -422,7 +449,11 @@ class Operations:
     def prepare_backup(
         self, id: str, index: int | None = None, time_ms: int | None = None, unverified: bool = False
     ) -> Answer:
-        """Begin a backup of the state before an entry or a time, unless `id` has begun. Return `answers.Prepared`."""
+        """
+        Start preparing a backup of the state before entry `index` or time `time_ms`. Return `answers.Prepared`.
+
+        If the backup `id` has already been started, this only reports its progress.
+        """
         if (index is None) == (time_ms is None):
             raise BadRequest("expected either index or time_ms")
         return self._earlier().prepare(id, index, time_ms, unverified)
@@ -437,8 +468,8 @@ class Operations:
         Take a snapshot, and keep its file until the caller has read it.
 
         :param at_least: the snapshot must include the entry with this index. None means every write that was
-            acknowledged before the call. Only the leader knows these, so the call then fails like `read_index`.
-        :param prepared: instead, return the backup that `prepare_backup` has made with this id.
+            acknowledged before the call. Only the leader knows those, so the call can then fail like `read_index`.
+        :param prepared: instead of taking a snapshot, return the backup that `prepare_backup` has made with this id.
         """
         if prepared is not None:
             return maybeDeferred(lambda: self._earlier().take(prepared))
@@ -478,8 +509,8 @@ class Operations:
         """
         Add a user. Fires like `users` when that is committed. Fails like `Logins.change`, or with `BadRequest`.
 
-        :param password: a hash from `txraft.sessions.passwords`. Only the user `default` can do without, with an empty
-        one.
+        :param password: a hash from `txraft.sessions.passwords`. Only the user `default` may have an empty string
+            instead, meaning no password.
         """
         return self._change_user(UserChange.adding(User(name, password, may_write, prefix.encode(), may_run_scripts)))
 
@@ -491,12 +522,12 @@ class Operations:
         prefix: str | None = None,
         may_run_scripts: bool | None = None,
     ) -> Deferred[Answer]:
-        """Change a user. An argument that is None changes nothing. See `add_user`."""
+        """Change a user. An argument that is None leaves that setting unchanged. See `add_user`."""
         new_prefix = None if prefix is None else prefix.encode()
         return self._change_user(UserChange(ChangeKind.CHANGE, name, password, may_write, new_prefix, may_run_scripts))
 
     def remove_user(self, name: str, last: bool = False) -> Deferred[Answer]:
-        """Remove a user. See `add_user`. `last` must be true for the last one, because all clients then get in."""
+        """Remove a user; see `add_user`. Removing the last user requires `last`, because it disables authentication."""
         users = self.node.inspector.users
         if not last and len(users) == 1 and users.get(name) is not None:
             raise UserRefused(
@@ -551,7 +582,8 @@ class Operations:
             return await self._probe_new_servers(plan, warnings)
         if refusal:
             raise ChangeRefused(refusal)
-        # Ask the new servers first. One that refuses this server could never catch up, and its reason helps.
+        # Probe the new servers first. One that refuses this server could never catch up, and its reason helps the
+        # operator.
         for server_id, address in plan.unproven.items():
             found = await self._probe(server_id, address)
             if found.startswith(REFUSED):
@@ -563,7 +595,11 @@ class Operations:
         return self._changed(notes, warnings)
 
     def _may_return(self, change: Change, members: Container[str]) -> list[str]:
-        """Return a warning if `auto_join` can undo the removals of a change. `members` are those before the change."""
+        """
+        Return a warning if `auto_join` could bring back the servers that `change` removes, or else an empty list.
+
+        `members` are the members before the change.
+        """
         removed = [server_id for server_id in change.removed if server_id in members]
         if not (removed and self.node.settings.auto_join):
             return []
@@ -574,10 +610,15 @@ class Operations:
         ]
 
     async def _absent_among_added(self, change: Change, now: Constitution) -> dict[str, str]:
-        """Return a sentence for each server that has its wanted role already, but no link. Adding repairs nothing."""
+        """
+        Return a message, by server id, for each server being added that already has the requested role but is
+        disconnected.
+
+        Adding such a server again doesn't repair it.
+        """
         members = sorted(({*change.voters} & {*now.voters}) | ({*change.learners} & {*now.learners}))
         if self._unlinked(members):
-            # The operator may just have started it with an empty disk.
+            # Wait for a reconnect: the operator may have just started the server with an empty disk.
             await deferLater(self.node.inspector.clock, REDIAL_S)
         return {
             server_id: f"{server_id} is a member, but has no link to the leader ({link}). If its disk was wiped, first "
@@ -586,7 +627,7 @@ class Operations:
         }
 
     def _unlinked(self, server_ids: Iterable[str]) -> dict[str, str]:
-        """Return why there is no link, for each of these servers that has none."""
+        """Return the link status of each of these servers that isn't connected to this one, by server id."""
         peers = (server_id for server_id in server_ids if server_id != self.node.settings.server_id)
         link_status = self.node.inspector.link_status
         return {server_id: link for server_id in peers if (link := link_status(server_id)) not in LINKED}
@@ -607,7 +648,7 @@ class Operations:
 
     def _probe_new_servers(self, plan: ChangePlan, warnings: list[str]) -> Deferred[Answer]:
         def answer(found: list[str]) -> Answer:
-            # For a member that moves, the new address counts, not the connection to the old one.
+            # For a member that is moving, what counts is its new address, not the connection to its old one.
             details = {
                 server_id: why if why == "reachable" or address == server_id else f"at {address}: {why}"
                 for (server_id, address), why in zip(plan.unproven.items(), found, strict=True)
@@ -656,7 +697,11 @@ class Operations:
         return Change(tuple(voters), tuple(learning), tuple(removed), moved)
 
     def _place_of(self, old: str, new: str) -> str:
-        """Return the role of `new` if it replaces `old`. Other servers than the leader guess; they refuse it anyway."""
+        """
+        Return the role, "voter" or "learner", that `new` gets when it replaces `old`.
+
+        A server that isn't the leader just returns "voter", since it will refuse the change anyway.
+        """
         raft = self.node.raft
         if raft is None or not isinstance(raft.role, Leader):
             return "voter"

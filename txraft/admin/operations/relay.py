@@ -1,12 +1,12 @@
 """
-Passes operators' requests to the leader, in a tunnel. This server has checked the operator's rights before.
+Relays operators' requests to the leader through a tunnel. The relaying server has already authorized the operator.
 
-The leader begins with a random challenge. Only then does the follower send requests, so a leader that is down has
-certainly run none. No request is sent twice, and the receiver never passes one on.
+The leader starts by sending a random challenge. Only then does the follower send requests, so a leader that is down has
+certainly not run any. No request is sent twice, and the receiver never relays one further.
 
-Without TLS, anyone can claim to be a member. So each request has a proof of the admin token: an HMAC of the challenge,
-the leader's id and the request. It doesn't reveal the token, and it is void in any other tunnel. Within one tunnel, the
-requests' numbers must rise.
+Without TLS, anyone can claim to be a member. So each request carries proof of the admin token: an HMAC of the
+challenge, the leader's id and the request. The proof doesn't reveal the token, and is invalid in any other tunnel.
+Within one tunnel, the request numbers must increase.
 """
 
 from __future__ import annotations
@@ -39,8 +39,8 @@ class RelayedRequest(msgspec.Struct, frozen=True):
     """
     A request for the route at `path`, with its body or its parameters in `values`.
 
-    :ivar caller: the operator, for the log.
-    :ivar is_monitor: whether the caller has only the token for monitoring.
+    :ivar caller: identifies the operator in log messages.
+    :ivar is_monitor: whether the caller has only the monitoring token.
     """
 
     path: str
@@ -54,7 +54,8 @@ Execute = Callable[[RelayedRequest], Deferred[Any]]
 
 class Relay:
     """
-    One server's ends of these tunnels. It accepts none before `serve`.
+    Sends this server's relayed requests to the leader, and, once `serve` has been called, accepts those of other
+    members.
 
     :ivar token: returns this server's admin token, or None.
     """
@@ -67,15 +68,20 @@ class Relay:
         self._senders: dict[str, _Sender] = {}
 
     def serve(self, execute: Execute, has_certificates: bool) -> None:
-        """Run the requests of other members. `has_certificates`: this server accepts no link without one."""
+        """
+        Start accepting other members' requests, and run them with `execute`.
+
+        `has_certificates` means that every peer connection is authenticated by a certificate, so the token isn't
+        checked.
+        """
         self.tunnels.accept = lambda tunnel: _Receiver(self, tunnel, execute, has_certificates)
 
     async def ask(self, leader_id: str, request: RelayedRequest) -> Any:
         """
-        Return the leader's answer, or raise its error as `Reported`.
+        Send a request to the leader and return its response, or raise its error as `Reported`.
 
         :raises NotLeader: nothing was sent.
-        :raises CallUnknown: the tunnel has closed after the request was sent.
+        :raises CallUnknown: the tunnel closed after the request was sent.
         """
         if self.tunnels.is_too_old(leader_id):
             raise self.refusal(leader_id, "runs a release before 0.7, and must be asked directly")
@@ -87,14 +93,18 @@ class Relay:
         return await self._senders[leader_id].ask(request, token)
 
     def read_token(self) -> bytes | None:
-        """Return what `token` returns. :raises Forbidden: its file can't be used."""
+        """
+        Return this server's admin token, or None if it has none.
+
+        :raises Forbidden: the token file can't be used.
+        """
         try:
             return self.token()
         except ConfigError as error:
             raise Forbidden(f"{self.server_id}: {error}") from None
 
     def refusal(self, leader_id: str, why: str = "doesn't answer this server") -> NotLeader:
-        """Return the error for a request that has had no effect at the leader."""
+        """Return the `NotLeader` error for a request that couldn't be relayed, and so had no effect on the leader."""
         address = self.inspector.addresses(leader_id).admin
         error = NotLeader(leader_id, admin_address=address, is_removed=self.inspector.is_removed)
         error.args = (f"{error}, which {why}",)
@@ -143,7 +153,8 @@ class _Sender:
             self._pending.pop(number)[1].errback(error)
 
     def _tick(self) -> None:
-        # A former leader still answers the requests that it has got, such as the one that made it step down.
+        # Keep an established tunnel open: a former leader still answers the requests that it has received, such as the
+        # one that made it step down.
         is_in_vain = self._challenge is None and self._relay.tunnels.other_leader_id != self.tunnel.peer_id
         if is_in_vain or not self._pending:
             self.tunnel.close()
@@ -187,7 +198,11 @@ class _Receiver:
         self._tunnel.send(reply.encode())
 
     def _check(self, proof: bytes, message: bytes) -> None:
-        """:raises Forbidden: the sender may not operate this server."""
+        """
+        Authorize a relayed request.
+
+        :raises Forbidden: the sender isn't a member, or its proof of the admin token is wrong.
+        """
         sender_id = self._tunnel.peer_id
         own_id = self._relay.server_id
         if sender_id not in self._relay.inspector.running_membership().members:

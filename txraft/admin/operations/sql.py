@@ -1,7 +1,7 @@
 """
-What operators can do with the `Database` of a typed machine: list its tables, read rows, and repair them.
+Operations on the `Database` of a typed class: list its tables, read rows, and repair them.
 
-Every server can do all of it. The routes are POST requests, so the monitoring token can use none of them.
+Any server can handle all of them. The routes use POST, so the monitoring token can't access any of them.
 """
 
 from __future__ import annotations
@@ -26,14 +26,14 @@ if TYPE_CHECKING:
     from txraft.typed.versions.scripts import Script
 
 TIME_LIMIT_MS = 1000
-"""The processor time that a script may take unless the operator allows more. All servers pause for about as long."""
+"""The default CPU time limit for a script. All servers are blocked for about as long as the script runs."""
 
 
 class Sql:
     """
-    The database of one server. The coroutines fail like `Host.read`, or with `BadRequest`.
+    Gives operators SQL access to one server's database. The coroutines fail like `Host.read`, or with `BadRequest`.
 
-    Only a server with a typed machine imports `txraft.parts`.
+    `txraft.parts` is imported lazily, so that only a server with a typed class loads it.
     """
 
     def __init__(
@@ -45,9 +45,10 @@ class Sql:
         is_rolling: Callable[[], bool],
     ) -> None:
         """
-        :param in_child: takes `work`, `statement` and `min_limit_s` of `SlowQueries.run`.
-        :param old_members: returns the members that may have a lower level.
-        :param is_rolling: see `Deployments.is_rolling`.
+        :param in_child: runs a slow statement in a forked child. Its arguments are `work`, `statement` and
+            `min_limit_s` of `SlowQueries.run`.
+        :param old_members: returns the members that may not support the given feature level.
+        :param is_rolling: returns whether a rollout is in progress; see `Deployments.is_rolling`.
         """
         self._host, self._machine, self._in_child = host, machine, in_child
         self._old_members, self._is_rolling = old_members, is_rolling
@@ -71,7 +72,10 @@ class Sql:
         return SqlTables(part=path, tables=rows, max_command_bytes=limit)
 
     async def select(self, sql: str, parameters: Sequence[object] = (), count: int = 1000) -> SqlRows:
-        """Return up to `count` rows of a statement that only reads. A slow one runs again in a child, like a query."""
+        """
+        Run a read-only statement, and return up to `count` rows. Like a slow query, a slow statement is rerun in a
+        forked child.
+        """
         machine: Any = await self._current_machine()
         from txraft.parts.database import operators
         from txraft.typed.json.json_values import dumps
@@ -103,7 +107,7 @@ class Sql:
         self, sql: str, dry_run: bool = False, time_limit_ms: int = TIME_LIMIT_MS, rows: str = "", first_row: int = 1
     ) -> SqlWritten:
         """
-        Run a script as one transaction on all servers, at most once. See `operators.script_of` for `rows`.
+        Run a SQL script at most once, as one transaction on all servers. See `operators.script_of` for `rows`.
 
         Also fails with `CallUnknown`, and like `Host.propose`.
         """
@@ -112,7 +116,7 @@ class Sql:
 
         with _refusing():
             script = operators.script_of(machine, sql, rows, first_row)
-            # After that read, this server knows the members as well as the leader does.
+            # After the read in `_current_machine`, this server's membership is as current as the leader's.
             if behind := self._old_members(Feature.SQL_SCRIPTS):
                 if script.before or script.statements[1:] or rows or dry_run or time_limit_ms != TIME_LIMIT_MS:
                     raise BadRequest(
@@ -143,20 +147,29 @@ class Sql:
             answer["skipped_cascades"] = [
                 SkippedCascade(line=line, sql=text, tables=tables) for line, text, tables in counted.skipped
             ]
-            # Otherwise, commands have changed the script's rows since they were counted.
+            # Omit the per-table counts if other commands have changed the script's rows since they were counted.
             if dry_run or counted.is_count_complete or counted.changed == answer["changed"]:
                 answer["tables"] = counted.tables
         return answer
 
     async def _count(self, script: Script, trial_s: float) -> Tried | None:
-        """Return a `CountingTrial`, or None if it fails. It is slow, and must not stop a script that could run."""
+        """
+        Dry-run the script again to count its changes per table (a `CountingTrial`). Return None if that fails.
+
+        Counting is slow, and its failure must not block a script that could run.
+        """
         try:
             return await self._try(script, math.inf, WALL_PER_CPU * trial_s, counts=True)
         except (BadRequest, DatabaseError, Refusal):
             return None
 
     async def _try(self, script: Script, limit_s: float, wall_s: float, counts: bool = False) -> Tried:
-        """Return a trial that has succeeded. A slow one runs again in a child, which gets at least `wall_s`."""
+        """
+        Dry-run a script within `limit_s` of CPU time, and return the result. Raise `BadRequest` if it fails or times
+        out.
+
+        A slow script is rerun in a forked child, which gets at least `wall_s` of wall-clock time.
+        """
         from txraft.parts.database import operators, tokens
 
         def patiently(_: float) -> bytes:
@@ -176,7 +189,10 @@ class Sql:
         return tried
 
     def _require_calm(self, machine: Any) -> None:
-        """Refuse DDL while another class is on its way. That class was checked against the present tables."""
+        """
+        Refuse a schema change during a deployment or migration, since the new class was checked against the current
+        tables.
+        """
         is_migrating = machine.switching.offer or machine.switching.pending_index
         if is_migrating or machine.is_version_pending or self._is_rolling():
             raise BadRequest(
@@ -191,7 +207,9 @@ class Sql:
             raise CallUnknown(error) from None
 
     async def _current_machine(self) -> object:
-        """Return the machine, once it has every acknowledged write. Use it before the next `await`."""
+        """
+        Wait until the machine has applied every acknowledged write, and return it. Use it before the next `await`.
+        """
         if not IMachineWithParts.providedBy(self._machine):
             raise BadRequest("this cluster's state machine has no Database; see docs/database.md")
         await self._host.read_many(())
@@ -200,7 +218,9 @@ class Sql:
 
 @contextlib.contextmanager
 def _refusing() -> Iterator[None]:
-    """A statement that fails has changed nothing, and would fail on each server."""
+    """
+    Convert `DatabaseError` into `BadRequest`: a failed statement has changed nothing, and would fail on any server.
+    """
     try:
         yield
     except DatabaseError as error:

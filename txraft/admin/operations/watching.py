@@ -1,4 +1,6 @@
-"""Requests to the admin port that may wait for long: a watch has a time limit, and a query ends with its caller."""
+"""
+Helpers for long-running admin requests: a watch with a timeout, and queries that end when their client disconnects.
+"""
 
 from __future__ import annotations
 
@@ -13,11 +15,13 @@ from txraft.frontend import Host
 from txraft.util.presence import Presence, with_presence
 
 CALLER: ContextVar[Callable[[], Presence] | None] = ContextVar("caller", default=None)
-"""In the coroutines of an HTTP request: returns whether its client still waits."""
+"""While an operator's request is being handled: a function that returns whether its client is still waiting."""
 
 
 def for_caller(answer: Deferred[Any]) -> Deferred[Any]:
-    """Return the Deferred of a query. If that is slow, it ends when the client of the present request leaves."""
+    """
+    Tie a query's Deferred to the current request's client, so that a slow query is aborted if that client disconnects.
+    """
     return with_presence(answer, CALLER.get())
 
 
@@ -28,11 +32,11 @@ async def watch_at_most(
     is_news: Callable[[Any], bool],
     on_waiting: Callable[[], object] = lambda: None,
 ) -> bytes | None:
-    """Do the same as `Host.watch`, but return None if no news comes within `wait_s`."""
+    """Like `Host.watch`, but return None if no result satisfies `is_news` within `wait_s`."""
     timer: IDelayedCall | None = None
 
     def begin_to_wait() -> None:
-        # The time begins after the first read. Otherwise, a cluster without a leader would look like "no news".
+        # Start the timer only after the first read. Otherwise a cluster without a leader would look like "no change".
         nonlocal timer
         on_waiting()
         timer = host.reactor.callLater(wait_s, lambda: watching.cancel())
@@ -43,7 +47,7 @@ async def watch_at_most(
         return outcome
     except CancelledError:
         if timer is None or timer.active():
-            raise  # The caller has cancelled.
+            raise  # Cancelled by the caller, not by our timer.
         return None
     finally:
         if timer is not None and timer.active():

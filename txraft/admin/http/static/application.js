@@ -1,5 +1,5 @@
 // The page "Application": the machine's class, and the choice between its methods, its state and its tables.
-// The part of the address after # says what is shown, so a browser's Back and bookmarks work.
+// The URL fragment selects the view, so the browser's Back button and bookmarks work.
 
 import { ask, byId, duration, make, number, urlOf, write } from "./common.js";
 import { showDoc } from "./forms.js";
@@ -14,7 +14,7 @@ let health = null;
 let counts = [];
 /** The answer of /v1/methods. It is null for the monitoring token, and until the server can serve. */
 let about = null;
-/** The version for which that was last asked, when to ask again, and why there is no answer. */
+/** The last /v1/methods request: the machine version it was for, when to retry, and the error if it failed. */
 let asked = { version: null, retryAt: 0, refusal: null };
 let lost = null;
 
@@ -45,7 +45,7 @@ function aboutPlugin() {
     + `${host ? `, such as \`redis-cli -h ${host} -p ${port}\`` : ""}. \`SCAN 0\` lists keys.\n\n${advice}`;
 }
 
-/** A plugin has no counts, but it may have metrics of its own. */
+/** Show the machine's own metrics from /metrics. A plugin has no method counts, but it may have these. */
 async function showFigures() {
   const text = await (await fetch(urlOf("/metrics"), { signal: AbortSignal.timeout(RETRY_MS) })).text();
   const figures = [...text.matchAll(/^txraft_(?:machine|plugin)_(\w+) (\S+)$/gm)].map(([, name, value]) => {
@@ -73,7 +73,7 @@ function showNotice() {
   byId("groups").classList.toggle("out-of-date", Boolean(lost));
 }
 
-/** Ask for the description at first, and again when another version or other code is active. */
+/** Fetch the machine's description from /v1/methods: initially, and whenever the active version or code changes. */
 async function describe() {
   const version = JSON.stringify([health.machine, counts.map((each) => each.name)]);
   if (version === asked.version && Date.now() < asked.retryAt) return;
@@ -99,7 +99,7 @@ function show() {
   showNotice();
   if (!health) return;
   showAbout();
-  // Rows without forms would only flash up before the description comes.
+  // Wait for the description, or rows without forms would be shown briefly.
   if (!about && !asked.refusal) return;
   showMethods(counts, about);
   byId("views").hidden = !about;

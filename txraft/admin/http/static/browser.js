@@ -1,17 +1,17 @@
-// What the views of the state and of the tables share: a path, a list, and its pages.
+// The code shared by the state view and the tables view: a path, a list, and pagination.
 
 import { fromTemplate, make, number } from "./common.js";
 
 export const PAGE = 50;
 
-/** Return the address of a view. `path` is a list of texts. `options` has the view's own parameters. */
+/** Return the URL of a view. `path` is a list of strings. `options` has the view's own parameters. */
 export function addressOf(view, path, offset = 0, options = {}) {
   const others = Object.entries({ ...options, ...(offset ? { offset } : {}) });
   const query = new URLSearchParams([...path.map((step) => ["path", step]), ...others]);
   return `#${view}${query.size ? "?" : ""}${query}`;
 }
 
-/** Return a table. A cell is a text or an element. */
+/** Return a table element. A cell is a string or an element. */
 export function tableOf(titles, rows, className) {
   const head = make("tr", {}, ...titles.map((title) => make("th", { scope: "col" }, title)));
   const body = rows.map((cells) => make("tr", {}, ...cells.map((cell) => make("td", {}, cell))));
@@ -41,10 +41,10 @@ export class Browser {
     return { first: 0, previous, next: next < this.total ? next : this.offset, last };
   }
 
-  /** Show what the parameters of the address name. `title` begins the path. */
+  /** Show the page that the URL's parameters select. `title` is the first item of the displayed path. */
   show(query, title) {
     const content = this.section.querySelector(".content");
-    // The link that has the keyboard's focus is about to go.
+    // Move the keyboard focus, because the focused link is about to be removed.
     if (document.activeElement.matches("a") && this.section.contains(document.activeElement)) content.focus();
     this.path = query.getAll("path");
     this.offset = /^\d{1,15}$/.test(query.get("offset")) ? Number(query.get("offset")) : 0;

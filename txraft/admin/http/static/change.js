@@ -71,7 +71,7 @@ function notice(text, state) {
   return made;
 }
 
-// A page may only send changes to its own server.
+// Refer the user to the leader's dashboard, because a page may only send changes to its own server.
 function showLeader(kind, health) {
   const leader = health.servers.find((server) => server.server_id === health.leader_id);
   if (!leader) return show([notice("Only a leader can change the cluster, and there is none.", "down")], null, "Close");
@@ -101,7 +101,7 @@ async function dryRun() {
   if (mine !== current) return;
   mine.agreed = isPossible ? values : null;
   show(content, isPossible ? mine.change.verb : fields.hidden ? null : "Dry run");
-  // The key that asked for the dry run must not agree to it, too.
+  // Move the focus, so that the key press that requested the dry run can't also confirm the change.
   if (isPossible) cancel.focus();
 }
 

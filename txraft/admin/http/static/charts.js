@@ -8,7 +8,7 @@ const GAP_S = 3; // Samples that are further apart aren't joined by a line.
 
 const milliseconds = (seconds) => (seconds < 0.1 ? (seconds * 1000).toFixed(1) : number(seconds * 1000));
 
-// `short` is the unit of the peak. `least` is the lowest top of the scale, so that small noise stays small.
+// `short` is the unit of the peak. `least` is the minimum height of the scale, so that noise isn't magnified.
 const CHARTS = [
   { field: "writes_per_s", name: "Writes", unit: "per second", short: "/s", format: number, least: 10 },
   { field: "latency_s", name: "Write latency", unit: "ms, mean", short: " ms", format: milliseconds, least: 0.005 },
@@ -47,7 +47,7 @@ function draw(chart) {
   const value = sample?.[chart.field] ?? null;
   const isPicked = picked !== null && sample !== undefined;
   part("cursor").setAttribute("d", isPicked ? `M${x(sample)} 0V${HEIGHT}` : "");
-  write(part("value"), value === null ? "\u200b" : chart.format(value)); // The line keeps its height.
+  write(part("value"), value === null ? "\u200b" : chart.format(value)); // Preserves the line's height.
   write(part("unit"), value !== null ? chart.unit : sample?.writes_per_s === 0 ? "no writes" : "no data");
   const top = known.length ? `peak ${chart.format(peak)}${chart.short}`.replace(/ 1 entries$/, " 1 entry") : "";
   write(part("top"), isPicked ? `at ${clock(sample.time_s)}` : top);

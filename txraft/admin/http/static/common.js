@@ -1,15 +1,15 @@
-// What all parts of the dashboard use: requests, formats, and small changes of the page.
+// Helpers for all parts of the dashboard: requests, formatting, and DOM updates.
 // Text from a server reaches the page only through textContent, so it never becomes HTML.
 
 export const byId = (id) => document.getElementById(id);
 
 /**
- * Return the address of a path of this server, with the prefix that a proxy may have added.
- * The origin has no user name and password. fetch refuses an address with them.
+ * Return the URL of a path on this server, including any prefix that a proxy has added.
+ * It is built from the origin, which has no credentials, because fetch rejects a URL that contains them.
  */
 export const urlOf = (path) => location.origin + location.pathname.replace(/\/[^/]*$/, "") + path;
 
-/** Return the JSON answer. Throw an Error with a sentence; its `problem` is the server's error, if there is one. */
+/** GET `path`, or POST `body`, and return the JSON. A thrown Error's `problem` is the server's error, if any. */
 export async function ask(path, body, signal) {
   const options = body
     ? { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal }
@@ -34,7 +34,7 @@ export function element(tag, text = "", properties = {}) {
   return made;
 }
 
-/** Return an element with these children. Unlike `element`, this shows a text as it is, so it suits users' texts. */
+/** Return an element with these children. Unlike `element`, it shows strings verbatim, as user data requires. */
 export function make(tag, properties, ...children) {
   const made = Object.assign(document.createElement(tag), properties);
   made.append(...children);
@@ -56,7 +56,7 @@ export function write(target, text) {
   target.replaceChildren(...nodes);
 }
 
-/** Give `list` one child for each item. A child stays as long as its key does, and so keeps the keyboard's focus. */
+/** Give `list` one child per item. A child is reused while its key exists, which preserves the keyboard focus. */
 export function showList(list, items, template, keyOf, fill) {
   const keys = items.map(keyOf);
   for (const child of [...list.children]) if (!keys.includes(child.dataset.key)) child.remove();

@@ -1,4 +1,4 @@
-// The dashboard: it asks its server regularly, and shows the verdict, the servers, the load and the events.
+// The dashboard: it polls its server, and shows the verdict, the servers, the load and the events.
 
 import { openChange } from "./change.js";
 import { showCharts } from "./charts.js";
@@ -121,7 +121,7 @@ function noteOf(server) {
   return server.client_address && `Clients connect to ${server.client_address}`;
 }
 
-// An old "Healthy" must not stay on the screen.
+// Show that the connection is lost, so that a stale "Healthy" doesn't stay on the screen.
 function showLost(error) {
   const name = health?.server_id ?? "The server";
   const silence = `${name} hasn't answered this page for ${duration((Date.now() - answeredAt) / 1000)}.`;
@@ -148,7 +148,7 @@ function showEvents() {
   write(byId("more"), showsAll ? "Show fewer" : `Show all ${events.length}`);
 }
 
-// A follower's dashboard sends the user to the leader's, with the change in the address.
+// A follower's dashboard sends the user to the leader's, with the requested change in the URL.
 function continueChange() {
   const wanted = new URLSearchParams(location.hash.slice(1));
   if (!wanted.has("change")) return;
@@ -157,10 +157,10 @@ function continueChange() {
   if (isMember || wanted.get("change") === "add") openChange(wanted.get("change"), wanted.get("server"), health);
 }
 
-/** Ask again and again, until `show` returns false. */
+/** Poll `path` until `show` returns false. */
 async function repeat(path, pauseMs, show, failed) {
   while ((await ask(path).then(show, failed).catch(reportError)) !== false) {
-    // A hidden tab still has the verdict in its title.
+    // Keep polling in a hidden tab, though less often, because its title shows the verdict.
     await new Promise((resume) => setTimeout(resume, document.hidden ? 5 * pauseMs : pauseMs));
   }
 }
@@ -185,6 +185,6 @@ repeat("/v1/history", HISTORY_MS, (answer) => {
   events = answer.events;
   showCharts(answer);
   showEvents();
-}, () => {}); // The request for the health reports a lost server.
+}, () => {}); // The health poll reports a lost connection.
 
 repeat("/v1/jobs", HISTORY_MS, showJobs, markJobsStale);

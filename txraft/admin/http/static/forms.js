@@ -1,5 +1,5 @@
-// The form of one method. It sends what was typed as texts, and gets the result as a text of JSON.
-// So only the server converts values, and JavaScript rounds no integer.
+// The form of one method. It sends the typed arguments as strings, and receives the result as a JSON string.
+// That way, only the server converts values, and JavaScript never rounds a large integer.
 
 import { ask, element, fromTemplate, make, write } from "./common.js";
 import { showJson } from "./json.js";
@@ -48,7 +48,7 @@ export function formOf(method, definitions) {
 
 // -- one argument
 
-/** Return the schemas of which a value must match one. */
+/** Return the alternatives of a schema; a value must match one of them. */
 const choicesOf = (schema, definitions) =>
   (schema.anyOf ?? [schema]).map((each) => (each.$ref ? definitions[each.$ref.split("/").pop()] : each));
 
@@ -147,7 +147,7 @@ class Call {
     Object.assign(this, { method, fields, outcome });
   }
 
-  /** Return the request for what the form has now. */
+  /** Reset the form's errors and result, and return the request built from its current values. */
   begin() {
     const request = { method: this.method.name, texts: Object.create(null), json_texts: Object.create(null) };
     for (const field of this.fields) {

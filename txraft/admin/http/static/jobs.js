@@ -1,5 +1,5 @@
 // The queues, locks, last runs and schedules of a machine that has such parts, and a dialog with a queue's failed jobs.
-// Names come from users, so they are written as they are: here, backticks mark no code.
+// Names come from users, so they are shown verbatim: backticks don't mark code here.
 
 import { ask, byId, clock, count, duration, make, number } from "./common.js";
 
@@ -13,7 +13,7 @@ function period(seconds) {
 }
 
 // `kind` is the kind of part that a table needs. Without `empty`, it is hidden while it has no rows.
-// A title that begins with # has numbers. A cell is a text, or has `text`, and may be `isBad` or have `open`.
+// A column title that starts with # marks a numeric column. A cell is a string or `{text, isBad?, open?}`.
 const TABLES = {
   queues: {
     title: "Queues", kind: "jobs", empty: "All queues are empty.",
@@ -96,7 +96,7 @@ function makeSection(id, { title, columns }) {
 
 byId("parts").append(...Object.entries(TABLES).map(([id, table]) => makeSection(id, table)));
 
-// The page "Application" leads to a table. The browser can't scroll there, since the table is hidden at first.
+// The table that a link from "Application" points to. We scroll there ourselves, since it is hidden at first.
 let wanted = location.hash.slice(1);
 
 /** Show an answer of /v1/jobs. Return whether the machine has any such part. */
@@ -116,7 +116,7 @@ export function showJobs(answer) {
   return kinds.length > 0;
 }
 
-/** Without a majority, no server can tell the present state. */
+/** Mark the tables as stale. Without a majority, no server can report the current state. */
 export function markJobsStale() {
   for (const id of Object.keys(TABLES)) byId(id).classList.add("stale");
 }
@@ -220,7 +220,7 @@ async function retry(place, job, button) {
   }
 }
 
-// It also takes the jobs that aren't shown, so it asks first.
+// This also retries the failed jobs that aren't shown, so ask for confirmation first.
 async function retryAll(place) {
   if (!place.isSure) {
     place.isSure = true;

@@ -1,14 +1,14 @@
-// Shows a text of JSON without parsing it: JSON.parse would round large integers, and change the order of keys.
+// Displays JSON text without parsing it: JSON.parse would round large integers, and change the order of keys.
 
 import { element, make, number } from "./common.js";
 
 export const MAX_SHOWN = 100_000;
 const MAX_LINE = 60;
 const MAX_INDENT = 20;
-/** A text, which may be cut off; a number or a word; or a single sign. */
+/** A JSON token: a string, which may be truncated; a number or a literal; or a single punctuation character. */
 const TOKEN = /"[^"\\]*(?:\\.[^"\\]*)*"?|[^\s"[\]{},:]+|\S/g;
 
-/** Return an element with the JSON. If that is very long, it has the beginning, and the `advice`. */
+/** Return an element that displays the JSON. Very long JSON is truncated, and followed by `advice`. */
 export function showJson(json, advice) {
   const shown = make("pre", { className: "json", tabIndex: 0 }, indented(json.slice(0, MAX_SHOWN)));
   if (json.length <= MAX_SHOWN) return shown;
@@ -16,7 +16,7 @@ export function showJson(json, advice) {
   return make("div", {}, shown, element("p", note, { className: "quiet" }));
 }
 
-/** Return the JSON of each value in an array of flat arrays. */
+/** Split a JSON array of flat arrays into rows of cells, each of which is still JSON text. */
 export function cellsOf(json) {
   const rows = [];
   for (const [token] of json.slice(1).matchAll(TOKEN)) {

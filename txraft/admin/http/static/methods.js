@@ -3,7 +3,7 @@
 import { byId, count, fromTemplate, make, number, showList, write } from "./common.js";
 import { formOf } from "./forms.js";
 
-/** The description from which each row was made. A row stays as it is, with what was typed, until that changes. */
+/** The method description that each row was built from. A row and its input are kept until that changes. */
 const madeFrom = new WeakMap();
 
 const partOf = (name) => name.slice(0, Math.max(name.lastIndexOf("."), 0));

@@ -5,7 +5,7 @@ import { ask, byId, count, make, number, urlOf } from "./common.js";
 import { MAX_SHOWN, showJson } from "./json.js";
 import { databasePath } from "./tables.js";
 
-/** A longer preview may not fit into its row, so its key is a link. */
+/** A preview longer than this may not fit in its row, so its key becomes a link. */
 const SHORT = 40;
 
 const jump = byId("state-view").querySelector(".jump");
@@ -15,7 +15,7 @@ export const showState = (query, about) => browser.show(query, about.name);
 
 const isCut = (item) => item.preview.endsWith("...");
 
-/** The fields of txraft's own parts tell a user little. So each kind of part leads to the view that explains it. */
+/** The view to link to for each kind of built-in part, since the part's raw fields mean little to a user. */
 const VIEWS = {
   jobs: ["/#queues", "See its queues on the dashboard"],
   locks: ["/#locks", "See its locks on the dashboard"],
@@ -25,7 +25,7 @@ const VIEWS = {
 
 const leadTo = (kind) => make("a", { href: VIEWS[kind][0] }, VIEWS[kind][1]);
 
-/** The last answer of /v1/jobs. It stands in if the next one is late. */
+/** The last answer of /v1/jobs. It is used as a fallback if the next one is late. */
 let jobs = { parts: {} };
 
 /** Return the kind of each of txraft's parts, also of a user's subclass, by path. */
@@ -69,7 +69,7 @@ async function load({ path, offset }, signal) {
   return { content, shown: page.items.length, total: page.size, note: `as of entry ${number(page.index)}` };
 }
 
-/** Return a little more than can be shown of a value's JSON. The value may be huge. */
+/** Fetch only the start of a value's JSON, slightly more than can be shown, since the value may be huge. */
 async function beginningOf(path, signal) {
   const options = { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify({ path }) };
   const response = await fetch(urlOf("/v1/state"), { ...options, signal });

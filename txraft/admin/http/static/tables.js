@@ -10,7 +10,7 @@ const MOST = { text: 120, blob: 12 };
 const browser = new Browser(byId("tables-view"), "tables", load);
 const schema = byId("schema");
 
-/** The last answer of /v1/sql/tables. Counting takes the server a while, so further pages of a table use it again. */
+/** The last answer of /v1/sql/tables. Counting rows is slow, so it is reused for later pages of a table. */
 let known = null;
 
 export const showTables = (query) => browser.show(query, "Tables");
@@ -39,13 +39,13 @@ async function load({ path, offset, options }, signal, isRefresh) {
   const content = tableOf(table.columns.map((name) => titleOf(table, name, order)), rows, "rows");
   const sorted = content.tHead.rows[0].cells[table.columns.indexOf(order.sort)];
   if (sorted) sorted.ariaSort = order.down ? "descending" : "ascending";
-  // The rows say more than a count that may be old or missing.
+  // Trust the fetched rows over the row count, which may be stale or missing.
   const seen = offset + all.length, hasMore = all.length > PAGE;
   const total = hasMore ? Math.max(table.rows, seen) : rows.length ? seen : table.rows ?? offset;
   return { content, shown: rows.length, total, isOpenEnded: hasMore && table.rows === null };
 }
 
-/** The server's advice for a slow query is about a statement that the user has never seen. */
+/** Rethrow `error`, replacing the advice for a slow query, which is about a statement that the user never saw. */
 function explain(error) {
   if (error.problem?.message.startsWith("the query was interrupted")) {
     error.problem.message = "This page takes longer than a query may. Go back, and try again. In a large table, sort only "
@@ -65,7 +65,7 @@ function listOf(tables, offset) {
 
 /** Return the statement for a page. It has three results for each column: the value's beginning, its type, its length. */
 function selectOf({ name, columns }, { sort, down }) {
-  // With the table's name, an unknown column is an error. Without it, SQLite would take it for a text.
+  // With the table's name, an unknown column is an error. Without it, SQLite would treat it as a string.
   const results = columns.map((column) => `t.${quoted(column)}`).map((value) => {
     const cuts = Object.entries(MOST).map(([type, most]) => `WHEN '${type}' THEN substr(${value}, 1, ${most})`);
     return `CASE typeof(${value}) ${cuts.join(" ")} ELSE ${value} END, typeof(${value}), length(${value})`;
