@@ -1,9 +1,9 @@
 """
 State machines with typed methods: `Machine`, `command` and `query`. Import them from `txraft`.
 
-`state_machine` serves such a class to a node, and `port` to clients. ARCHITECTURE.md follows one call through both.
-They rest on these packages, from the bottom up: `values`, `calls`, `model`, `snapshots`, `versions`, `replica`, `lint`
-and `json`.
+`state_machine` adapts such a class to a Raft node, and `port` serves it to clients. ARCHITECTURE.md traces one call
+through both. They are built on these packages, from the lowest layer up: `values`, `calls`, `model`, `snapshots`,
+`versions`, `replica`, `lint` and `json`.
 
-Each server counts its own runs of each method, and samples the time of a busy one (`counts`).
+Each server counts its own calls of each method, and samples the run time of frequently called methods (`counts`).
 """

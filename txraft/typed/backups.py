@@ -27,18 +27,18 @@ def load_backup(machine: Any, path: str | os.PathLike[str], options: dict[str, s
     """
     Load a file from `raftctl backup` into an ordinary object of the class `machine`. This needs no server.
 
-    If the backup is of an earlier version, this runs the migrations as the servers would. So use it to test a migration
-    on real data, or to export data. If a migration raises an exception, this function raises it, too.
+    If the backup is from an earlier version, this runs the migrations as the servers would. Use it to test a migration
+    on real data, or to export data. An exception from a migration propagates to the caller.
 
         bank = txraft.load_backup(Bank, "bank.backup")
         assert sum(bank.cents.values()) == 502_000
 
-    For a plugin, return the machine that `build(options)` makes, after its `restore` has read the backup.
+    For a plugin, return the machine that `build(options)` creates, after its `restore` has read the backup.
 
     :raises FileNotFoundError: there is no such file.
-    :raises StorageError: the file is no backup, or it is damaged.
-    :raises WrongVersion: the class can't take over this state. A server would refuse it, too.
-    :raises ValueError: a migration would lose data, or its result doesn't fit into a snapshot.
+    :raises StorageError: the file isn't a backup, or it is damaged.
+    :raises WrongVersion: the class is incompatible with this state. A server would refuse it, too.
+    :raises ValueError: a migration would lose data, or its result can't be stored in a snapshot.
     :raises TypeError: `machine` is neither a plugin, nor a subclass of `Machine` that can be served.
     """
     if IStateMachinePlugin.providedBy(machine):
@@ -65,7 +65,7 @@ def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStat
     """Load a backup like `load_backup`, but return a replica. It keeps the rows of a `Database` in `directory`."""
     replica = TypedStateMachine(machine)
     if replica.txraft_files is not None:
-        # The rows may not fit into the memory, least of all twice for a migration.
+        # The rows may not fit in memory, especially since a migration needs two copies.
         replica.txraft_files.keep_in(directory)
     restoring = replica.restoring()
     with open_backup(path) as reader:

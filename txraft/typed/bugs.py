@@ -1,7 +1,7 @@
 """
 Logs the exceptions of a typed machine that look like bugs.
 
-None of it is replicated state. It begins anew at each start, and no outcome of a call depends on it.
+Nothing here is replicated state. It is reset on every restart, and no call's outcome depends on it.
 """
 
 from __future__ import annotations
@@ -23,7 +23,7 @@ from txraft.util.replay import replay
 from txraft.util.tracebacks import one_line, traceback_of
 
 PAUSE_S = 60.0
-"""The least time between two tracebacks of one bug. Each bug has its own limit, so a frequent one hides no other."""
+"""The minimum interval between tracebacks of the same bug. It is per bug, so a frequent bug can't hide others."""
 DEVELOPMENT_PAUSE_S = 1.0
 
 _RAISE = dis.opmap["RAISE_VARARGS"]
@@ -34,11 +34,12 @@ class BugLog:
     """
     Logs the exceptions of commands and queries that look like bugs, with a rate limit for each bug.
 
-    The server that answers a call logs the traceback. The others log one sentence, once for each failing source line.
+    The server that answers a call logs the traceback. The other servers log a short message, once per failing source
+    line.
 
     :param module: the module of the user's class. Its package never counts as a library, wherever it is installed.
-    :ivar is_awaited: returns whether a client of this server waits for the entry at an index; see
-        `MachineExtras.answer_for`. None: no server runs this replica, so it logs no tracebacks.
+    :ivar is_awaited: returns whether a client of this server is waiting for the entry at an index; see
+        `MachineExtras.answer_for`. It is None if no server runs this replica, and then no tracebacks are logged.
     """
 
     _log = Logger()
@@ -55,11 +56,11 @@ class BugLog:
         """
         Log a command's exception, unless the code has raised it on purpose.
 
-        :param error: with its traceback.
-        :param outcome: the encoded exception. Its text is used, since `str(error)` would run user code on this server
-            alone.
-        :param name: such as `Bank.transfer`.
-        :param has_caller: False for a command of the leader. No server answers it, so each logs the traceback.
+        :param error: the exception, with its traceback still attached.
+        :param outcome: the encoded exception. The logged text comes from here, because `str(error)` would run user code
+            on this server only.
+        :param name: the command's name, such as `Bank.transfer`.
+        :param has_caller: False for an `@on_leader` command. No server answers it, so every server logs the traceback.
         """
         if not (verdict := self._verdict(error)):
             return
@@ -67,7 +68,7 @@ class BugLog:
         if not is_rolled_back:
             rest += ". What the command changed before that line stays changed"
         bug, is_awaited = (line, _bug_in(outcome)), None if replay.is_on else self.is_awaited
-        # The limit comes first, since `is_awaited` searches all waiting calls.
+        # Check the rate limit first, because `is_awaited` scans all pending calls.
         if is_awaited and self._is_due(bug) and (not has_caller or is_awaited(index)) and self.admit(bug):
             self._warn(error, outcome, name, rest, traceback_of(error, _plain_text))
         elif line not in self._logged and not development.is_on:
@@ -91,7 +92,7 @@ class BugLog:
 
     def admit(self, bug: Hashable, ago_s: float = 0.0) -> bool:
         """
-        Return whether the rate limit allows a traceback of this bug in the log. If so, begin the next pause.
+        Return whether the rate limit allows logging a traceback of this bug. If so, start a new rate-limit interval.
 
         :param ago_s: decide as of this many seconds ago, for a traceback that a forked child has logged.
         """
@@ -115,12 +116,12 @@ class BugLog:
         )
 
     def _verdict(self, error: BaseException) -> str:
-        """Return why the exception is worth logging; empty if it is a deliberate refusal."""
+        """Return a sentence that says why the exception may be a bug, or "" if it looks like a deliberate refusal."""
         if _is_bug(self._unwrapped(error)):
             return "This looks like a bug"
         if not development.is_on:
             return ""
-        # Both of these are also usual ways to refuse a call: `raise ... from error`, and a library's validator.
+        # Both cases are also common ways to refuse a call: `raise ... from error`, and a library's validator.
         if error.__cause__ is not None and _is_bug(error.__cause__):
             return "Its cause may be a bug"
         is_of_library = any(_is_of_library(each, self._package) for each in _steps(error)[-1:])
@@ -162,7 +163,11 @@ def _plain_text(error: BaseException) -> str:
 
 
 def users_line(error: BaseException, package: str = "") -> tuple[CodeType, int]:
-    """Return the last line of the user's code in the traceback of a caught exception, or else its last line."""
+    """
+    Return the code object and line number of the innermost user frame in an exception's traceback.
+
+    If the traceback has no user code, fall back to the innermost library frame, and then to the innermost frame.
+    """
     steps = _steps(error)
     step = (_own_steps(error, package) or [each for each in steps if not is_platform_frame(each.tb_frame)] or steps)[-1]
     return step.tb_frame.f_code, step.tb_lineno
@@ -186,5 +191,5 @@ def _is_of_library(step: TracebackType, package: str) -> bool:
 
 
 def _is_on_purpose(step: TracebackType) -> bool:
-    """Return whether a traceback entry is an explicit `raise` outside of the standard library, and so likely no bug."""
+    """Return whether a traceback entry is an explicit `raise` outside the standard library, so probably not a bug."""
     return step.tb_frame.f_code.co_code[step.tb_lasti] == _RAISE and not is_stdlib_frame(step.tb_frame)

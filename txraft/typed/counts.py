@@ -1,7 +1,7 @@
 """
-Statistics of a typed machine on one server: how often each method has run, and for how long.
+Per-server statistics of a typed machine: how often each method has run, and for how long.
 
-None of it is replicated state. It begins anew at each start, and no outcome of a call depends on it.
+Nothing here is replicated state. It is reset on every restart, and no call's outcome depends on it.
 """
 
 from __future__ import annotations
@@ -17,8 +17,9 @@ TIMED_PER_SECOND = 1000
 """Up to this many calls of a method are timed in each second. Further calls are sampled."""
 SAMPLE_EVERY = 61
 """
-Beyond `TIMED_PER_SECOND`, one call in this many is timed. It is a prime, so that a periodic workload doesn't always
-show the same call.
+The sampling interval: beyond `TIMED_PER_SECOND`, only every n-th call is timed.
+
+It is a prime, so that a periodic workload doesn't always have the same call sampled.
 """
 RECENT_WEIGHT = 1 / 8
 """The weight of the last timed call in the moving average `Count.recent_s`."""
@@ -29,16 +30,16 @@ MAX_STARTS = 4096
 
 class Count:
     """
-    How often a method has run on this server, and for how long.
+    Call statistics of one method on this server: how often it has run, and for how long.
 
-    Two readings of the clock would slow a short command by a tenth. So the caller only decrements `left` before each
-    call. If that reaches 0, the caller times the call, and passes its start to `timed`.
+    Reading the clock twice would slow a short command by a tenth, so calls are sampled. The caller decrements `left`
+    before each call. When `left` reaches 0, the caller times that call and passes its start time to `timed`.
 
-    :ivar name: of the method, with the path of its part.
+    :ivar name: the method's name, including the path of its part.
     :ivar kind: `command` or `query`.
-    :ivar errors: the calls that raised an exception, on purpose or not.
-    :ivar seconds: the time of all calls. A sampled call stands for those since the last one that was timed.
-    :ivar recent_s: a moving average of the time of one call.
+    :ivar errors: the number of calls that raised an exception, deliberately or not.
+    :ivar seconds: the estimated total time of all calls. A sampled call represents all calls since the previous sample.
+    :ivar recent_s: a moving average of the time per call.
     """
 
     __slots__ = (
@@ -51,7 +52,7 @@ class Count:
         self.left = self._stride = 1
         self.errors = self._up_to_timed = self._in_window = 0
         self.seconds = self.recent_s = self._window_s = 0.0
-        self._marks = (0.0, 0.0), (0.0, 0.0)  # The start of the last two windows, and `seconds` then.
+        self._marks = (0.0, 0.0), (0.0, 0.0)  # For the last two windows: the start time, and `seconds` then.
 
     @property
     def calls(self) -> int:
@@ -59,7 +60,7 @@ class Count:
 
     @property
     def share(self) -> float:
-        """The fraction of the last second or two that was spent in this method. It fades when the calls end."""
+        """The fraction of the last second or two that was spent in this method. It decays once the calls stop."""
         began_s, seconds = self._marks[0] if self._marks[0][0] else self._marks[1]
         return (self.seconds - seconds) / max(perf_counter() - began_s, 1)
 
@@ -78,20 +79,20 @@ class Count:
 
 class RecentTimes:
     """
-    Estimates from recent calls how long a call will take. It is the `CallTimes` for `txraft.frontend.admission`.
+    Estimates a call's duration from recent calls. It implements `CallTimes` for `txraft.frontend.admission`.
 
-    :param counts: returns the counts of the active version, by name.
+    :param counts: returns the `Count` of each method of the active version, by name.
     """
 
     def __init__(self, counts: Callable[[], Mapping[str, Count]]) -> None:
         self._counts = counts
-        # By the bytes of a call up to the end of its name, which are much quicker to get than the name. A later version
-        # goes on with the same counts.
+        # Keyed by the call's leading bytes up to the end of the method name, which is much faster than decoding the
+        # name. The entries stay valid across upgrades, because a later version reuses the same `Count` objects.
         self._by_start: dict[bytes, Count] = {}
 
     def estimate_us(self, call: bytes) -> int:
-        """Return the expected duration of a call, in microseconds. An unknown method costs next to nothing."""
-        # Not in the headers of the array and the name, where a length can look like a slash.
+        """Return the expected duration of an encoded call in microseconds, or 1 if the method doesn't exist."""
+        # Start searching after the array and string headers, in which a length byte can look like a slash.
         start = call[: call.find(b"/", 3, 300) + 1]
         if (count := self._by_start.get(start)) is None:
             if calls := calls_in(call):
@@ -105,7 +106,7 @@ class RecentTimes:
 
     def average_us(self, calls: list[bytes]) -> int:
         """Return the average expected duration of these calls, in microseconds."""
-        # Most groups call one method. The lowest and the highest call show that, in a fraction of the time of a loop.
+        # Most batches call a single method. Comparing the minimum and the maximum detects that much faster than a loop.
         first = min(calls)
         if max(calls).startswith(first[: first.find(b"/", 3, 300) + 1] or first):
             return self.estimate_us(first)
@@ -118,6 +119,6 @@ class RecentTimes:
             return None
 
     def busiest(self) -> str:
-        """Return the name of the method that has lately taken the most time; empty if none has run."""
+        """Return the name of the method that has recently taken the most time, or "" if no method has run."""
         called = [each for each in self._counts().values() if each.seconds]
         return max(called, key=lambda each: each.share).name if called else ""

@@ -1,4 +1,4 @@
-"""The plugin of a typed machine, which `state_machine=module:Class` in raft.conf names."""
+"""The plugin that wraps a typed class, as configured with `state_machine=module:Class` in raft.conf."""
 
 from __future__ import annotations
 

@@ -1,13 +1,13 @@
 """
-The port for clients of typed state machines: one protocol per connection.
+The client port for typed state machines, with one protocol instance per connection.
 
-`txraft.typed.calls.wire` has the messages. Requests go to the node as they arrive, unless the state machine has too
-much work; see `txraft.frontend.admission`. Each is answered as soon as its result is there.
+`txraft.typed.calls.wire` defines the messages. Requests are submitted to the node as they arrive, unless the state
+machine is overloaded; see `txraft.frontend.admission`. Each request is answered as soon as its result is available.
 
-A client repeats each request that has no answer, in its session. So a connection can be closed at any time, and nothing
-is lost.
+A client retries every unanswered request in its session, so a connection can be closed at any time without losing
+anything.
 
-On standby, requests go to the leader instead of the node. See `txraft.typed.relay`.
+A standby forwards requests to the leader instead of submitting them to its node. See `txraft.typed.relay`.
 """
 
 from __future__ import annotations
@@ -83,19 +83,20 @@ HELLO_S = 10
 
 CLOSE_INTERVALS = 5
 """
-How often a server without a leader disconnects old clients that wait, in intervals of `Isolation`: about every 2 s.
+How often a leaderless server disconnects waiting clients of old releases, in `Isolation` intervals: about every 2 s.
 
-A client that is disconnected may lose that long on each server that it can't reach.
+A disconnected client may waste that much time on each server that it can't reach.
 """
 
 MAX_UNREAD_BYTES = 256 << 20
 POSTPONE_BYTES = 8 << 20
 DISCARD_BYTES = 64 << 20
 """
-With `POSTPONE_BYTES` of unsent replies, a client's queries wait until it has read them.
+Back-pressure thresholds for the replies that a client hasn't read yet.
 
-Some may already run in a child, or at a standby's leader. From `DISCARD_BYTES` on, their results are dropped, and
-these queries wait, too.
+At `POSTPONE_BYTES`, the client's queries are postponed until it has read the replies. Some queries may already be
+running in a forked child, or on a standby's leader. At `DISCARD_BYTES`, their results are dropped, and these queries
+are postponed too.
 """
 
 GROUP_BYTES = 64 << 10
@@ -104,11 +105,11 @@ ENTRY_BYTES = 40
 """
 Requests that arrive together are batched, up to `GROUP_BYTES` and `GROUP_REQUESTS`.
 
-Each request counts with `ENTRY_BYTES` more, for the overhead of its log entry.
+`ENTRY_BYTES` is added to each request's size, for the overhead of its log entry.
 """
 
 COSTS_S = 0.1
-"""A client that sends several commands at a time gets `Costs` at most once in this time."""
+"""The minimum interval between two `Costs` reports to a client that sends several commands at a time."""
 
 _REASONS: tuple[tuple[type[Exception], Reason], ...] = (
     (NotLeader, Reason.NOT_LEADER),
@@ -153,26 +154,26 @@ class ClientConnection(Connection):
         self._machine: Any = machine
         self._reader: Reader[Request] = Reader(Request, self.limits.request_bytes)
         self._relay = relay
-        # Whether this server served at the last `Hello`. That saves each request the question. If the server has
-        # stopped serving since, it refuses, and the client connects again.
+        # Whether this server was serving clients at the last `Hello`, cached to avoid a check per request. If the
+        # server has stopped serving since then, it refuses the request, and the client reconnects.
         self._serves = True
         self._client_joins = self._client_scouts = self._has_asked_stale = False
         self._has_packs = hasattr(machine, "call_costs")
-        self._costs_at = inf  # When the client may get `Costs` next.
+        self._costs_at = inf  # The earliest time for the next `Costs` report.
         self._reassure_at = inf
         self._watches: dict[int, Deferred[object]] = {}
-        # The queries that a standby has passed on, and the last ones that the client has given up.
+        # The queries that this standby has forwarded, and the ids of the requests that the client recently cancelled.
         self._passed: dict[int, Deferred[object]] = {}
         self._forgotten: dict[int, None] = {}
         self._postponed: dict[int, Query | StaleQuery] = {}
-        # A `Hello` that must wait until this server knows the users.
+        # A `Hello` that is deferred until this server knows the user accounts.
         self._early: Hello | None = None
         self._admission = admission_of(self.host)
         self._may_wait = False
-        self._line: Line | None = None  # None until a request has to wait.
+        self._line: Line | None = None  # This client's admission queue; None until a request has to wait.
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """End the client's watches and queries. Its commands still run, since a script may send them and exit."""
+        """Cancel the client's watches and queries. Its commands still run, since a script may send them and exit."""
         super().connectionLost(reason)
         if (line := self._line) is not None:
             self._admission.admit_now(line, [key for key, each in line.tickets.items() if each.kind == COMMANDS])
@@ -191,7 +192,9 @@ class ClientConnection(Connection):
         super().finish()
 
     def presence(self, request_id: int) -> Presence:
-        """Return whether the client still waits for the answer to a query."""
+        """
+        Return whether the client is waiting for a query's answer, is behind in reading replies, or no longer wants it.
+        """
         if self.is_connected and self.unread_bytes >= POSTPONE_BYTES:
             return Presence.BEHIND
         return Presence.WAITING if self.is_connected and request_id not in self._forgotten else Presence.GONE
@@ -211,7 +214,8 @@ class ClientConnection(Connection):
         if self._client_scouts:
             self._send(self._welcome())
         elif may_close and not self._has_asked_stale:
-            # A client before 0.7 only leaves if it must. Stale queries need no leader, so their client may stay.
+            # A client older than 0.7 moves only when disconnected. Stale queries need no leader, so a client that uses
+            # them may stay.
             self.finish()
 
     # -- requests
@@ -254,8 +258,8 @@ class ClientConnection(Connection):
         forgets: list[Forget] = []
         for request in requests:
             if type(request) is Pack and not self._takes_packs():
-                # Another server has told the client that it may send packs. This one hasn't yet applied the entry that
-                # allows them.
+                # Another server has told the client that it may send packs, but this server hasn't yet applied the
+                # entry that enables them.
                 self._send(Refused(request.id, Reason.NOT_LEADER, "this server takes no packs of calls yet"))
             elif isinstance(request, Command):
                 commands.append(request)
@@ -269,7 +273,7 @@ class ClientConnection(Connection):
         for together in (commands, queries):
             for group in self._groups(self._allowed(together) if is_limited else together):
                 self._ask(group)
-        # Last, since they may be for these very requests.
+        # Handle cancellations last, because they may refer to requests of this same batch.
         if forgets:
             self._forget(forgets)
 
@@ -303,7 +307,8 @@ class ClientConnection(Connection):
             case Watch():
                 self._begin_watch(request)
             case Open() if self._admission.is_switching:
-                # After the node's refusal, the client would leave and take its queries along.
+                # Refuse here, because the node's refusal would make the client move to another server, along with its
+                # queries.
                 self._send(self._reply(Switching(), request.id))
             case Open():
                 self.pending += 1
@@ -355,7 +360,7 @@ class ClientConnection(Connection):
             self._admission.refuse(line, [*line.tickets], Stopped(why))
 
     def caught_up(self) -> None:
-        """Submit the postponed queries again, ahead of later ones, since the client has read its replies."""
+        """Resubmit the postponed queries, ahead of later ones, now that the client has read its outstanding replies."""
         self.unread_bytes = 0
         if self._postponed and self.is_connected:
             if (line := self._line) is not None:
@@ -432,7 +437,7 @@ class ClientConnection(Connection):
         group: list[Any] = []
         group_bytes = 0
         settings = self.host.settings
-        # A server that doesn't lead passes on a group in one message.
+        # A follower forwards each batch to the leader in a single message.
         limit = min(GROUP_BYTES, settings.max_command_bytes, settings.max_append_bytes)
         for request in requests:
             size = len(request.body) + ENTRY_BYTES
@@ -448,10 +453,11 @@ class ClientConnection(Connection):
         """
         Dispatch a batch of commands, or of queries: submit it, queue it, or forward it from a standby to the leader.
 
-        A batch takes much less time than its requests one by one.
+        Handling a batch is much faster than handling its requests one by one.
         """
         kind = QUERIES if isinstance(group[0], Query) else COMMANDS
-        # A standby checks the commands, too. At the leader, a wrong one would close the tunnel of all clients.
+        # A standby validates the commands too, because on the leader an invalid one would close the tunnel that all
+        # clients share.
         entries = _entries(group) if kind == COMMANDS else None
         if not self._serves and (upstream := self._upstream()):
             if kind == QUERIES:
@@ -482,7 +488,7 @@ class ClientConnection(Connection):
     def _await(self, group: list[Command], outcome: Deferred[Any]) -> None:
         """Count a batch of commands as pending, and send their replies when the Deferred `outcome` fires."""
         size = sum([len(request.body) for request in group])
-        # Each call of a pack may have a long result.
+        # Count each call of a pack separately, because each may have a large result.
         calls = len(group) + sum([len(calls_in(each.body)) - 1 for each in group if type(each) is Pack])
         self.pending += calls
         self.pending_bytes += size
@@ -564,7 +570,7 @@ class ClientConnection(Connection):
         """
         charge.release(count)
         now = self.host.reactor.seconds()
-        # The second case is a clock that was set back.
+        # The second condition handles a clock that was set back.
         is_due = now >= self._costs_at or now + 2 * COSTS_S < self._costs_at < inf
         if is_due and self.is_connected and self._takes_packs() and not isinstance(outcomes, Failure):
             self._costs_at = now + COSTS_S
@@ -629,9 +635,9 @@ class ClientConnection(Connection):
 
     def _unknown_call(self, request_id: int, outcome: bytes) -> Result:
         """
-        Return the error reply to a call whose method or signature the active version of the state machine lacks.
+        Return the error reply to a call whose method or signature isn't in the state machine's active version.
 
-        The reply has advice for the user, and the active signatures, with which the client may adapt the call and
+        The reply contains advice for the user, and the active signatures, with which the client may adapt the call and
         retry.
         """
         servers, machine = self.host.outdated_servers(), self._machine
@@ -684,7 +690,7 @@ class RelayedConnection(ClientConnection):
     def _receive(self, data: bytes) -> None:
         if self.is_connected:
             message = self._decode(data)
-            # The standby may have yet to apply a change of this user.
+            # The standby may not have applied the latest change to this user yet, so look the user up again.
             self.user = self.host.logins.named(message.user)
             self._take_all([message.request])
 
@@ -740,7 +746,7 @@ def _entries(commands: Sequence[Command]) -> list[SessionCommand]:
     """
     Validate a client's commands, and return them as session commands to propose for the log.
 
-    :raises ProtocolError: one of the commands must not get into the log.
+    :raises ProtocolError: a command is malformed or reserved for servers, and must not enter the log.
     """
     entries = []
     for each in commands:

@@ -1,7 +1,7 @@
 """
-Random calls of a typed machine, for the simulation.
+Generates random calls of a typed machine for the simulator.
 
-Their arguments come from few names and small numbers, so that the commands affect each other.
+Arguments are drawn from a small set of names and small numbers, so that the commands interact with each other.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ MAX_DEPTH = 5
 
 
 def invent_call(method: Callable[..., Any], rng: random.Random) -> bytes:
-    """Return a call of `method` with random arguments."""
+    """Return an encoded call of `method` with random arguments."""
     call, _ = rng.choice([*signature_of(method).calls.values()])
     return msgspec.msgpack.encode(_invent(type_info(call), rng, 0))
 
 
 def invent_value(kind: kinds.Type, rng: random.Random) -> Any:
-    """Return a random value for a field. A record in it is a dict, and each sequence is a list."""
+    """Return a random value of the type `kind` as plain data: records are dicts, and sequences are lists."""
     return _invent(kind, rng, 0)
 
 
@@ -85,7 +85,7 @@ def _invent(kind: Any, rng: random.Random, depth: int) -> Any:
 
 
 def _invent_number(kind: kinds.IntType | kinds.FloatType, rng: random.Random) -> int | float:
-    """Return a whole number, mostly a small one, that keeps the limits of its type."""
+    """Return a random whole number, usually a small one, that satisfies the type's constraints."""
     least = kind.ge if kind.ge is not None else -1 if kind.gt is None else kind.gt + 1
     most = kind.le if kind.le is not None else least + 20 if kind.lt is None else kind.lt - 1
     return rng.randint(math.ceil(least), max(math.ceil(least), math.floor(most))) * (kind.multiple_of or 1)

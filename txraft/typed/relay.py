@@ -1,13 +1,13 @@
 """
 Forwards the requests of typed clients to the leader, while this server is a standby or is quarantined.
 
-The standby's `Welcome` names the leader, so most clients go there after their first request. Others stay, such
-as those behind a load balancer. To them, the standby looks like any follower, so they may have any release.
+The standby's `Welcome` names the leader, so most clients move there after their first request. Others stay, such as
+those behind a load balancer. To them, the standby looks like any follower, so this works with clients of any release.
 
-One tunnel carries the requests of all clients, under new ids. At the leader, it ends in a `RelayedConnection`, which
-never passes a request on. The standby checks the login, and both servers check the user's rights.
+One tunnel carries the requests of all clients, under new ids. On the leader, the tunnel ends in a `RelayedConnection`,
+which never forwards a request again. The standby checks the login, and both servers check the user's rights.
 
-The standby repeats nothing. If the tunnel closes, each client repeats its own requests, in its session.
+The standby never retries. If the tunnel closes, each client retries its own requests in its session.
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ class Relay:
         self._upstreams: dict[str, Upstream] = {}
 
     def upstream(self) -> Upstream | None:
-        """Return the link on which to forward a request to the leader. None: this server answers or refuses it."""
+        """Return the link for forwarding requests to the leader, or None if this server must answer or refuse them."""
         refusal, tunnels = self._host.why_not_serving(), self._host.typed_tunnels
         if not isinstance(refusal, Quarantined) or refusal.leader_id is None or tunnels.is_too_old(refusal.leader_id):
             return None
@@ -82,9 +82,9 @@ class Upstream:
 
     def ask(self, user: str, request: Any, on_unchanged: Callable[[], object] = lambda: None) -> Deferred[Any]:
         """
-        Forward a request, and fire with its reply. Cancel the Deferred to end a watch.
+        Forward a request, and return a Deferred that fires with its reply. Cancel the Deferred to end a watch.
 
-        The request travels under a new id, so the caller must put the client's id back into the reply.
+        The request is sent under a new id, so the caller must put the client's id back into the reply.
         """
         if self.tunnel.outgoing_bytes >= FULL_BYTES:
             return succeed(
@@ -120,7 +120,7 @@ class Upstream:
             self.tunnel.close()
 
     def _closed(self) -> None:
-        # A tunnel sends no message before its other end has answered.
+        # A tunnel sends nothing until its other end has answered, so before that no request can have been applied.
         reason = Reason.OUTCOME_UNKNOWN if self.tunnel.target else Reason.NOT_LEADER
         why = f"this server passes calls on to {self.tunnel.peer_id}, and has lost its link to it"
         for id_ in [*self._pending]:

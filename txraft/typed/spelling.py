@@ -1,4 +1,4 @@
-"""Formats the log entries of a typed machine for people, at full length, for `raftctl log`."""
+"""Formats the log entries of a typed machine as untruncated, human-readable text for `raftctl log`."""
 
 from __future__ import annotations
 
@@ -22,14 +22,15 @@ from txraft.typed.versions.scripts import script_in
 _SECRET = re.compile(r"(password|passwd|passphrase|secret|token|(api|secret|private)[-_]?key)(_hash)?$", re.IGNORECASE)
 
 _Place = tuple[str, kinds.Type | None]
-"""A name and a type that a value may have, to decide whether it is a secret. A value in a union has several."""
+"""A candidate field name and type for a value, used to decide whether it's a secret. A union gives several."""
 
 
 class Spelling:
     """
-    Formats log entries for `raftctl log`. This needs no class, so it also works for the calls of earlier versions.
+    Formats log entries for `raftctl log`. Decoding needs no class, so it also works for the calls of earlier versions.
 
-    The active class only says which parameters and fields have a name such as `password`. Their texts are hidden.
+    The active class is used only to find parameters and fields with names such as `password`, whose string values are
+    redacted.
     """
 
     def __init__(self, replica: Any) -> None:
@@ -37,9 +38,9 @@ class Spelling:
 
     def spell(self, command: bytes) -> list[str]:
         """
-        Describe a log entry, with one text for each call if it has several. The texts may have control characters.
+        Describe a log entry as a list of strings, one per call if it is a pack. They may contain control characters.
 
-        :raises ValueError: these bytes are no entry of a typed machine.
+        :raises ValueError: the bytes aren't an entry of a typed machine.
         """
         if calls := calls_in(command):
             return [*map(self._call, calls)]
@@ -67,9 +68,10 @@ class Spelling:
 
 def _places_in(places: Sequence[_Place], step: Any) -> Iterator[_Place]:
     """
-    Yield the names and types that a value's item at this key or index may have, so that secrets can be found.
+    Yield the candidate names and types of a value's child at the key or index `step`, for detecting secrets.
 
-    If a record is encoded as an array, only its type has the names of its fields.
+    `places` has the candidates for the value itself. The types are needed because a record that is encoded as an array
+    doesn't contain its field names.
     """
     yield str(step), None
     # Each type only once, or a recursive union would multiply at each level.
@@ -92,7 +94,7 @@ def _without_secrets(value: Any, places: Sequence[_Place], is_secret: bool = Fal
         return {key: _without_secrets(each, [*_places_in(places, key)], is_secret) for key, each in value.items()}
     if type(value) is list:
         return [_without_secrets(each, [*_places_in(places, at)], is_secret) for at, each in enumerate(value)]
-    # A number stays: the token of a lock is no secret.
+    # Numbers aren't redacted, because a lock's fencing token isn't a secret.
     return "(hidden)" if is_secret and isinstance(value, str | bytes) else value
 
 

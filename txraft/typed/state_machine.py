@@ -1,4 +1,4 @@
-"""Serves a typed `Machine` as an `IStateMachine`."""
+"""Adapts a typed `Machine` to the `IStateMachine` interface of a Raft node."""
 
 from __future__ import annotations
 
@@ -81,17 +81,17 @@ class TypedStateMachine(MachineExtras):
     Runs a user's `Machine` as the state machine of a Raft node.
 
     `apply` and `query` take encoded calls, and return outcomes: encoded results or exceptions.
-    `txraft.typed.calls.methods` has both formats.
+    `txraft.typed.calls.methods` defines both formats.
 
     The first entry must be the machine's `upgrade`, which activates its first version. `RaftNode` appends that entry.
 
-    :ivar machine: the user's machine. While a migration is still to come, this is an object of an old class.
+    :ivar machine: the user's machine. While a migration hasn't run yet, this is an instance of an old class.
     :ivar parts: the machine and its active parts, by path.
-    :ivar bug: the last exception that looks like a mistake in the machine's code, and its lines. The simulation reports
-        it.
-    :ivar counts: a `Count` for each active command and query, by its name with the path.
-    :ivar upgrade: see `IVersionedMachine`. This entry activates the running class, which may be an old one. It also
-        exists while only a revision of txraft's parts is pending, which lasts until the last member is upgraded.
+    :ivar bug: the last exception that looks like a bug in the machine's code, and its source lines. The simulator
+        reports it.
+    :ivar counts: a `Count` for each active command and query, by full name, such as `mails.put`.
+    :ivar upgrade: the entry that activates the running class, which may be an old one; see `IVersionedMachine`. It is
+        also set while only a revision of txraft's parts is pending, which lasts until the last member is upgraded.
     :ivar is_version_pending: whether the running class or one of its parts declares a `version` that isn't active yet.
     :ivar floor: the lower bound for tokens and ids after a restore; see `txraft.typed.versions.token_floor`.
     :ivar transactions: None unless the active version has a `Database`.
@@ -152,7 +152,7 @@ class TypedStateMachine(MachineExtras):
 
         A command is a call, or a pack of calls (`txraft.typed.calls.packs`).
 
-        :raises WrongVersion: an entry activates a version that this server's class can't replace.
+        :raises WrongVersion: an entry activates a version that this server's class is incompatible with.
         """
         outcomes = []
         carry_out = self._run
@@ -204,13 +204,14 @@ class TypedStateMachine(MachineExtras):
             error.add_note(f"in call {len(outcomes) + 1} of the entry's pack")
             raise
         finally:
-            # A snapshot doesn't have the call's number. So a later query must not get random numbers that depend on it.
+            # Snapshots don't store the call's position in its pack, so a later query's random numbers must not depend
+            # on it.
             attributes.pop(IN_PACK, None)
         self._sums.add_pack(self.machine._position[0], outcomes)
         return encode_outcomes(outcomes)
 
     def _decode_all(self, calls: list[bytes]) -> list[Any]:
-        """Decode all calls of one entry at once, for speed. Return an empty list if one is long or fails to decode."""
+        """Decode all calls of a pack in one pass, for speed. Return [] if any call is long or fails to decode."""
         if max(map(len, calls), default=0) > MAX_DEPTH:
             return []
         try:
@@ -221,7 +222,7 @@ class TypedStateMachine(MachineExtras):
             return []
 
     def call_costs(self) -> dict[str, int]:
-        """Return how many microseconds a call has lately taken, for each command that has run on this server."""
+        """Return the recent run time per call, in microseconds, of each command that has run on this server."""
         commands = (each for each in self.counts.values() if each.kind == "command" and each.calls)
         return {each.name: int(each.recent_s * 1e6) + 1 for each in commands}
 
@@ -243,7 +244,7 @@ class TypedStateMachine(MachineExtras):
                 transactions.commit()
                 return outcome
         except DatabaseError as error:
-            # The database is too large, or a deferred constraint is broken.
+            # The commit failed: the database is too large, or a deferred constraint is violated.
             outcome = self._fail(error, self.counts.get(name_of_call(data).removeprefix(LEADER)))
         except BaseException:
             transactions.rollback(savepoint)
@@ -266,7 +267,7 @@ class TypedStateMachine(MachineExtras):
         if not store.interrupted:
             return outcome
         # The query is unfinished even if the method has caught the interruption. `query_ended` will count its error, so
-        # don't count that twice.
+        # undo the count here.
         if outcome[:1] != b"=" and (count := self._count_of(request)) is not None:
             count.errors -= 1
         unfinished = Unfinished(outcome)
@@ -287,7 +288,7 @@ class TypedStateMachine(MachineExtras):
 
     def query_ended(self, request: bytes, answer: bytes | Exception, seconds: float) -> bytes:
         """
-        Record the time and any error of a query that was passed to a child, and return its encoded answer.
+        Record the run time and any error of a query that was handed to a forked child, and return its encoded answer.
 
         See `txraft.machine_extras.Finisher`.
         """
@@ -341,8 +342,8 @@ class TypedStateMachine(MachineExtras):
         `call` is the decoded `data`, if the caller has that already.
         """
         attributes = self.machine.__dict__
-        # Most commands use none of these three attributes. To look first is faster than to call `forget_entry` each
-        # time.
+        # Most commands use none of these three attributes, and checking first is faster than always calling
+        # `forget_entry`.
         if "now" in attributes or "elapsed" in attributes or "random" in attributes:
             forget_entry(self.machine)
         try:
@@ -374,8 +375,8 @@ class TypedStateMachine(MachineExtras):
             named = dict(zip(about.keywords, values[split:], strict=False))
             return encode_result(about, method(machine, *values[:split], **named), self._version.is_current)
         except STOPPING:
-            # These exceptions depend on the server, so they can't be the outcome. Another server may have applied the
-            # command.
+            # These exceptions are specific to this server, so they can't be the outcome: another server may have
+            # applied the command successfully.
             raise
         except BaseException as error:
             return self._fail(error, count)
@@ -399,7 +400,7 @@ class TypedStateMachine(MachineExtras):
         return outcome
 
     def _log_bug(self, error: BaseException, outcome: bytes, count: Count) -> None:
-        # This is no bug: the SQL of a new version fails until its tables are active, as on standby or in a replay.
+        # This isn't a bug: a new version's SQL fails until its tables are active, as on a standby or during a replay.
         if isinstance(error, InvalidStatement) and (self.is_version_pending or self.table_refusal):
             return
         name, has_caller = f"{self._name}.{count.name}", self._calls is self._version.calls
@@ -423,12 +424,14 @@ class TypedStateMachine(MachineExtras):
         return self._version.refusal(tag)
 
     def method_of(self, call: bytes) -> Callable[..., Any]:
-        """Return the command or query that an entry or a request is for."""
+        """Return the command or query method that an encoded call refers to."""
         path, _, name = name_of_call(call.removeprefix(FROM_LEADER)).rpartition(".")
         return self._version.running.layout.parts[path].methods[name]
 
     def metrics(self) -> Mapping[str, float]:
-        """Collect what `metrics` of the machine and of each part returns. Skip a command or query of that name."""
+        """
+        Merge the results of the `metrics` methods of the machine and its parts, unless they're commands or queries.
+        """
         found: dict[str, float] = {}
         for path, part in self.parts.items():
             method = getattr(type(part), "metrics", None)
@@ -437,7 +440,7 @@ class TypedStateMachine(MachineExtras):
                 found |= {f"{prefix}{name}" if path else name: value for name, value in dict(method(part)).items()}
         return found
 
-    # -- timers and commands of the leader. A pending migration works on a copy of the state, so both wait for its end.
+    # -- timers and the leader's commands. Both are suspended during a migration, which works on a copy of the state.
 
     @property
     def next_timer_ms(self) -> int | None:
@@ -457,7 +460,7 @@ class TypedStateMachine(MachineExtras):
         """Move the machine's clocks to an entry's time, and fire the timers that are due. See `ITimedStateMachine`."""
         attributes = self.machine.__dict__
         attributes["_position"] = index, time_ms, elapsed_ms
-        # This is `forget_entry`, without the cost of a call.
+        # `forget_entry`, inlined for speed.
         for name in OF_ENTRY:
             if name in attributes:
                 del attributes[name]
@@ -474,7 +477,7 @@ class TypedStateMachine(MachineExtras):
     def _record_bug(self, error: BaseException) -> None:
         self.bug = error, lines_of(error)
 
-    # -- entries of the servers
+    # -- entries that servers append
 
     def _apply_own(self, entry: bytes) -> bytes:
         """Apply an entry that isn't a client's call, such as an upgrade, an operator's SQL or a leader's command."""
@@ -506,7 +509,9 @@ class TypedStateMachine(MachineExtras):
         return any(has_counters(part.machine) for part in layout_of(self._lineage.newest).parts.values())
 
     def floor_entry(self, cluster_id: str) -> bytes | None:
-        """Return the entry that keeps tokens and ids from repeating after a restore or recovery; None once applied."""
+        """
+        Return the entry that keeps tokens and ids from repeating after a restore or recovery, or None once applied.
+        """
         return None if self.floor.cluster_id == cluster_id else FLOOR + cluster_id.encode()
 
     # -- versions
@@ -525,7 +530,8 @@ class TypedStateMachine(MachineExtras):
         return self._version.part_versions()
 
     def defer_table_check(self) -> None:
-        # Without source, there is no standby, so nothing else would keep the wrong class from replaying the log.
+        # Without source code, the server can't become a standby, so only this check keeps a mismatched class from
+        # replaying the log.
         self._compares_tables = self.code is None
 
     @property
@@ -553,9 +559,9 @@ class TypedStateMachine(MachineExtras):
 
     def active_marks(self) -> tuple[int, dict[str, int]]:
         """
-        Return the active version, and by method the version that last renumbered one of its enums.
+        Return the active version, and a dict with the version that last renumbered an enum of each method.
 
-        With these, a client checks that it has the same enum values. See `txraft.typed.model.numbering`.
+        A client uses these to check that it has the same enum values. See `txraft.typed.model.numbering`.
         """
         return self.version_in_force, self.active.marks if self.active else {}
 
@@ -589,7 +595,7 @@ class TypedStateMachine(MachineExtras):
         self._calls, self.is_version_pending = version.calls, version.is_version_pending
 
     def _upgrade(self, entry: Upgrade) -> bytes:
-        """Activate the versions of the machine and its parts."""
+        """Apply an upgrade entry, which activates the versions of the machine and its parts."""
         entries, before, running = {"": entry, **entry.parts}, self._version, self._version.running
         if not entry.applies_to(before.schemas):
             return b""
@@ -599,7 +605,7 @@ class TypedStateMachine(MachineExtras):
             return b""
         kind = self._lineage.running(schemas, self._compares_tables)
         if kind != running.kind:
-            # The cluster begins with an old class, or it has reached this version without a migration.
+            # The cluster starts with an old class, or it has reached this version without a migration.
             running = self._start(kind, before.move_to(kind))
         for path, each in entries.items():
             self.txraft_additions.activate(running.objects[path], running.initial_values(path, each, before.schemas))
@@ -624,7 +630,7 @@ class TypedStateMachine(MachineExtras):
         self.machine._position = position
 
     def become(self, other: TypedStateMachine) -> None:
-        """Take over the class, the state and the versions of the replica that a migration has made."""
+        """Take over the class, the state and the versions of `other`, the replica that a migration has produced."""
         assert other.active is not None
         position = self.position
         self._follow(self._start(other.running_class, other.machine), other.active)
@@ -633,7 +639,7 @@ class TypedStateMachine(MachineExtras):
 
     @property
     def position(self) -> tuple[int, int, int]:
-        """The index, the time and the elapsed time of the last entry."""
+        """The last applied entry's position, as `(index, time_ms, elapsed_ms)`."""
         return self.machine._position
 
     @property
@@ -653,9 +659,10 @@ class TypedStateMachine(MachineExtras):
     @property
     def digest_method(self) -> str:
         """
-        Names how `digest` works. Only replicas with the same name are compared; see `IComparedMachine`.
+        Identifies the algorithm of `digest`. Only replicas with the same identifier are compared.
 
-        The name has only the active versions, so that a server with a later class is compared, too.
+        It includes only the active versions, so that a server with a newer class is still compared. See
+        `IComparedMachine`.
         """
         parts = "".join(f", {path} {version}" for path, version in sorted(self.versions().items()) if path)
         return f"{METHOD}, version {self.version_in_force}{parts}{', sums' if self.txraft_sums else ''}"
@@ -672,7 +679,8 @@ class TypedStateMachine(MachineExtras):
             tables = stored.store.digests(progress)
             digests |= {f"{stored.path} {table}": each for table, each in tables.items()}
             if SCRIPTED in (schema := self._version.schemas[stored.path]).constants:
-                # A script may fail at the rows of a standby, which later become equal again.
+                # Compare the schema too: a script may fail on a standby's diverged rows, which may later become equal
+                # again.
                 digests[f"{stored.path} sqlite_schema"] = digest_of(digest_of_tables(schema), progress, fields)
         return digests
 
@@ -680,7 +688,8 @@ class TypedStateMachine(MachineExtras):
         """
         Return a hash of the attributes that also covers what `digest` ignores, such as the order of a dict.
 
-        A `Database` is left out: `digest` has its rows with their ids, and the exact type and bits of each value.
+        A `Database` is left out, because `digest` already covers its rows, their ids, and each value's exact type and
+        bits.
         """
         running = self._version.running
         return running.image.exact_digest(self.state(), Fields(self._version.schemas, running.schemas), progress)
@@ -695,9 +704,10 @@ class TypedStateMachine(MachineExtras):
         """
         Return a snapshot of the state as a stream of chunks. See `IStreamedSnapshot`.
 
-        The first chunk says which version is active, and the others have its state.
+        The first chunk records the active version, and the remaining chunks contain the state.
 
-        :raises ValueError: no server could restore a value. The message names the attribute and the value.
+        :raises ValueError: the state has a value that no server could restore. The message names the attribute and the
+            value.
         """
         return chunks_of(self._version, self.switching.state, self.floor)
 
@@ -705,7 +715,7 @@ class TypedStateMachine(MachineExtras):
         """
         Replace the state with that of a snapshot. See `IStateMachine`.
 
-        :raises WrongVersion: this server's class can't replace the active version.
+        :raises WrongVersion: this server's class is incompatible with the snapshot's active version.
         """
         restoring = self.restoring()
         for chunk in chunks:

@@ -1,8 +1,9 @@
 """
 Tracks failures of the methods that have no client to report to: `wake_at`, `wake` and those with `@on_leader`.
 
-None of it is replicated state, and no result depends on it. Everybody who may read the cluster's health sees these
-messages. So they name only an exception's class and line. Its text may have users' data, and goes only to the log.
+Nothing here is replicated state, and no result depends on it. These messages are visible to everybody who may read the
+cluster's health, so they name only an exception's class and line. The exception's text may contain user data, and is
+written only to the server's log.
 """
 
 from __future__ import annotations
@@ -20,12 +21,13 @@ from txraft.typed.model.timers import Timer
 from txraft.util.decorators import title_of
 
 REMEMBERED_MS = 300_000
-"""How long an exception of `wake` is reported if no timer is left due. The next call of `wake` may be days away."""
+"""How long an exception from `wake` is reported if the timer is no longer due. The next `wake` may be days away."""
 
 STUCK_WAKES = 3
 """
-A timer is stuck if it is still due after this many calls of `wake` in a row. One call proves nothing, since the part's
-owner may have set the timer again.
+A timer counts as stuck if it is still due after this many consecutive calls of `wake`.
+
+A single call proves nothing, because the part's owner may have set the timer again.
 """
 
 NO_RESULT = object()
@@ -64,11 +66,11 @@ class TimerFaults:
 
     def record_error(self, method: Callable[[], Any], error: BaseException, result: object, elapsed_ms: int) -> None:
         """
-        Record a method's exception while it is being handled.
+        Record a method's exception. Call this from the `except` block, so that the traceback can be logged.
 
-        Log it only once until the method works again, since the method is called often.
+        The method is called often, so the exception is logged only once until the method succeeds again.
 
-        :param result: what the method has returned, if that is the mistake; else `NO_RESULT`.
+        :param result: the method's return value if that value is invalid, or else `NO_RESULT`.
         """
         if method not in self.faults:
             self._log.failure("{method} raised an exception", method=title_of(method))
@@ -81,9 +83,9 @@ class TimerFaults:
 
     def record_due(self, wake: Callable[[], Any], is_due: bool, position: object) -> None:
         """
-        Record whether a timer is still due at this position of the log, to detect a `wake` that never clears it.
+        Record whether a timer is still due at this log position, to detect a `wake` that never clears it.
 
-        If no command has run since `wake`, a due timer means unfinished work.
+        If no command has run since `wake`, a timer that is still due means that `wake` left work unfinished.
         """
         if wake not in self.wakes:
             return
@@ -91,14 +93,14 @@ class TimerFaults:
         if not is_due:
             del self.wakes[wake]
             if self._left_due.pop(wake, 0) and not is_after_wake:
-                # A command has removed what `wake` failed at.
+                # A command has removed the work on which `wake` failed.
                 self.faults.pop(wake, None)
         elif is_after_wake:
             self.wakes[wake] = None
             self._left_due[wake] = self._left_due.get(wake, 0) + 1
 
     def of_timer(self, timer: Timer, elapsed_ms: int) -> tuple[str, str] | None:
-        """Return why a timer fails: the name of the faulty method, and the rest of a message. None: the timer works."""
+        """Return `(method name, rest of the health message)` if a timer is failing, or None if it works."""
         if fault := self.faults.get(timer.wake_at):
             return "wake_at", f"{fault.what}, so its timer doesn't fire"
         left_due, fault = self._left_due.get(timer.wake, 0), self.faults.get(timer.wake)

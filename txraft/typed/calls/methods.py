@@ -1,15 +1,16 @@
 """
-Calls of a machine's commands and queries, and their outcomes, as bytes.
+Encodes and decodes the calls of a machine's commands and queries, and their outcomes.
 
-A call is an array: a tag, then the arguments in the order of the signature, up to the last one that the caller passed.
-The tag is the method's name, the number of arguments, and a checksum of their names and types, such as
-`deposit/2/1f2e3d4c`. So servers know whether the caller means the same method as they do. A call in the format `LONG`
-is wrapped in another one, with a tag such as `deposit/long`. Release 0.2 refuses that as a call that it doesn't have.
-The name of a part's method begins with the part's path, as in `mails.put/1/5b6a7c8d`.
+A call is an array: a tag, then the arguments in signature order, up to the last one that the caller passed. The tag
+consists of the method's name, the number of arguments, and a checksum of their names and types, such as
+`deposit/2/1f2e3d4c`. It lets servers verify that the caller has the same signature as they do. A call in the format
+`LONG` is wrapped in an outer call, with a tag such as `deposit/long`, which release 0.2 refuses as unknown.
 
-An outcome begins with `=`, and the result follows. If the method raised an exception, the outcome begins with `!`, and
-the exception's type, arguments and attributes follow. If the active version doesn't have the call, the outcome begins
-with `?`, and a text follows. See `txraft.typed.values.encoding` for the format of the values.
+The name of a part's method starts with the part's path, as in `mails.put/1/5b6a7c8d`.
+
+The first byte of an outcome gives its kind. `=` is followed by the result. `!` means that the method raised an
+exception, and is followed by the exception's type, arguments and attributes. `?` means that the active version doesn't
+have the call, and is followed by a message. See `txraft.typed.values.encoding` for the format of the values.
 """
 
 from __future__ import annotations
@@ -44,21 +45,27 @@ from txraft.util.signals import raise_if_from_handler, result_or
 Method = Callable[..., Any]
 
 PLAIN = (type(None), bool, int, float, str, bytes)
-"""The types of the arguments and attributes that an exception keeps on its way to the caller."""
+"""The types of exception arguments and attributes that are preserved when the exception is sent to the caller."""
 
 AS_JSON = "__json__"
 """In an encoded exception, the attribute that holds further attributes as the text of a JSON object."""
 
 STOPPING = (MemoryError, RecursionError, SystemExit, KeyboardInterrupt, DatabaseFailed)
 """
-The exceptions that stop the server if a machine raises them. They depend on the server, so they can't be an outcome.
+The exceptions that stop the server if a machine raises them.
+
+They may occur on one server and not on another, so they can't be recorded as a call's outcome.
 """
 
 INHERITED_IN: dict[object, dict[str, dict[str, Any]]] = {}
-"""For the function of a command or query: the globals of the classes of all machines that have it, by module."""
+"""
+Maps the function of a command or query to the module globals of all machine classes that have or inherit it.
+
+The inner dict is keyed by module name. Clients search these globals for the class of an exception.
+"""
 
 MAX_RESULT_DEPTH = 400
-"""How deep a result may be nested. Python could do a little more, but how much depends on the server."""
+"""The maximum nesting depth of a result. Python could handle slightly more, but how much varies between servers."""
 
 _DEEP_ARGUMENTS = f"the arguments are nested in more than {MAX_DEPTH} levels"
 _DEEP_RESULT = f"the result is nested in more than {MAX_RESULT_DEPTH} levels, or contains itself; return a flat list"
@@ -96,7 +103,7 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
                     warn_of_changes(_name(method), codec, call, kind(*args, **kwargs), arrived)
                 return call
         except Exception as error:
-            # Such as a default before a keyword, a long integer, or a mistake that needs a good message.
+            # Use the slow path, such as for a skipped default, a big integer, or an error that needs a good message.
             call = _encode_any_call(method, about, args, kwargs)
             raise_if_from_handler(error)
             return call
@@ -122,7 +129,7 @@ def _encode_any_call(
         raise TypeError(f"{_name(method)}: {_DEEP_ARGUMENTS}") from None
     except (TypeError, ValueError) as error:
         if not is_repeated:
-            # A mistake in the arguments comes again, unlike the exception of a signal's handler.
+            # Try again to tell the causes apart: an argument error recurs, but a signal handler's exception doesn't.
             _encode_any_call(method, about, passed, kwargs, is_repeated=True)
             raise
         why = re.sub(r"`\$\[(\d+)\]", lambda found: f"`{about.names[int(found[1]) - 1]}", str(error))
@@ -150,8 +157,8 @@ def _places(method: Method, count: int, keywords: tuple[str, ...]) -> tuple[list
 
     The result is cached, because binding the arguments takes as long as all the rest of a call.
 
-    Return places and defaults. Join the positional arguments, the named ones and these defaults, in that order. Each
-    place is the index in that sequence of one of the call's values.
+    Return `(places, defaults)`. To use them, concatenate the positional arguments, the keyword arguments and
+    `defaults`. `places` holds, for each value of the encoded call, its index in that sequence.
 
     :raises TypeError: the arguments don't fit the signature.
     """
@@ -166,11 +173,12 @@ def _places(method: Method, count: int, keywords: tuple[str, ...]) -> tuple[list
 
 def decode_call(about: Signature, kind: type[msgspec.Struct], data: bytes) -> Any:
     """
-    Decode a call of the type `kind`, and accept each parameter's default even if it doesn't fit the annotation.
+    Decode a call of the struct type `kind`, accepting each parameter's default even if it violates the annotation.
 
-    A call has no gaps. So with `per_page: int = None, after: int = 0`, a caller that only gives `after` sends the None.
+    An encoded call can't skip arguments. With `per_page: int = None, after: int = 0`, a caller that passes only `after`
+    therefore also sends None for `per_page`.
 
-    :raises ValueError: any other argument doesn't fit.
+    :raises ValueError: any other argument doesn't match its annotation.
     """
     names = tuple(name for name in kind.__struct_fields__ if name in about.unfit)
     call = _untyped(kind, names).decode_exactly(data)
@@ -226,7 +234,7 @@ def require_flat(call: bytes) -> None:
     :raises ValueError: the arguments are nested in too many levels.
     """
     if is_deep(call):
-        # Python's recursion limit won't do, since the depth that is left differs between servers.
+        # Python's recursion limit can't be used instead, because the remaining stack depth differs between servers.
         raise ValueError(_DEEP_ARGUMENTS)
 
 
@@ -234,8 +242,8 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     """
     Return the result of a call, typed as annotated, or raise the exception that the method raised on the servers.
 
-    :raises CommandFailed: the method's exception can't be raised here. Its class isn't built in, txraft's, or in the
-        machine's modules. Or it is a `CancelledError`, or no subclass of `Exception`.
+    :raises CommandFailed: the method's exception can't be re-raised here. Either its class isn't found in the builtins,
+        in txraft or in the machine's modules, or it is a `CancelledError`, or it isn't a subclass of `Exception`.
     :raises UpgradePending: the active version doesn't have the call.
     :raises TypeError: the result doesn't have the annotated type.
     """
@@ -244,7 +252,7 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
         try:
             return signature_of(method).result.decode_plain(content)
         except Exception as error:
-            # Such as a long integer, or a mistake that needs a good message.
+            # Fall through to the slow path, such as for a big integer, or an error that needs a good message.
             raise_if_from_handler(error)
     if kind == b"!":
         raise _decode_error(method, content)
@@ -266,7 +274,8 @@ def encode_result(about: Signature, result: object, is_current: bool = True) -> 
     Encode a method's return value as the outcome that the server sends to the caller.
 
     :param about: the method's signature.
-    :param is_current: False: the outcome must be that of release 0.2, since such servers may apply the same call.
+    :param is_current: if False, use the format of release 0.2, because servers with that release may apply the same
+        call.
     :raises TypeError: the result can't be encoded.
     """
     codec = about.result
@@ -274,15 +283,15 @@ def encode_result(about: Signature, result: object, is_current: bool = True) -> 
         try:
             return b"=" + encode_plain(result)
         except (TypeError, OverflowError, RecursionError):
-            pass  # A long integer, or a mistake that needs a good message.
+            pass  # Use the slow path, for a big integer or an error that needs a good message.
     try:
         data = codec.encode_exactly(result) if is_current else codec.encode(result)
     except TypeError as error:
         raise TypeError(f"the result can't be encoded: {error}; return a list, for example") from None
     except RecursionError:
-        # The state is the same as on the other servers. So this is the caller's problem, and no reason to stop.
+        # The state still matches the other servers', so report the error to the caller instead of stopping the server.
         raise TypeError(_DEEP_RESULT) from None
-    # Sessions keep the outcomes of commands, and all servers must keep the same.
+    # Sessions store the outcomes of commands, so all servers must enforce the same depth limit.
     if codec.may_nest and is_current and about.is_command and is_deep(data, MAX_RESULT_DEPTH):
         raise TypeError(_DEEP_RESULT)
     return b"=" + data
@@ -294,9 +303,9 @@ def encode_error(
     """
     Encode a method's exception as the outcome for the caller, whose traceback will also show `lines_of(error)`.
 
-    :param is_current: see `encode_result`.
-    :param modules: the names by which clients know modules, such as `bank` for `bank_v1`.
-    :param as_json: see `AS_JSON`.
+    :param is_current: if False, use the format of release 0.2; see `encode_result`.
+    :param modules: maps module names to the names that clients know, such as `bank_v1` to `bank`.
+    :param as_json: further attributes of the exception as a JSON object, or empty; see `AS_JSON`.
     """
     kind = type(error)
     module = modules.get(kind.__module__, kind.__module__)
@@ -306,7 +315,7 @@ def encode_error(
         attributes = {name: value for name, value in vars(error).items() if type(value) in PLAIN}
         attributes["__notes__"] = [*getattr(error, "__notes__", ()), *lines_of(error)]
         data = (_ERROR.encode_exactly if is_current else _ERROR.encode)((name, arguments, attributes))
-        # A session keeps no answer of more than 64 KiB, so add the JSON only if the exception is short.
+        # A session doesn't store answers over 64 KiB, so add the JSON only if the exception is small.
         if as_json and is_current and len(data) < 32 << 10:
             data = _ERROR.encode_exactly((name, arguments, attributes | {AS_JSON: as_json}))
         return b"!" + data
@@ -316,7 +325,7 @@ def encode_error(
 
 
 def lines_of(error: BaseException) -> list[str]:
-    """Return a list with one note that names the last five lines of user code in the traceback. Empty if none."""
+    """Return a one-item list with a note that names the traceback's last five lines outside txraft, or [] if none."""
     frames = [
         (frame, line)
         for frame, line in traceback.walk_tb(error.__traceback__)
@@ -347,7 +356,7 @@ def error_in(outcome: bytes) -> str:
         name, arguments, _ = error_parts(outcome)
         return f"{name}: {', '.join(map(str, arguments))}"
     except (ValueError, TypeError, RecursionError):
-        # Such as an integer with too many digits for `str`. Servers call this in `apply`, where an error stops them.
+        # For example, an integer has too many digits for `str`. This runs in `apply`, where an error is fatal.
         return f"{name}: its text can't be shown"
 
 
@@ -364,7 +373,7 @@ def _decode_error(method: Method, data: bytes) -> Exception:
 
 
 def _new_error(kind: type[Exception], arguments: Iterable[object], attributes: dict[str, Any]) -> Exception:
-    # Not `kind(*arguments)`: the class may take other arguments than it gives to its base class.
+    # Don't call `kind(*arguments)`: the class may accept different arguments than it passes to its base class.
     built_in = next(base for base in kind.__mro__ if base.__module__ == "builtins")
     error = kind.__new__(kind, *arguments)
     built_in.__init__(error, *arguments)  # type: ignore[misc]
@@ -376,26 +385,27 @@ def _new_error(kind: type[Exception], arguments: Iterable[object], attributes: d
 
 
 def _means_cancelled(kind: type) -> bool:
-    """Return whether a caller would take this exception for the cancellation of its own call."""
+    """Return whether a caller would mistake an exception of this class for the cancellation of its own call."""
     packages = {str(base.__module__).partition(".")[0] for base in kind.__mro__ if base.__name__ == "CancelledError"}
     return not packages.isdisjoint({"twisted", "concurrent"})
 
 
 def _find(method: Method, path: list[str]) -> object:
     """
-    Find the local class of an exception that `method` has raised on the servers, by its dotted name, or return None.
+    Look up the client-side class of an exception that `method` raised on the servers, or return None.
 
-    In the machine's modules, the end of the name suffices: `Shop.Closed` for `app.Shop.Closed`.
+    `path` is the class's dotted name, split at the dots. In the machine's modules, a suffix of the name is enough:
+    `Shop.Closed` matches `app.Shop.Closed`.
     """
     if len(path) == 1:
         return getattr(builtins, path[0], None)
     if ".".join(path[:-1]) == CommandFailed.__module__:
         return getattr(sys.modules[CommandFailed.__module__], path[-1], None)
-    # The user's function comes before its decorators, whose libraries may have a class of the same name.
+    # Search the user's module before those of its decorators, whose libraries may have a class of the same name.
     functions, written = _under_decorators(method)
     spaces = [*(each.__globals__ for each in reversed(functions)), *getattr(method, "txraft_spaces", [])]
     defining = [each for each in spaces if ".".join(path).startswith(f"{each.get('__name__')}.")]
-    # The function may be inherited by machines other than the caller's, so a similar name isn't enough in theirs.
+    # Other machines may inherit the function too, so their modules need a stricter match than a name suffix.
     for kind in _found_in([*defining, *spaces, *INHERITED_IN.get(written, {}).values()], path):
         module = path[0] if (own := kind.__module__) == "__main__" or path[0] == "__main__" else own
         if ".".join(path).startswith(f"{module}.") and ".".join(path).endswith(f".{kind.__qualname__}"):
@@ -415,7 +425,7 @@ def _under_decorators(method: Method) -> tuple[list[Any], Any]:
 
 def _found_in(spaces: list[dict[str, Any]], path: list[str]) -> Iterator[type]:
     for space in spaces:
-        # The first names don't matter: a module that runs as a script is called `__main__`.
+        # Leading components of the name may differ: a module that runs as a script is called `__main__`.
         for start, name in enumerate(path):
             try:
                 kind = functools.reduce(getattr, path[start + 1 :], space[name])
@@ -426,7 +436,7 @@ def _found_in(spaces: list[dict[str, Any]], path: list[str]) -> Iterator[type]:
 
 
 def _with_text(error: Exception) -> Exception:
-    """Give an exception the text from the server if its own `__str__` needs an attribute that can't be sent."""
+    """Make `str(error)` work: if the class's `__str__` needs an attribute that wasn't sent, show the arguments."""
     if result_or(None, lambda: str(error)) is None:
         kind = type(error)
         plain = copy.copy(error)
@@ -462,21 +472,21 @@ class Signature:
     """
     The parameters of a command or query, and the codecs for its calls and results.
 
-    :ivar is_command: whether it is a command, and not a query.
+    :ivar is_command: True for a command, False for a query.
     :ivar signature: the parameters without `self`.
-    :ivar names: their names.
-    :ivar keywords: the names of those that must be passed by name. They are the last ones.
+    :ivar names: the parameters' names.
+    :ivar keywords: the names of the keyword-only parameters, which come last.
     :ivar types: the parameters' types, as annotated.
     :ivar parameters: descriptions of the parameters.
-    :ivar calls: for each number of arguments, a type that encodes as a call, and its codec.
+    :ivar calls: for each number of arguments, the struct type that encodes such a call, and its codec.
     :ivar result: the codec of the method's results.
-    :ivar check: see `before_sending`.
-    :ivar equal: the parameter that `arrives_equal`, or an empty text.
-    :ivar plain_counts: the numbers of positional arguments that allow the fast path. There, the call's struct binds the
-        arguments as the method would, and `encode_plain` suffices.
-    :ivar unfit: the defaults that don't fit their annotations, by parameter. Each is the `repr` of the plain value that
-        arrives, since `==` would take 0 for False. See `decode_call`.
-    :ivar has_records: whether an argument may need `warn_of_changes`.
+    :ivar check: the client-side validator from `before_sending`, if any.
+    :ivar equal: the name of the parameter that is marked with `arrives_equal`, or empty.
+    :ivar plain_counts: the numbers of positional arguments that allow the fast path, in which the call's struct binds
+        the arguments as the method would, and `encode_plain` suffices.
+    :ivar unfit: the defaults that don't match their annotations, by parameter. Each is stored as the `repr` of the
+        decoded plain value, because `==` can't tell 0 from False. See `decode_call`.
+    :ivar has_records: whether the arguments may contain records, and so need the check in `warn_of_changes`.
     """
 
     is_command: bool
@@ -539,7 +549,7 @@ def _unfit_defaults(about: Signature) -> dict[str, str]:
     found = {}
     for each, kind in zip(about.parameters, about.types, strict=True):
         if each.default is not None and not fits(about.signature.parameters[each.name].default, kind):
-            # A dict with records as keys has no plain value.
+            # A dict whose keys are records can't be decoded as plain data.
             with contextlib.suppress(TypeError, ValueError):
                 found[each.name] = repr(Codec(Any).decode(each.default))
     return found
@@ -555,10 +565,10 @@ def _plain_counts(about: Signature) -> frozenset[int]:
 @functools.cache
 def probe_of(method: Method) -> Method:
     """
-    Return a query with which a client finds out whether the active version has a method.
+    Return a dummy query that a client sends to find out whether the active version has `method`.
 
     The query has the tag of the method's shortest call, and no arguments. The servers never run it. It raises
-    `UpgradePending` if the active version lacks that call, and another error otherwise.
+    `UpgradePending` if the active version doesn't have that call, and a different error otherwise.
     """
 
     def probe(self: object) -> None: ...

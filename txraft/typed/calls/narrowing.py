@@ -1,9 +1,10 @@
 """
 Adapts the calls of a client whose state machine class is newer than the version that is active on the servers.
 
-The tag of a call depends on the types of its parameters. So the servers refuse each call of a method whose types have
-grown, and send the method's active parameters. If the values fit these older types, the client sends the call again as
-the older class would have sent it. The servers need no rule for this, so they all do the same whatever their class is.
+A call's tag depends on the types of its parameters. The servers therefore refuse every call of a method whose types
+have been widened, and reply with the method's active parameters. If the values fit these older types, the client
+resends the call as the older class would have encoded it. This needs no logic on the servers, so they all behave the
+same, whichever version of the class they have.
 """
 
 from __future__ import annotations
@@ -20,7 +21,7 @@ from txraft.typed.values.stand_ins import opened
 from txraft.typed.values.types import Description, reads
 
 METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
-"""For each method of the active version: whether it is a command, and its parameters."""
+"""The codec for the active version's methods, which maps each name to `(is_command, parameters)`."""
 
 _SEQUENCES = {"list": list, "set": set, "frozenset": frozenset, "vartuple": tuple, "tuple": tuple}
 _any = Codec(Any)
@@ -34,7 +35,7 @@ def narrow(method: Method, call: bytes, methods: bytes) -> bytes:
     """
     Re-encode a call for the older signature that the servers run. Return empty bytes if its meaning would change.
 
-    :param methods: the signatures of the active version, as the server has sent them. See `METHODS`.
+    :param methods: the encoded signatures of the active version, as received from the server. See `METHODS`.
     """
     about = signature_of(method)
     try:
@@ -63,7 +64,7 @@ def _arguments(method: Method, call: bytes) -> tuple[Any, ...]:
         try:
             return msgspec.structs.astuple(decode_call(signature_of(method), kind, call))
         except ValueError:
-            continue  # It has another number of arguments.
+            continue  # The call has a different number of arguments.
     raise _Unknown
 
 
@@ -79,7 +80,7 @@ def _narrow(value: Any, old: Description, outer: dict[str, Description]) -> obje
     """
     Convert an argument so that it encodes as a value of `old`, the older type that the servers expect.
 
-    :param outer: the records around this value, by name.
+    :param outer: the descriptions of the enclosing record types, by name, for resolving recursive types.
     :raises _Unknown: the older type can't represent the value.
     """
     match outer.get(old, old) if isinstance(old, str) else old:
@@ -95,7 +96,7 @@ def _narrow(value: Any, old: Description, outer: dict[str, Description]) -> obje
             if any(_is_same(value.value if isinstance(value, enum.Enum) else value, each) for each in values):
                 return value
         case ["row", name, *_] if name.partition(" ")[0] == type(value).__name__:
-            return opened(value)  # Versions can't change a row.
+            return opened(value)  # A row (array-encoded record) can't change between versions.
         case ["record", name, *fields] as record:
             if isinstance(value, dict) or name.partition(" ")[0] == type(value).__name__:
                 return _narrow_record(value, fields, outer | {name: record})

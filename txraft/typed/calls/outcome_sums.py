@@ -1,11 +1,12 @@
 """
-Two checksums of what calls have raised and returned, with which a server detects that a replay has diverged.
+Two checksums, of the exceptions and of the results of calls, with which a server detects that a replay has diverged.
 
-Each entry adds a number that depends only on its index and its outcomes. So the sums over a range of entries are the
-same on each server, however it has cut them into runs. Servers store and exchange the sums: never change the formulas.
+Each entry adds a number that depends only on its index and its outcomes. The sums over a range of entries are therefore
+the same on every server, regardless of how it batched the entries. Servers store and exchange the sums, so never change
+the formulas.
 
-Of an exception, only the last name of its class counts. Its text and its lines change with a harmless edit, and its
-module may be called `__main__`. Of a result, the order of the bytes doesn't count, because `list(a_set)` has another
+For an exception, only the unqualified class name is hashed. Its message and line numbers change with harmless edits,
+and its module may be called `__main__`. For a result, the byte order is ignored, because `list(a_set)` has a different
 order in each process.
 """
 
@@ -19,7 +20,7 @@ from zlib import adler32, crc32
 from txraft.typed.calls.methods import error_name
 
 _NONE = b"=\xc0"
-"""The most common outcome. It adds nothing, which saves time."""
+"""The outcome of a call that returns None. It is the most common one, and is left out of the sums to save time."""
 
 _SHUFFLE = bytes(sorted(range(256), key=lambda byte: blake2b(bytes([byte])).digest()))
 """A permutation of byte values that avoids simple collisions, such as the equal sums of [1, 4] and [2, 3]."""
@@ -28,14 +29,14 @@ _LARGE = int.from_bytes(blake2b(digest_size=22).digest())
 """`_LARGE % n` is a fast hash of n. It isn't linear, so the changes of several entries don't cancel each other."""
 
 _RENAMED = {"msgspec.ValidationError": "ValueError", "msgspec.DecodeError": "ValueError", "re.PatternError": "error"}
-"""The classes that earlier versions of msgspec and Python raise for the same mistakes."""
+"""Maps exception classes to those that earlier versions of msgspec and Python raised for the same errors."""
 
 
 class OutcomeSums:
     """
     Running checksums of one replica's results and exceptions, to detect divergence. See `MachineExtras.outcomes`.
 
-    :ivar may_have_errors: set this when a call fails. Until then, `add_pack` saves the search for failed calls.
+    :ivar may_have_errors: set this when a call fails. While it is False, `add_pack` skips the scan for failed calls.
     """
 
     def __init__(self) -> None:

@@ -1,11 +1,11 @@
 """
 Packs: batches of one client's calls that share one log entry, one sequence number in the session, and one answer.
 
-Most of a short call's cost is overhead: its entry, its place in the session and its answer. The calls of a pack share
-that cost. Each call still runs like a separate command, with its own outcome, random numbers and transaction.
+Most of a short call's cost is overhead: its log entry, its record in the session and its answer. The calls of a pack
+share that cost. Each call still runs like a separate command, with its own outcome, random numbers and transaction.
 
-A pack is `PACK`, then a msgpack array with each call as bytes. Its answer is such an array with their outcomes. An
-outcome that was too long for the session is `NOT_KEPT`, and a text follows.
+A pack is the prefix `PACK`, followed by a msgpack array of the encoded calls. Its answer is a msgpack array of their
+outcomes. An outcome that is too long for the session is replaced by `NOT_KEPT` and a message.
 """
 
 from __future__ import annotations
@@ -19,7 +19,9 @@ from txraft.typed.calls.prefixes import PACK
 NOT_KEPT = b"~"
 MAX_OUTCOME_BYTES = (64 << 10) - 5
 """
-The longest outcome that a session keeps, as for a call outside of a pack. All servers must agree, so never change it.
+The maximum size of an outcome that a session stores, the same as for a call outside a pack.
+
+All servers must agree on this limit, so never change it.
 """
 _TOO_LONG = NOT_KEPT + b"the command was carried out, but a result that takes more than 65536 bytes cannot be kept"
 
@@ -27,12 +29,13 @@ MAX_PACK_CALLS = 128
 MAX_PACK_BYTES = 64 << 10
 MAX_PACK_US = 2000
 """
-How many microseconds the calls of a pack should take together, at most. A server applies a pack without a break, while
-heartbeats wait. This is a fifth of the default `apply_slice_ms`.
+The target limit for the total run time of a pack's calls, in microseconds.
+
+A server applies a pack without yielding, which delays heartbeats. This is a fifth of the default `apply_slice_ms`.
 """
 
 OVERHEAD_BYTES = 5
-"""A pack's encoding adds at most this many bytes, and at most as many again for each call."""
+"""The maximum encoding overhead of a pack's header, and also of each call in the pack."""
 
 _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder(list[bytes]).decode
@@ -61,7 +64,7 @@ def encode_outcomes(outcomes: Sequence[bytes]) -> bytes:
 
 
 def outcomes_in(answer: bytes) -> list[bytes]:
-    """Split the answer to a batch of calls (a pack) into one outcome for each call. Empty if it's no such answer."""
+    """Split the answer to a batch of calls (a pack) into one outcome per call. Return [] if it isn't such an answer."""
     return _items(answer)
 
 

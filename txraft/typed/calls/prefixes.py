@@ -1,26 +1,27 @@
 """
-The first bytes of a typed machine's special entries. All other entries are single calls.
+The prefixes that identify a typed machine's special log entries. All other entries are single calls.
 
-No call begins with `UPGRADE`, so an old entry is never mistaken for a special one. Clients may send only a `PACK`.
+No call starts with `UPGRADE`, so an old entry is never mistaken for a special one. `PACK` is the only special entry
+that clients may send.
 """
 
 UPGRADE = b"\xc0"
-"""A msgpack map follows, which activates versions. See `txraft.typed.versions.schemas`."""
+"""Prefix of an entry that activates versions. A msgpack map follows. See `txraft.typed.versions.schemas`."""
 
 FROM_LEADER = UPGRADE + b"\xc0"
-"""A call follows, of the command that belongs to an `on_leader` method."""
+"""Prefix of an entry that calls the command of an `on_leader` method. The encoded call follows."""
 
 SWITCH = UPGRADE + b"\xc2"
-"""The beginning or the end of a migration follows. See `txraft.typed.versions.migration_entries`."""
+"""Prefix of an entry that starts or ends a migration. See `txraft.typed.versions.migration_entries`."""
 
 FLOOR = UPGRADE + b"\xc3"
-"""The id of a restored or recovered cluster follows. See `txraft.typed.versions.token_floor`."""
+"""Prefix of an entry with the id of a restored or recovered cluster. See `txraft.typed.versions.token_floor`."""
 
 REPAIR = UPGRADE + b"\xc4"
-"""An operator's SQL statement for the `Database` follows."""
+"""Prefix of an entry with an operator's SQL statement for the `Database`."""
 
 PACK = UPGRADE + b"\xc5"
-"""Several calls of one client follow. See `txraft.typed.calls.packs`."""
+"""Prefix of an entry with a batch of calls from one client. See `txraft.typed.calls.packs`."""
 
 SCRIPT = UPGRADE + b"\xc6"
-"""An operator's SQL script follows. See `txraft.typed.versions.scripts`."""
+"""Prefix of an entry with an operator's SQL script. See `txraft.typed.versions.scripts`."""

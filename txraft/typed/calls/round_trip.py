@@ -1,12 +1,12 @@
 """
 Detects arguments and results that encoding and decoding would change on their way between client and server.
 
-The encoding has no types of its own for a `Decimal`, a set or a dataclass. The server restores such a value from the
-parameter's annotation. If the annotation is `Any` or another type, the value arrives as a text, a list or a dict.
+The encoding has no dedicated types for a `Decimal`, a set or a dataclass. The server restores such a value from the
+parameter's annotation. If the annotation is `Any` or a different type, the value arrives as a string, a list or a dict.
 
-A record changes in two more ways. An object of a subclass loses its further fields. And the server runs the
-`__post_init__` of a dataclass or a struct a second time. Old entries must replay as they did, so both only get a
-warning. A result isn't in the log, so its `__post_init__` changes no field.
+A record can change in two more ways: an instance of a subclass loses its extra fields, and the server runs the
+`__post_init__` of a dataclass or a struct a second time. Old entries must replay unchanged, so both cases only cause a
+warning. Results aren't in the log, so they are decoded without letting `__post_init__` change any field.
 """
 
 from __future__ import annotations
@@ -41,7 +41,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 def arrives_equal(parameter: str) -> Callable[[F], F]:
     """
-    Return a decorator that makes clients refuse a call if the server would get another value than the caller passed.
+    Return a decorator that makes clients refuse a call if an argument wouldn't survive encoding and decoding unchanged.
 
     :param parameter: the name of the required parameter to check. A tuple that arrives as a list counts as equal.
     """
@@ -60,7 +60,7 @@ def require_equal(where: str, sent: Any, arrived: Any) -> None:
     :param where: the name of the value, for the message.
     :raises ValueError: the values differ. The message names the first part that does.
     """
-    # Some values refuse a comparison, such as a signalling NaN.
+    # Comparing some values raises an exception, such as a signalling NaN.
     if result_or(False, lambda: bool(sent == arrived)):
         return
     parts = _parts(sent, arrived)
@@ -84,18 +84,19 @@ def _parts(sent: Any, arrived: Any) -> Iterable[tuple[str, Any, Any]] | None:
     if isinstance(sent, list | tuple) and isinstance(arrived, list | tuple) and len(sent) == len(arrived):
         return ((f"[{number}]", *pair) for number, pair in enumerate(zip(sent, arrived, strict=True)))
     if isinstance(sent, dict) and isinstance(arrived, dict) and len(sent) == len(arrived):
-        # A TypedDict may change the order, and any other dict its keys.
+        # A TypedDict may reorder its keys, and any other dict may change them.
         if sent.keys() != arrived.keys():
             return [(" has a key that", *pair) for pair in zip(sent, arrived, strict=True)]
         return ((f"[{reprlib.repr(key)}]", item, arrived[key]) for key, item in sent.items())
     if isinstance(sent, dt.datetime) and isinstance(arrived, dt.datetime) and sent.tzinfo and arrived.tzinfo:
-        # When summer time ends, an hour repeats. Python calls a time in that hour unequal to any time of another zone.
+        # An hour repeats when daylight saving time ends. For `==`, a time in that hour never equals a time in another
+        # zone.
         return None if sent - arrived else ()
     if type(sent) is not type(arrived):
         return None
     if is_record(type(sent)):
         return ((f".{name}", getattr(sent, name), getattr(arrived, name)) for name in names_of(sent.__class__).values())
-    # Such as a NaN, or a set of records without `__eq__`.
+    # For example, a NaN, or a set of records without `__eq__`.
     return () if sorted(map(repr, _items(sent))) == sorted(map(repr, _items(arrived))) else None
 
 
@@ -120,7 +121,7 @@ def warn_of_changes(title: str, codec: Codec, call: bytes, sent: Any, arrived: A
     Issue a `RuntimeWarning` if an argument will lose fields on the servers, or a second `__post_init__` will change it.
 
     :param title: the method's name.
-    :param call: the encoded `sent`, which is a struct with the arguments. The servers decode it to `arrived`.
+    :param call: the encoded form of `sent`, which is a struct of the arguments. The servers decode it to `arrived`.
     """
     if _encodes_as(codec, arrived, call):
         return
@@ -130,7 +131,7 @@ def warn_of_changes(title: str, codec: Codec, call: bytes, sent: Any, arrived: A
 
 
 def warn_of_private(title: str, kind: type) -> None:
-    """Give a `RuntimeWarning` that an argument of the method `title` loses the private fields of a class of attrs."""
+    """Issue a `RuntimeWarning` that an argument of the method `title` loses the private fields of an attrs class."""
     _warn(f"{title}: {_lost_private(kind)}")
 
 
@@ -169,7 +170,7 @@ def changes(sent: Any, arrived: Any, blame: str = "") -> Iterator[str]:
         if lost := [name for name in own if name not in kept]:
             yield _lost_fields(kind, other, lost)
         runs_twice = post_init_of(other) and isinstance(sent, other)
-        # Attributes that aren't fields may lead in a circle, so only the plain ones count.
+        # Non-field attributes may contain reference cycles, so only those with scalar values are compared.
         plain = [name for name, it in getattr(sent, "__dict__", {}).items() if type(it) in _PLAIN and name not in own]
         for name in (each for each in (*kept, *plain) if hasattr(sent, each)):
             why = _RUNS_TWICE.format(other.__name__, name, post_init_name(other)) if runs_twice else blame
@@ -198,7 +199,7 @@ def _lost_fields(kind: type, declared: type, names: Iterable[str]) -> str:
 
 
 def _pairs(sent: Any, arrived: Any) -> Iterable[tuple[Any, Any]] | None:
-    """Return the corresponding items of two containers of one length. None for other values."""
+    """Pair up the corresponding items of two containers of equal length. Return None for any other values."""
     if isinstance(sent, dict) and isinstance(arrived, dict) and len(sent) == len(arrived):
         if sent.keys() == arrived.keys():
             return ((item, arrived[key]) for key, item in sent.items())
@@ -244,17 +245,17 @@ class ResultCodec(Codec):
         self._wider = {sub: each for each in records for sub in _wider_classes(each, each) if sub not in records}
         # In an `Any`, a subclass keeps its fields.
         if self._wider and not any(isinstance(each, msgspec.inspect.AnyType) for each in parts_of(kind)):
-            # Both ways give the same bytes, so it doesn't matter which subclasses a server has imported.
+            # Both encoding paths produce the same bytes, so it doesn't matter which subclasses a server has imported.
             self.is_plain = False
         else:
             self.encode_exactly = self._usual.encode_exactly  # type: ignore[method-assign]
 
     def decode_exactly(self, data: bytes) -> Any:
         value = self._usual.decode_exactly(data)
-        # Stand-ins are much slower, so use them only if a `__post_init__` has changed something.
+        # Decoding via stand-in classes is much slower, so do it only if a `__post_init__` has changed something.
         if not self._has_post_init or _encodes_as(self._usual, value, data):
             return value
-        # Some records can have no stand-in, like a dataclass whose field is a property.
+        # No stand-in class can be built for some records, such as a dataclass whose field is a property.
         with contextlib.suppress(TypeError, ValueError, KeyError, NameError):
             return self._with_stand_ins.decode_exactly(data)
         return value
@@ -269,7 +270,7 @@ class ResultCodec(Codec):
     def encode_exactly(self, value: object, may_be_json: bool = True) -> bytes:
         data = self._usual.encode_exactly(value, may_be_json)
         self._count += 1
-        # A search takes longer than the encoding. So search the first results, and then a sample.
+        # Scanning for subclass instances takes longer than encoding, so scan the first results and then only a sample.
         level = [value] if self._wider and (self._count <= 100 or self._count % 101 == 0) else []
         # An unset field must not change the outcome.
         with contextlib.suppress(AttributeError):

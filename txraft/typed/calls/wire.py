@@ -1,12 +1,12 @@
 """
 The wire protocol between a client and a server, on the port for typed state machines.
 
-Each message is one frame (`txraft.formats.framing`) with a msgpack array. Its first item is the message's type. Many
-messages may travel in one frame, as `Requests` or `Replies`, if the receiver has said that it understands these. Early
-releases don't.
+Each message is one frame (`txraft.formats.framing`) containing a msgpack array, whose first item is the message type.
+Several messages may share one frame, as `Requests` or `Replies`, if the receiver has announced that it supports these.
+Early releases don't.
 
-The client first says `Hello`, and may repeat it at any time. It numbers its other requests, and may send many of them
-before the first reply. Replies may come in any order.
+The client first sends `Hello`, and may repeat it at any time. It numbers its other requests, and may pipeline them
+without waiting for replies. Replies may arrive in any order.
 """
 
 from __future__ import annotations
@@ -31,19 +31,20 @@ MAX_PENDING_BYTES = 4 << 20
 
 MAX_JOINED_BYTES = 1 << 20
 """
-Messages are joined only up to this size, since more would save little. A frame to a server must also fit
-`max_command_bytes`.
+The size limit for combining messages into one frame, since larger frames would save little.
+
+A frame that is sent to a server must also fit `max_command_bytes`.
 """
 JOINED_OVERHEAD_BYTES = 80
-"""A joined request is at most this much longer than the command or the query in it."""
+"""The maximum overhead of a request in a shared frame, beyond the length of its command or query."""
 
 MAX_WATCHES = 10_000
 MAX_WATCH_BYTES = 4096
-"""How many watches a client may have at a time, and how long the query of each may be."""
+"""The maximum number of concurrent watches per client, and the maximum size of a watched query."""
 
 MAX_RESULT_BYTES = 64 << 20
 MAX_OVERHEAD_BYTES = 1024
-"""A frame is at most this much longer than the command, the query or the result in it."""
+"""The maximum overhead of a frame, beyond the length of the command, query or result in it."""
 
 
 class _Message(msgspec.Struct, array_like=True, gc=False):
@@ -57,9 +58,8 @@ class Hello(_Message, tag=0):
     :ivar joins: the client understands `Replies`, which has several replies in one frame.
     :ivar user: empty if the client doesn't log in.
     :ivar packs: the client understands `Costs`.
-    :ivar scouts: the client looks for another server by itself after `Welcome.is_cut_off`.
-    :ivar withdraws: the client sends `Forget` for each command that it gives up, so its requests may wait in the
-        server's queue.
+    :ivar scouts: the client looks for another server by itself when it receives `Welcome.is_cut_off`.
+    :ivar withdraws: the client sends `Forget` for each command that it abandons, so the server may queue its requests.
     """
 
     version: int
@@ -89,9 +89,9 @@ class Command(_Message, tag=2):
 
 class Pack(Command, tag=7):
     """
-    A command whose body has several calls, see `txraft.typed.calls.packs`.
+    A command whose body is a batch of calls; see `txraft.typed.calls.packs`.
 
-    A client sends packs only after it has got `Costs`.
+    A client sends packs only after it has received `Costs`.
     """
 
 
@@ -118,7 +118,8 @@ class Watch(_Message, tag=4):
     """
     A long poll: a linearizable read that returns as soon as its answer differs from the one the client has seen.
 
-    `seen` is the `digest` of that answer, or empty. If the answer is still the same, the server first says `Unchanged`.
+    `seen` is the `digest` of that answer, or empty. If the answer hasn't changed yet, the server first sends
+    `Unchanged`.
     """
 
     id: int
@@ -130,21 +131,21 @@ class Cause(IntEnum):
     """Why a client withdraws a request with `Forget`."""
 
     GIVEN_UP = 0
-    """The call is cancelled, or its timeout is near."""
+    """The call was cancelled, or is about to time out."""
     MUST_RUN = 1
-    """A caller has left, but the command is still wanted. If it is queued, the server admits it at once."""
+    """The caller no longer waits, but the command must still run. If it is queued, the server admits it immediately."""
     MOVES = 2
-    """The client will send the command again: to another server, or without the other calls of its pack."""
+    """The client will resend the command, either to another server or without the other calls of its pack."""
 
 
 class Forget(_Message, tag=5):
     """
     Cancels the request `id`. A cancelled `Watch` gets a refusal, unless its result is already on the way.
 
-    From release 0.6 on, `Forget` also ends a slow query. The query still gets a reply, which may be an error.
+    From release 0.6 on, `Forget` also aborts a slow query. The query still gets a reply, which may be an error.
 
-    From release 0.9 on, it also withdraws a request that waits in the server's queue, and the reply is `OVERLOADED`.
-    Any other command goes on.
+    From release 0.9 on, it also withdraws a request that is waiting in the server's queue, and the reply is
+    `OVERLOADED`. A command that isn't queued continues to run.
     """
 
     id: int
@@ -160,7 +161,7 @@ class Requests(_Message, tag=6):
 Request = Hello | Open | Command | Pack | Query | StaleQuery | Watch | Forget
 
 JOINABLE = (Command, Query)
-"""The requests that may travel in `Requests`."""
+"""The request types that can be combined into one `Requests` frame."""
 
 
 class Welcome(_Message, tag=0):
@@ -168,21 +169,22 @@ class Welcome(_Message, tag=0):
     The server's reply to the handshake (`Hello`), with the cluster's addresses, and its own capabilities and status.
 
     :ivar servers: the known addresses at which the cluster's servers serve clients.
-    :ivar leader: the leader's address; empty if it is unknown, or if this server leads.
+    :ivar leader: the leader's address; empty if it is unknown, or if this server is the leader.
     :ivar max_command_bytes: longer commands and queries are refused.
     :ivar joins: the server understands `Requests`.
-    :ivar no_commands: why the client's user may send no commands, or empty. `no_queries` is the same for queries.
-    :ivar cluster_id: empty if the server belongs to no cluster yet; None before release 0.3.
+    :ivar no_commands: why the client's user may not send commands, or empty. `no_queries` is the same for queries.
+    :ivar cluster_id: empty if the server doesn't belong to a cluster yet; None before release 0.3.
     :ivar answers_stale: the server understands `StaleQuery`.
-    :ivar is_cut_off: another server may answer sooner. This server is a follower whose state machine is behind, or it
-        has had no leader for longer than an election takes. In the latter case, it tells waiting clients unasked.
+    :ivar is_cut_off: another server may answer sooner. Either this server is a follower whose state machine is lagging,
+        or it has had no leader for longer than an election takes. In the latter case, it sends an unsolicited `Welcome`
+        to waiting clients.
 
-    The other fields help a client whose server is silent; see `txraft.client.silence`.
+    The remaining fields help a client whose server has stopped responding; see `txraft.client.silence`.
 
     :ivar term: the leader's term; 0 if the server knows no leader; None before release 0.8.
     :ivar address: this server's own address in `servers`.
     :ivar was_busy: this server has just applied a slow command, so other servers may be silent for the same reason.
-    :ivar was_stalled: a recent command has taken seconds, so a client needn't blame its query for a long silence.
+    :ivar was_stalled: a recent command took seconds, so a long silence wasn't necessarily caused by the client's query.
     """
 
     version: int
@@ -203,9 +205,9 @@ class Welcome(_Message, tag=0):
 
 class Opened(_Message, tag=1):
     """
-    The reply with a new session's id.
+    The reply to `Open`, with the new session's id.
 
-    A command's sequence number must be less than `window` ahead of the lowest one whose answer the client still wants.
+    A command's sequence number must be less than `window` ahead of the lowest one whose answer the client still needs.
     """
 
     id: int
@@ -230,20 +232,20 @@ class Result(_Message, tag=2, omit_defaults=True):
 
 
 class Reason(IntEnum):
-    """Why a request has no result."""
+    """The reason why a request was refused or has no result, which tells the client whether and how to retry."""
 
     NOT_LEADER = 0
-    """Nothing was done. Ask the server at `Refused.leader`, or any other if that is empty."""
+    """The request had no effect. Retry at `Refused.leader`, or at any other server if that field is empty."""
     OVERLOADED = 1
-    """Nothing was done. Repeat the request later."""
+    """The request had no effect. Retry it later."""
     SESSION_EXPIRED = 2
-    """Nothing was done. Open a new session."""
+    """The request had no effect. Open a new session."""
     OUTCOME_UNKNOWN = 3
-    """The command may or may not be applied. Repeat it in its session."""
+    """The command may or may not be applied. Retry it in its session."""
     RESULT_LOST = 4
     """The command may have been applied, but there will never be a result."""
     REFUSED = 5
-    """Nothing was done, and repeating the request doesn't help."""
+    """The request had no effect, and retrying won't help."""
 
 
 class Refused(_Message, tag=3):
@@ -300,12 +302,12 @@ def encode(message: Request | Reply | Requests | Replies) -> bytes:
 
 def encode_all(messages: Sequence[Request | Reply], size: int, max_bytes: int = MAX_JOINED_BYTES) -> bytes:
     """
-    Encode messages as one shared frame, or as a frame each if together they might exceed `max_bytes`.
+    Encode messages as one shared frame, or as one frame each if together they might exceed `max_bytes`.
 
     The receiver must have announced in its handshake (`joins`) that it understands shared frames.
 
     :param messages: only commands and queries, or only results and refusals.
-    :param size: how long the commands, queries or results in them are together.
+    :param size: the total length of the commands, queries or results in the messages, in bytes.
     """
     if len(messages) == 1 or size + len(messages) * JOINED_OVERHEAD_BYTES > max_bytes:
         return b"".join(map(encode, messages))
@@ -314,7 +316,7 @@ def encode_all(messages: Sequence[Request | Reply], size: int, max_bytes: int = 
 
 
 class Reader(Generic[T]):
-    """Reads the messages of one stream. `kind` is `Request` or `Reply`, and `max_bytes` limits a frame."""
+    """Decodes a byte stream into messages. `kind` is `Request` or `Reply`, and `max_bytes` limits the frame size."""
 
     def __init__(self, kind: Any, max_bytes: int) -> None:
         self._splitter = Splitter(max_bytes)

@@ -1,8 +1,9 @@
 """
 Describes a cluster's methods to a client that doesn't have the state machine's class.
 
-A server that refuses an unknown call sends the parameters of all active methods; see `txraft.typed.calls.narrowing`.
-This module makes types from them that encode like the real ones. The servers check the rest, such as limits.
+A server that refuses an unknown call replies with the parameters of all active methods; see
+`txraft.typed.calls.narrowing`. From these, this module builds types that encode like the real ones. The servers do the
+remaining validation, such as checking constraints.
 """
 
 from __future__ import annotations
@@ -27,7 +28,7 @@ from txraft.typed.values.types import Description
 from txraft.util.real_time import dt
 
 UNKNOWN_CALL = msgspec.msgpack.encode(["/0/00000000"])
-"""A query that no machine has. A client sends it to get the list of methods that comes with the refusal."""
+"""A query that is unknown to every machine. A client sends it to get the method list that comes with the refusal."""
 
 _SCALARS = (bool, int, float, str, bytes, bytearray, dt.datetime, dt.date, dt.time, dt.timedelta, Decimal, UUID)
 _NAMED: dict[str, Any] = {kind.__name__.lower(): kind for kind in (*_SCALARS, list, set, frozenset, dict, tuple)}
@@ -38,9 +39,9 @@ class ActiveMethods(Mapping[str, MethodInfo]):
     """
     A cluster's commands and queries by name, built from a server's description instead of the user's class.
 
-    They have no docstrings, and their results have the type `Any`.
+    The methods have no docstrings, and their result type is `Any`.
 
-    :param methods: that description, as `METHODS` encodes it.
+    :param methods: the server's description, encoded with `METHODS`.
     """
 
     def __init__(self, methods: bytes) -> None:
@@ -66,7 +67,7 @@ def _method(name: str, is_command: bool, described: tuple[Parameter, ...]) -> Me
     def function(*args: object) -> None: ...
 
     parameters = tuple(map(_parameter, described))
-    # Only among keywords may a required parameter follow one with a default.
+    # Make all parameters keyword-only, because only then may a required one follow one with a default.
     empty = inspect.Parameter.empty
     defaults = [empty, *(empty if each.is_required else each.default for each in parameters)]
     names = ["self", *(each.name for each in parameters)]
@@ -99,7 +100,7 @@ def _type_of(description: Description, outer: dict[str, Any]) -> Any:
     """
     Return a Python type that encodes like the type that a server has described.
 
-    :param outer: the records around this type, by name.
+    :param outer: the enclosing record classes, by name, for resolving recursive types.
     """
     match description:
         case str(name):
@@ -118,7 +119,8 @@ def _record(name: str, fields: list[Description], is_row: bool, outer: dict[str,
     """
     Return a struct class that encodes like a record that a server has described. A row is encoded as an array.
 
-    Its defaults are unknown here. The servers fill in those of a record, but a row needs all its items.
+    The fields' defaults are unknown here. The servers fill in the omitted fields of a record, but a row needs all its
+    items.
     """
     title, _, tag = name.partition(" tagged ")
     names = {f"field{number}": each for number, (each, _, _) in enumerate(fields)}

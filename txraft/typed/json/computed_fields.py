@@ -1,4 +1,4 @@
-"""Fields of a record with `field(init=False)`. A Python caller doesn't pass them, so JSON may leave them out."""
+"""Finds a record's `field(init=False)` fields. A Python caller doesn't pass them, so JSON may omit them too."""
 
 from __future__ import annotations
 
@@ -11,7 +11,9 @@ from txraft.typed.values.records import field_types, fields_of, post_init_of
 
 @functools.cache
 def computed_fields(annotation: Any) -> frozenset[str]:
-    """Return the fields of a record that have no default, but that its `__post_init__` should set."""
+    """
+    Return the names of a record's fields that have `init=False` and no default, and so are set by `__post_init__`.
+    """
     kind = class_of(annotation)
     return frozenset(each.name for each in fields_of(kind) if each.is_computed and post_init_of(kind))
 

@@ -1,7 +1,7 @@
 """
-The commands and queries that a cluster has now, for callers without the class: `raftctl call`, HTTP and the dashboard.
+Describes a cluster's active commands and queries for callers without the class: `raftctl call`, HTTP and the dashboard.
 
-`txraft.typed.json.json_calls` calls these methods, and `txraft.typed.json.json_schemas` has their schemas.
+`txraft.typed.json.json_calls` builds calls of these methods, and `txraft.typed.json.json_schemas` builds their schemas.
 """
 
 from __future__ import annotations
@@ -50,7 +50,7 @@ class ParameterInfo:
 
     @property
     def type_text(self) -> str:
-        """The type as people write it, such as `list[Item] | None`."""
+        """The type as it would be written in source code, such as `list[Item] | None`."""
         return type_text(self.annotation)
 
     def __str__(self) -> str:
@@ -62,13 +62,13 @@ class MethodInfo:
     """
     Describes one command or query, so that a caller without the user's class can list it and call it.
 
-    :ivar name: with the path of its part, such as `mails.put`.
-    :ivar part: that path. Empty for the class's own methods.
+    :ivar name: the full name, including the path of its part, such as `mails.put`.
+    :ivar part: the path of its part. Empty for the root class's own methods.
     :ivar doc: the docstring; may be empty.
     :ivar result: the annotation of the result.
     :ivar function: the function with which `txraft.typed.calls.methods` encodes calls and decodes results.
-    :ivar older: the active version's parameters, for `txraft.typed.calls.narrowing`. Empty if this server's class has
-        the same ones.
+    :ivar older: the active version's encoded parameters, for `txraft.typed.calls.narrowing`. Empty if this server's
+        class has the same parameters.
     :ivar mark: the version that last renumbered an enum of the method, or 0; see `txraft.typed.model.numbering`.
     """
 
@@ -99,11 +99,11 @@ class MethodInfo:
 @attrs.frozen(eq=False)
 class MachineInfo:
     """
-    Describes the version of a state machine that the cluster runs now, for callers without the class.
+    Describes the state machine version that the cluster currently runs, for callers without the class.
 
     :ivar name: the name of the class.
-    :ivar version: 0 before the cluster has one. The methods are then those of this server's class.
-    :ivar methods: by name, in the order of the source. Those of parts come last.
+    :ivar version: the active version, or 0 if there is none yet. The methods are then those of this server's class.
+    :ivar methods: the methods by name, in source order, with the parts' methods last.
     :ivar parts: the name of each active part's class, by path.
     """
 
@@ -115,10 +115,10 @@ class MachineInfo:
 
     def method(self, name: str, among: Iterable[str] | None = None) -> MethodInfo:
         """
-        Return the method of this name.
+        Look up a command or query by name.
 
-        :param among: only these names count, also for suggestions.
-        :raises UnknownMethod: there is none.
+        :param among: if given, restricts the lookup and the suggested alternatives to these names.
+        :raises UnknownMethod: there is no such method.
         """
         names = self.methods if among is None else among
         if name in names and name in self.methods:
@@ -183,15 +183,15 @@ def _method(part: Part, name: str, active: tuple[Parameter, ...] | None, mark: i
 
 
 def own_doc(kind: type) -> str:
-    """Return the docstring that the author of a class wrote. Python invents one for a dataclass or a named tuple."""
-    # From Python 3.15 on, that of a dataclass is a descriptor.
+    """Return a class's own docstring, ignoring the one that Python generates for a dataclass or a named tuple."""
+    # From Python 3.15 on, a dataclass's generated docstring is a descriptor.
     if not isinstance(doc := vars(kind).get("__doc__"), str):
         return ""
     return "" if doc.startswith(f"{kind.__name__}(") or doc == kind.__name__ else inspect.cleandoc(doc)
 
 
 def type_text(annotation: Any) -> str:
-    """Return an annotation as people write it: without modules, and without what `Annotated` adds."""
+    """Format an annotation for display, without module names and without `Annotated` metadata."""
     origin, arguments = typing.get_origin(annotation), typing.get_args(annotation)
     if origin is typing.Annotated:
         return type_text(arguments[0])
@@ -207,12 +207,12 @@ def type_text(annotation: Any) -> str:
 
 
 def quoted(name: str) -> str:
-    """Quote a name from a caller for an error message. The result is short, and safe for a terminal."""
+    """Quote a caller-supplied name for an error message, truncating it and escaping it for a terminal."""
     return f'"{printable(name[:80])}{"..." if name[80:] else ""}"'
 
 
 def suggestion(name: str, names: Iterable[str]) -> str:
-    """Return the end of a message about a mistyped name: similar names, or all of them if there are few."""
+    """Return a suffix for the error about a mistyped name: similar names, or else all names if there are few."""
     names, name = [*names], name[:80]
     close = [each for each in names if name in each.split(".")] or difflib.get_close_matches(name, names)
     if close:

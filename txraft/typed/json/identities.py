@@ -1,7 +1,8 @@
 """
-Decides whether two calls have equal arguments. A value has many spellings in JSON, but only one *identity*.
+Decides whether two calls have equal arguments, using a canonical encoding of each value: its *identity*.
 
-A hash of `identity_of_values` is in the log, so never change what it returns.
+The same value can be written in many ways in JSON, but has only one identity. A hash of `identity_of_values` is stored
+in the log, so never change what that function returns.
 """
 
 from __future__ import annotations
@@ -24,16 +25,17 @@ from txraft.typed.values.records import fields_of
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
 _EMPTY = (list, dict, set, frozenset, tuple, bytes, bytearray, str, int, float)
-"""The default factories with a constant result. Any other, such as `uuid4`, may give a new default each time."""
+"""The default factories with a constant result. Any other, such as `uuid4`, may return a new value each time."""
 
 _encode = msgspec.json.Encoder().encode
 
 
 def identity_of_values(method: MethodInfo, values: Mapping[str, object]) -> bytes:
     """
-    Return bytes that are the same for all calls that give a method equal arguments.
+    Return a canonical encoding of a call, which is the same for all calls that pass equal arguments to `method`.
 
-    It leaves out parameters and fields that have their defaults. So it stays the same when a later version adds some.
+    Parameters and fields that have their default values are omitted, so the result doesn't change when a later version
+    adds optional ones.
     """
     given = {}
     for each in method.parameters:
@@ -45,16 +47,16 @@ def identity_of_values(method: MethodInfo, values: Mapping[str, object]) -> byte
 
 
 def identity(value: object) -> bytes:
-    """Return a canonical encoding, which equal values share. `True` differs from 1, and each record field counts."""
+    """Return a canonical encoding that equal values share. Unlike `==`, it tells True from 1, and covers all fields."""
     return _encode(_canonical(value))
 
 
 def _canonical(value: Any) -> Any:
     """
-    Return a value as plain data in a form that all equal values share.
+    Convert a value to plain data, in a canonical form that all equal values share.
 
-    A list, a tuple or a deque becomes an array. Other compound values become an object with one member, whose name says
-    what it stands for.
+    A list, a tuple or a deque becomes an array. Any other compound value becomes an object with a single key that names
+    its kind, such as `set`.
     """
     kind: Any = type(value)
     if kind is str or kind is bool or value is None or (kind is int and -_SHORT < value < _SHORT):

@@ -29,7 +29,7 @@ MAX_SHOWN_BYTES = 16 << 10
 """If a call is longer than this, only its method's name and its size are shown."""
 
 _any, _call = Codec(Any), Codec(list[Any])
-# An array in msgpack or in JSON, and the tag, which is its first item.
+# Matches the start of an encoded call: an array header, in msgpack or JSON, followed by the call's tag.
 _BEGINNING = re.compile(
     r'(?:(?:[\x91-\x9f]|\xdc..)(?:[\xa0-\xbf]|\xd9.)|\xc1\[")([\w.:\x80-\xff]+)/(?:\d+/[0-9a-f]{8}|long)', re.DOTALL
 )
@@ -40,7 +40,7 @@ class WrongArguments(Exception):
     """
     The arguments don't fit the method, so nothing was sent. The message names the argument, and is safe to print.
 
-    :ivar argument: the parameter's name. Empty if the error isn't about a single one.
+    :ivar argument: the parameter's name. Empty if the error isn't about a single parameter.
     """
 
     def __init__(self, message: str, argument: str = "") -> None:
@@ -50,12 +50,13 @@ class WrongArguments(Exception):
 
 class MethodRaised(Exception):
     """
-    The command or query has run, and raised an exception. What a command had changed before stays.
+    The command or query ran and raised an exception. Without a `Database`, a command's earlier changes remain.
 
     :ivar name: the name of the exception's class, without its module.
-    :ivar message: its text, as it is.
-    :ivar attributes: see `txraft.typed.json.json_errors`. `dumps` writes them.
-    :ivar notes: such as the lines that raised it. Show them to operators, but not to a third party's client.
+    :ivar message: the exception's text, not escaped.
+    :ivar attributes: the exception's attributes, which `dumps` can write; see `txraft.typed.json.json_errors`.
+    :ivar notes: the exception's notes, such as the source lines that raised it. Show them to operators, but not to a
+        third party's client.
     """
 
     def __init__(self, name: str, message: str, attributes: dict[str, Any], notes: list[str]) -> None:
@@ -73,10 +74,10 @@ class WrongResult(Exception):
 
 def arguments_from_body(body: bytes) -> Any:
     """
-    Return the arguments for `call_from_json` from a JSON text.
+    Parse a JSON request body into the arguments for `call_from_json`.
 
-    :raises ValueError: see `loads`.
-    :raises WrongArguments: a name has two values.
+    :raises ValueError: the body isn't valid JSON; see `loads`.
+    :raises WrongArguments: a key appears twice with different values.
     """
     try:
         return loads(body)
@@ -114,9 +115,9 @@ def values_from_json(method: MethodInfo, arguments: object) -> dict[str, Any]:
 
 
 def call_from_values(method: MethodInfo, values: dict[str, Any]) -> bytes:
-    """Encode a method call from arguments that have their types. This is the second half of `call_from_json`."""
+    """Encode a method call from arguments that are already converted. This is the second half of `call_from_json`."""
     call = _encode(method, values)
-    # If the active version lacks one of the values, the servers say so.
+    # If the arguments don't fit the active version's types, send the call unchanged, so the servers report the error.
     return marked((method.older and narrow(method.function, call, method.older)) or call, method.mark)
 
 
@@ -126,7 +127,7 @@ def arguments_from_texts(
     """
     Parse arguments from a query string or a command line into the JSON object that `call_from_json` takes.
 
-    :param by_hand: see `json_texts.from_text`.
+    :param by_hand: whether a person typed the arguments, which allows shorthands; see `json_texts.from_text`.
     :raises WrongArguments:
     """
     places = [each.name for each in method.parameters if not each.is_keyword]
@@ -160,17 +161,17 @@ def _encode(method: MethodInfo, values: dict[str, Any]) -> bytes:
     try:
         return encode_call(method.function, args, kwargs)
     except BaseException as error:
-        # The method's own check may raise anything. One that was written for a script may even call `sys.exit`.
+        # The method's `before_sending` check may raise anything. A check written for a script may even call `sys.exit`.
         why = str(error) if isinstance(error, TypeError | ValueError) else f"{type(error).__name__}: {error}"
         raise WrongArguments(printable(why)) from None
 
 
 def result_as_json(method: MethodInfo, outcome: bytes) -> bytes:
     """
-    Return the result of a call as JSON.
+    Decode a call's outcome, and return its result as JSON.
 
-    :raises MethodRaised:
-    :raises WrongResult:
+    :raises MethodRaised: the method raised an exception.
+    :raises WrongResult: the result doesn't have the annotated type.
     :raises UpgradePending: the active version doesn't have the call, so it hasn't run.
     """
     if outcome[:1] == b"!":
@@ -196,21 +197,22 @@ def _described(method: MethodInfo, outcome: bytes) -> MethodRaised:
     except CommandFailed:
         pass
     except BaseException as error:
-        # Its class may have a `__str__`.
+        # The exception's class may define its own `__str__`.
         message = str(error)
     return MethodRaised(name.rpartition(".")[2], message, attributes, notes)
 
 
 def show_call(call: bytes, limit: int = 200) -> str | None:
     """
-    Return a call as people read it, such as `deposit("ann", 20)`, or None if these bytes aren't a call.
+    Format an encoded call for display, such as `deposit("ann", 20)`. Return None if the bytes aren't a call.
 
-    It needs no class, so it also shows calls of earlier versions. The text is one line that is safe to print.
+    This doesn't need the class, so it also works for calls of earlier versions. The text is one line that is safe to
+    print.
 
-    :param limit: longer arguments are cut off after this many characters.
+    :param limit: the arguments are truncated after this many characters.
     """
     if calls := calls_in(call):
-        # Only the first one, since a page of the log may have a thousand packs.
+        # Show only the first call, because one page of the log may have a thousand packs.
         return f"{_show_packed(calls[0], limit)} and {len(calls) - 1} more in a pack"
     return _show_one(call, limit)
 
@@ -227,7 +229,7 @@ def _show_packed(call: bytes, limit: int) -> str:
 def _show_one(call: bytes, limit: int) -> str | None:
     call = call.removeprefix(FROM_LEADER)
     if len(call) > MAX_SHOWN_BYTES:
-        # A page of the log may have a thousand of these, and to decode all of them would stall the server.
+        # One page of the log may have a thousand large calls, and decoding all of them would stall the server.
         found = _BEGINNING.match(call[:300].decode("latin-1"))
         try:
             name = found[1].encode("latin-1").decode().replace(LEADER, "") if found else ""
@@ -241,7 +243,7 @@ def _show_one(call: bytes, limit: int) -> str | None:
 
 
 def read_call(call: bytes) -> tuple[str, list[Any]] | None:
-    """Return the method's name and the arguments as plain values, or None if these bytes aren't a call."""
+    """Decode a call without its class. Return the method's name and plain arguments, or None if it isn't a call."""
     try:
         call = (not is_deep(call) and unwrap(call)) or call
         tag, *arguments = _call.decode_exactly(b"" if is_deep(call) else call)
@@ -252,7 +254,7 @@ def read_call(call: bytes) -> tuple[str, list[Any]] | None:
 
 
 def show_time(time_ms: int) -> str:
-    """Return the time of an entry, such as `2030-12-31T23:59:00.123Z`."""
+    """Format a log entry's timestamp, given in milliseconds since 1970, like `2030-12-31T23:59:00.123Z`."""
     try:
         return (EPOCH + dt.timedelta(milliseconds=time_ms)).isoformat(timespec="milliseconds").replace("+00:00", "Z")
     except OverflowError:
@@ -273,7 +275,7 @@ def _beginning(value: Any, left: list[int]) -> Any:
     """
     Truncate a value to what a preview can show, so that a long call is formatted as fast as a short one.
 
-    `left[0]` is the number of characters that still fit. This function counts it down.
+    `left[0]` is the remaining budget of characters, which this function decrements in place.
     """
     left[0] -= 1
     if isinstance(value, str | bytes):

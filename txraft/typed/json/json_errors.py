@@ -1,4 +1,4 @@
-"""Converts an exception's attributes to JSON if they aren't of the `PLAIN` types, which reach the caller anyway."""
+"""Converts an exception's structured attributes to JSON. Those of the `PLAIN` types reach the caller anyway."""
 
 from __future__ import annotations
 
@@ -19,8 +19,9 @@ from txraft.typed.values.records import RECORD, family_of
 
 MAX_BYTES = 4096
 """
-The size limit for an exception's attributes in JSON. An attribute may refer to the whole state, and servers convert it
-in `apply`.
+The size limit for an exception's attributes in JSON.
+
+It is needed because an attribute may refer to the whole state, and servers do the conversion inside `apply`.
 """
 
 MAX_DEPTH = 16
@@ -31,9 +32,10 @@ _CONTAINERS = (list, tuple, set, frozenset, deque, dict)
 
 def attributes_as_json(error: BaseException) -> str:
     """
-    Return an exception's public attributes as a JSON object, as far as they fit into `MAX_BYTES`.
+    Return an exception's public attributes as a JSON object, omitting those that don't fit into `MAX_BYTES`.
 
-    Attributes of the `PLAIN` types are left out, since they reach the caller anyway. If none remains, return "".
+    Attributes of the `PLAIN` types are omitted too, because they reach the caller anyway. If no attribute remains,
+    return "".
     """
     found, left = {}, MAX_BYTES
     for name, value in [*vars(error).items()]:
@@ -50,7 +52,7 @@ def attributes_as_json(error: BaseException) -> str:
 
 
 def _is_small(whole: object) -> bool:
-    """Return whether a value has a JSON form that may fit into `MAX_BYTES`. This takes at most that many steps."""
+    """Return whether a value can be written as JSON and may fit into `MAX_BYTES`. The limit also bounds the work."""
     left, level = MAX_BYTES // 2, [whole]
     for _ in range(MAX_DEPTH):
         inner: list[Any] = []

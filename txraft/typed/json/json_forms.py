@@ -1,4 +1,4 @@
-"""Says how each Python type is represented in JSON. A `kind` is a type as `msgspec.inspect` describes it."""
+"""Defines how each Python type is represented in JSON. A `kind` is a type as `msgspec.inspect` describes it."""
 
 from __future__ import annotations
 
@@ -18,14 +18,14 @@ _DAY = "(?:(?:0[1-9]|1[0-2])-(?:0[1-9]|1[0-9]|2[0-8])|(?:0[13-9]|1[0-2])-(?:29|3
 _DATE = f"(?:{_YEAR}-{_DAY}|{_LEAP_YEAR}-02-29)"
 _TIME = r"(?:[01][0-9]|2[0-3]):[0-5][0-9]:[0-5][0-9](?:\.[0-9]{1,9})?"
 _OFFSETS = {True: "(?:[Zz]|[+-](?:[01][0-9]|2[0-3]):[0-5][0-9])", False: ""}
-# With an offset, these two days may lie outside of what Python has in UTC.
+# With a UTC offset, times on these two days may fall outside Python's range when converted to UTC.
 _IN_RANGE = "(?!(?:0001-01-01|9999-12-31).*[+-])"
 _BASE64 = "[A-Za-z0-9+/]"
 
 NUMBER = re.compile(r"[+-]?(?:[0-9]+\.?[0-9]*|\.[0-9]+)(?:[eE][+-]?[0-9]{1,4})?")
 
 MAX_SECONDS = 86400 * 999_999_999
-"""The longest `timedelta`."""
+"""The magnitude limit of a `timedelta`, in seconds."""
 
 BYTES = kinds.BytesType | kinds.ByteArrayType | kinds.MemoryViewType
 SETS = kinds.SetType | kinds.FrozenSetType
@@ -35,7 +35,7 @@ COMPOUND = (RECORDS, *DICTS, kinds.CollectionType, kinds.TupleType, kinds.AnyTyp
 
 
 def alternatives(kind: Any) -> list[Any]:
-    """Return the members of a union, or else the type itself, without their metadata."""
+    """Return the members of a union, or a list with just the type itself, with `Annotated` metadata removed."""
     while isinstance(kind, kinds.Metadata):
         kind = kind.type
     return [one for each in kind.types for one in alternatives(each)] if isinstance(kind, kinds.UnionType) else [kind]
@@ -47,19 +47,19 @@ def is_plain(kind: kinds.Type) -> bool:
 
 
 def is_array(kind: Any) -> bool:
-    """Return whether a record is an array in JSON."""
+    """Return whether a record type is written as a JSON array, as a named tuple or an `array_like` struct is."""
     return isinstance(kind, kinds.NamedTupleType) or getattr(kind, "array_like", False)
 
 
 def choices_of(kind: Any) -> list[Any] | None:
-    """Return the values of an enum or a literal. None for flags, whose members can be combined."""
+    """Return the values of an enum or a literal type, or None for a `Flag`, whose members can be combined."""
     if isinstance(kind, kinds.LiteralType):
         return [*kind.values]
     return None if issubclass(kind.cls, enum.Flag) else [member.value for member in kind.cls]
 
 
 def pattern_of(kind: Any) -> str:
-    """Return the regular expression for a type that is a JSON string, such as a date. Empty for `str` and the rest."""
+    """Return the regular expression for a type with a formatted JSON string, such as a date, or "" for other types."""
     offset = _OFFSETS.get(getattr(kind, "tz", False), f"{_OFFSETS[True]}?")
     match kind:
         case kinds.DateTimeType():

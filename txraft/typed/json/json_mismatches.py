@@ -1,4 +1,4 @@
-"""The errors for JSON that doesn't fit a type, and their texts: what was expected, where, and what to write instead."""
+"""Errors for JSON that doesn't match a type. They say what was expected, where, and what to write instead."""
 
 from __future__ import annotations
 
@@ -44,9 +44,9 @@ _PLUS = "in a URL, + stands for a space, so write it as %2B"
 
 class Mismatch(ValueError):
     """
-    JSON doesn't fit a type.
+    A JSON value doesn't match the expected type.
 
-    :ivar where: the place inside of the value, such as `.items[2]`. Empty for the value itself.
+    :ivar where: the path to the mismatch within the value, such as `.items[2]`. Empty for the value itself.
     """
 
     def __init__(self, why: str, where: str = "") -> None:
@@ -55,7 +55,7 @@ class Mismatch(ValueError):
 
 
 class Refused(Mismatch):
-    """The JSON has the right shape for a type, but breaks another rule, such as a limit. `fits` still returns True."""
+    """The JSON has the right shape for a type, but violates another rule, such as `ge=0`. `fits` still returns True."""
 
 
 def given_twice(path: Sequence[int | str]) -> Mismatch:
@@ -70,7 +70,7 @@ def as_step(step: int | str) -> str:
 
 
 def shown(value: object) -> str:
-    """Return a value as an error shows it, in at most 60 characters."""
+    """Format a JSON value for an error message, in at most 60 characters."""
     if isinstance(value, list | dict):
         return "an array" if isinstance(value, list) else "an object"
     text = str(value) if isinstance(value, Decimal) else readable(dumps(value[:61] if type(value) is str else value))
@@ -78,7 +78,7 @@ def shown(value: object) -> str:
 
 
 def expected(members: Iterable[Any]) -> str:
-    """Return what a value of one of these types looks like, such as "an integer or null"."""
+    """Describe the JSON that these types accept, for an error message, such as "an integer or null"."""
     return " or ".join(map(_form_of, members))
 
 
@@ -100,9 +100,9 @@ def _form_of(kind: Any) -> str:
 
 def cause_of(value: Any, kind: Any, is_read: Callable[[object, Any], bool]) -> str:
     """
-    Return a hint for an error message: why a type refuses a nearly right value. Empty if `expected` says enough.
+    Return a hint for an error message about why a type rejects an almost valid value, or "" if none is needed.
 
-    :param is_read: returns whether the type would accept another spelling of the value.
+    :param is_read: returns whether a type accepts a value. It is used to try corrected spellings of `value`.
     """
     if isinstance(value, dict) and (field := getattr(kind, "tag_field", None)) and not is_array(kind):
         return f"its {field} is {shown(value[field])}" if field in value else f"it has no member {shown(field)}"

@@ -1,8 +1,8 @@
 """
-JSON Schemas (draft 2020-12, as in OpenAPI 3.1) of what `json_types` accepts, and of what `json_values` writes.
+Builds JSON Schemas (draft 2020-12, as in OpenAPI 3.1) for what `json_types` accepts and what `json_values` writes.
 
-The two differ: an argument may leave out a field with a default, and only a result may be NaN. So a class has two
-schemas, such as `Item` and `Item-Input`.
+The two differ: an argument may omit a field that has a default, and only a result may be NaN. Each class therefore has
+two schemas, such as `Item` and `Item-Input`.
 """
 
 from __future__ import annotations
@@ -47,14 +47,14 @@ _FORMATS = {kinds.DateType: "date", kinds.UUIDType: "uuid", kinds.DateTimeType: 
 _LOOK_AHEAD = re.compile(r"\(\?!(?:[^()]|\([^()]*\))*\)")
 
 _MAX_COUNTED_BYTES = 750
-"""The largest byte count that a base64 pattern checks. Go's regular expressions count only to 1,000 characters."""
+"""The largest byte length that a base64 pattern enforces. Go's regular expressions count only to 1,000 characters."""
 
 
 class Schemas:
     """
     Builds the JSON Schemas for one document, such as an OpenAPI file, and collects the definitions that they share.
 
-    :param prefix: where the document has the `components`, such as `#/components/schemas/`.
+    :param prefix: the location of `components` in the document, such as `#/components/schemas/`.
     :ivar components: the schemas of the classes that the returned schemas refer to, by name.
     """
 
@@ -77,9 +77,9 @@ class Schemas:
         """
         Return OpenAPI's Parameter Object for an argument in a query string.
 
-        Some code generators drop a parameter that is described with `content`. So only a parameter that needs JSON gets
-        that. An array with a non-empty default needs JSON, too. Otherwise, a client would send nothing for an empty
-        array, and the method would get the default.
+        Some code generators drop a parameter that is described with `content`, so that form is used only for parameters
+        that need JSON. An array with a non-empty default needs JSON, too. Otherwise, a client would send nothing for an
+        empty array, and the method would get the default.
         """
         about = {"name": parameter.name, "in": "query", "required": parameter.is_required}
         schema = self.parameter(parameter)
@@ -88,7 +88,7 @@ class Schemas:
         if not is_plain(parameter.kind) and (array is None or hides_empty):
             return about | {"content": {"application/json": {"schema": schema}}}
         schema = _with_offsets(schema)
-        # Clients send nothing for null. So it is offered only where that means the same as `n=null`.
+        # Generated clients omit a null parameter, so allow null only where omitting it means the same as `n=null`.
         has_none = not parameter.is_required and parameter.default is None
         is_nullable = has_none and array is None and from_text("null", parameter.kind) is None
         if not is_nullable and (others := [each for each in schema.pop("anyOf", ()) if each != {"type": "null"}]):
@@ -170,9 +170,9 @@ class Schemas:
 
 def flat_array(kind: kinds.Type) -> Any:
     """
-    Return the list, set or tuple type in `kind` if a query string can spell it as `a=1&a=2`; else None.
+    Return the list, set or tuple type in `kind` if a query string can express it as `a=1&a=2`, or else None.
 
-    The array may be optional. Its items must be plain, and never null.
+    The array may be optional. Its items must be JSON scalars, and never null.
     """
     members = [each for each in alternatives(kind) if not isinstance(each, kinds.NoneType)]
     if len(members) != 1 or not isinstance(array := members[0], kinds.CollectionType | kinds.TupleType):
@@ -232,7 +232,7 @@ def _scalar(kind: Any, is_input: bool) -> Schema:
         return schema | {"contentEncoding": "base64"}
     if isinstance(kind, kinds.DecimalType):
         return _any_of([schema, {"type": "number"}])
-    # The formats of times demand an offset.
+    # JSON Schema's time formats require a UTC offset.
     has_offset = getattr(kind, "tz", True)
     if has_offset is None and isinstance(kind, kinds.DateTimeType):
         return _any_of([_scalar(kinds.DateTimeType(tz=each), is_input) for each in (True, False)])
@@ -248,13 +248,15 @@ def _text(kind: Any) -> Schema:
 
 
 def _default(value: object, kind: kinds.Type) -> Schema:
-    """Return `{"default": value}` for a schema, or {} if JSON can't give an argument this value, such as `math.inf`."""
+    """Return `{"default": value}` for a schema, or {} if a JSON argument can't have this value, such as `math.inf`."""
     from_any_parser = msgspec.json.decode(dumps(value))
     return {"default": from_any_parser} if fits(from_any_parser, kind) else {}
 
 
 def _choices(values: list[Any]) -> Schema:
-    """Return the schema for these values, with one `enum` for each type. A code generator makes a class of each."""
+    """
+    Return a schema that allows exactly these values, with one `enum` per type, as code generators need for classes.
+    """
     by_type: dict[str | None, list[Any]] = {}
     for each in values:
         by_type.setdefault({str: "string", int: "integer"}.get(type(each)), []).append(each)

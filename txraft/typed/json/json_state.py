@@ -1,8 +1,8 @@
 """
-Lets operators browse the state of a typed machine: the value at a path, whole or a page at a time.
+Lets operators browse the state of a typed machine: the value at a path, either whole or a page at a time.
 
-Each function calls `spend` with an estimate of its next step's work, in values. So the caller can give up on the
-reactor's thread, and repeat the job in a child process.
+Before each step, these functions call `spend` with an estimate of its cost, counted in values. The caller can thus
+abort a job that is too expensive for the reactor thread, and rerun it in a forked child.
 """
 
 from __future__ import annotations
@@ -21,19 +21,20 @@ from txraft.typed.state_machine import TypedStateMachine
 Spend = Callable[[int], None]
 
 PREVIEW = 200
-"""The most characters that a page shows of a value."""
+"""The maximum number of characters in the preview of a value."""
 
 _FEW = 1000
-"""In a dict with more items than this, a key is first looked up directly, and a page converts only its own keys."""
+"""The size above which a dict counts as large: keys are first looked up directly, and a page converts only its own."""
 _SKIPS = 50
 """
-For estimates of work: writing one value costs as much as skipping this many items, or writing this many characters of a
-string.
+A ratio for cost estimates.
+
+Writing one value costs as much as skipping this many items, or as writing this many characters of a string.
 """
 
 
 class NoSuchPath(Exception):
-    """The state has nothing at a path. The message names the step, and what there is instead."""
+    """A path doesn't exist in the state. The message names the failing step, and suggests valid alternatives."""
 
 
 class _Attributes(dict[str, Any]):
@@ -44,11 +45,11 @@ class _Attributes(dict[str, Any]):
 
 def state_tree(replica: TypedStateMachine, more: Mapping[str, Mapping[str, Any]]) -> Mapping[str, Any]:
     """
-    Return a replica's active state as nested mappings, for browsing. The values aren't copies.
+    Return a replica's active state as nested mappings, for browsing. The values aren't copied.
 
     Each part (a nested machine) is a mapping of its own.
 
-    :param more: further items to show beside a part's attributes, by the part's path.
+    :param more: extra items to show next to a part's attributes, by the part's path.
     """
     trees = {path: _Attributes(more.get(path, {})) for path in replica.parts}
     for name, value in replica.state().items():
@@ -66,8 +67,7 @@ def find(value: Any, path: Sequence[str], spend: Spend) -> Any:
     """
     Return the value at a path in the state.
 
-    A step of the path is an attribute, a field, a key as JSON spells it, or an index, which may be negative.
-
+    Each step of the path is an attribute, a field, a dict key as written in JSON, or an index, which may be negative.
     Attributes may also be joined with dots, as in `mails._jobs`.
 
     :raises NoSuchPath:
@@ -106,9 +106,9 @@ def _child(value: Any, step: str, place: str, spend: Spend) -> Any:
 
 def page_of(value: Any, offset: int, count: int, spend: Spend) -> dict[str, Any]:
     """
-    Return one page for browsing a value: its `type`, `size` and `preview`, and `count` `items` from `offset` on.
+    Return one page for browsing a value, as a dict with its `type`, `size`, `preview` and `items`.
 
-    Each item has the same three members, and a `key`.
+    `items` lists up to `count` children, starting at `offset`. Each child has a `key`, `type`, `size` and `preview`.
     """
     found: Any = ()
     if isinstance(value, Mapping) and len(value) > _FEW:
@@ -133,7 +133,7 @@ def _type_of(value: object) -> str:
 
 
 def preview(value: object, limit: int, spend: Spend) -> str:
-    """Return the JSON of a value as one line. After `limit` characters, cut it off and add `...`."""
+    """Return a value as one line of JSON, truncated with `...` after `limit` characters."""
     text = ""
     for piece in _beginning(value, limit, spend):
         spend(1)
@@ -153,7 +153,7 @@ def _beginning(value: Any, limit: int, spend: Spend) -> Iterator[str]:
     if isinstance(value, Mapping):
         names, items = map(name_of, value), value.values()
     elif isinstance(value, set | frozenset | deque) and len(value) > limit:
-        items = value  # Sorting would take long, and few of them are shown.
+        items = value  # Don't sort: it would be slow, and only a few items are shown.
     else:
         names, items = open_up(value)
     yield "[" if names is None else "{"

@@ -1,4 +1,4 @@
-"""Parses arguments from a query string or a command line into JSON values. `json_types` then gives them types."""
+"""Parses query string and command line arguments into JSON values, which `json_types` then converts to their types."""
 
 from __future__ import annotations
 
@@ -24,9 +24,9 @@ def from_text(text: str, kind: kinds.Type, by_hand: bool = False) -> Any:
     """
     Parse an argument from a query string or a command line into JSON. The type decides whether `20` is 20 or "20".
 
-    :param by_hand: a person has typed it. Also accept `5m`, `yes`, the name of an enum's member, and a text
-        without quotes where arrays or objects are possible, too.
-    :raises Mismatch: the text must be JSON, and isn't.
+    :param by_hand: whether a person typed the argument. If so, also accept `5m`, `yes`, an enum member's name, and an
+        unquoted string for a type that also allows arrays or objects.
+    :raises Mismatch: the type requires JSON, and the text isn't valid JSON.
     """
     members = [each for each in alternatives(kind) if not isinstance(each, kinds.NoneType)]
     if not is_plain(kind):

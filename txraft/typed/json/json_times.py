@@ -27,7 +27,7 @@ def as_rfc_3339(text: str, kind: Any) -> str:
     if not (found := _parts(text, kind)):
         return text
     day = "" if isinstance(kind, kinds.TimeType) else f"{found['day']}T"
-    # msgspec would round nanoseconds, even into the next year.
+    # Truncate to microseconds, because msgspec would round the nanoseconds, possibly even into the next year.
     fraction = f".{found['fraction'][:6]}" if found["fraction"] else ""
     offset = found["offset"] or ""
     if len(offset) > 1:
@@ -36,7 +36,9 @@ def as_rfc_3339(text: str, kind: Any) -> str:
 
 
 def why_no_time(text: str, kind: Any) -> str:
-    """Return why a text that looks like a `datetime`, a `time` or a `date` is refused. Empty for another text."""
+    """
+    Return a hint about why a string that looks like a date or time is rejected, or "" if it doesn't look like one.
+    """
     is_date, found = isinstance(kind, kinds.DateType), _parts(text, kind)
     if found and is_date:
         return "leave out the time of day"

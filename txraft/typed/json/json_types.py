@@ -1,8 +1,9 @@
 """
-Converts JSON to Python values of an annotated type. `docs/json.md` has the mapping.
+Converts JSON to Python values of an annotated type. `docs/json.md` defines the mapping.
 
-msgspec analyses the types, checks their limits, and makes the values. Its own JSON differs from ours where it would
-lose data or can't be described exactly, so `_read` first brings JSON into the form that `msgspec.convert` takes.
+msgspec analyses the types, checks their constraints, and builds the values. Our mapping differs from msgspec's JSON
+where that would lose data or couldn't be described exactly by a schema. `_read` therefore first normalizes the JSON
+into the form that `msgspec.convert` accepts.
 """
 
 from __future__ import annotations
@@ -50,15 +51,15 @@ def from_json(value: object, annotation: Any, kind: kinds.Type) -> Any:
     """
     Convert parsed JSON to a value of the annotated type.
 
-    :param value: as from `loads`, or from another parser.
-    :param kind: what `msgspec.inspect.type_info` says of the annotation.
-    :raises Mismatch: the JSON doesn't fit the type.
+    :param value: the result of `loads`, or of another JSON parser.
+    :param kind: the result of `msgspec.inspect.type_info` for the annotation.
+    :raises Mismatch: the JSON doesn't match the type.
     """
     return _made(convert, _read(value, kind, 1), annotation, Source.JSON)
 
 
 def fits(value: object, kind: kinds.Type) -> bool:
-    """Return whether JSON has the form of a type. Limits such as `ge=0` don't count."""
+    """Return whether a JSON value has the right shape for a type, ignoring constraints such as `ge=0`."""
     try:
         _read(value, kind, 1)
     except Mismatch as error:
@@ -83,13 +84,13 @@ def _made(make: Callable[..., Any], *arguments: Any) -> Any:
 
 
 class _Fields(dict[str, Any]):
-    """The fields of a record. It is hashable, since the record may be a key."""
+    """The field values of a record, as a dict that is hashable because the record may be a dict key."""
 
     __hash__ = object.__hash__  # type: ignore[assignment]
 
 
 class _OtherKind(Exception):
-    """The value isn't meant for this type, but maybe for another member of a union."""
+    """The JSON value is of the wrong kind for this type, but may match another member of a union."""
 
 
 def _read(value: Any, kind: kinds.Type, depth: int) -> Any:
@@ -212,16 +213,17 @@ def _read_dict(value: dict[str, Any], kind: Any, depth: int) -> dict[Any, Any]:
 
 def _equal_keys(keys: Sequence[Any], kind: kinds.Type) -> Iterator[tuple[int, int, bool]]:
     """
-    Yield the indexes of two JSON keys that collide after conversion, such as one UUID in upper and in lower case.
+    Yield `(first index, second index, is_same)` for each pair of JSON keys that collide after conversion to `kind`.
 
-    The third item says whether the keys also have the same `identity`. `1` and `true` don't, nor do records that differ
-    in a field that `==` ignores.
+    For example, a UUID in upper case collides with the same UUID in lower case. `is_same` says whether the keys also
+    have the same canonical encoding (`identity`). `1` and `true` don't, nor do records that differ in a field that `==`
+    ignores.
     """
     if len(keys) < 2:
         return
     made = keys if isinstance(kind, kinds.StrType | kinds.IntType) else _converted(keys, kind)
     places: dict[Any, int] = {}
-    # If they can't be keys, `msgspec.convert` says so later.
+    # If the values aren't hashable, `msgspec.convert` reports that later.
     with contextlib.suppress(Exception):
         if len({*made}) < len(made):
             for place, key in enumerate(made):
@@ -230,7 +232,7 @@ def _equal_keys(keys: Sequence[Any], kind: kinds.Type) -> Iterator[tuple[int, in
 
 
 def _converted(plain: Sequence[Any], kind: kinds.Type) -> list[Any]:
-    """Convert results of `_read` to values of their type. Return an empty list if one of them is refused."""
+    """Convert results of `_read` to values of the type `kind`. Return [] if any of them is rejected."""
     try:
         return [*_made(convert, plain, list[_annotation(kind)], Source.JSON)]  # type: ignore[misc]
     except Mismatch:
@@ -242,7 +244,7 @@ _BY_KIND: dict[type, Any] = {type(kinds.type_info(each)): each for each in (*_CL
 
 
 def _annotation(kind: Any) -> Any:
-    """Turn a type of `msgspec.inspect` back into an annotation, without limits such as `ge=0`."""
+    """Turn a type of `msgspec.inspect` back into an annotation, without constraints such as `ge=0`."""
     match kind:
         case kinds.Metadata():
             return _annotation(kind.type)
@@ -269,13 +271,13 @@ def _read_key(name: str, kind: kinds.Type, depth: int) -> Any:
         value = None
         try:
             value = loads(name)
-            # Accept an integer key only in its usual spelling, so that two names can't mean the same key.
+            # Accept an integer key only in its canonical form, so that two strings can't denote the same key.
             if not isinstance(value, str) and (type(value) is not int or name_of(value) == name):
                 return _read(value, kind, depth)
         except DuplicateName as error:
             raise given_twice(error.path) from None
         except ValueError:
-            # It may be a text, such as a date.
+            # The key may be a plain string instead of JSON, such as a date.
             if isinstance(value, list | dict) and not fits(name, kind):
                 raise
     return _read(name, kind, depth)

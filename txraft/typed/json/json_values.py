@@ -1,7 +1,8 @@
 """
-Writes Python values as JSON. `docs/json.md` has the mapping, and `txraft.typed.json.json_types` the way back.
+Writes Python values as JSON. `docs/json.md` defines the mapping, and `txraft.typed.json.json_types` reverses it.
 
-What is written depends on the value alone, and not on an annotation: a state may hold what its annotations don't say.
+The output depends only on the value and not on an annotation, because the state may hold values that don't match their
+annotations.
 """
 
 from __future__ import annotations
@@ -30,10 +31,10 @@ from txraft.typed.values.records import RECORD, family_of, record_of
 from txraft.util.duplicates import require_unique_names
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")
-"""The strings that stand for the floats that JSON has no number for."""
+"""The strings that represent non-finite floats, which JSON numbers can't express."""
 
 MAX_DIGITS = 4300
-"""The most digits in a number. Python refuses to read a longer integer, since that takes quadratic time."""
+"""The maximum number of digits in a number. Python refuses to parse longer integers, which takes quadratic time."""
 
 _BATCH = 1000
 _MICROSECOND = dt.timedelta(microseconds=1)
@@ -43,11 +44,12 @@ _decode = msgspec.json.Decoder(float_hook=Decimal).decode
 
 def loads(data: bytes | str) -> Any:
     """
-    Return the value of a JSON text. A number with a fraction or an exponent is a `Decimal`, so it loses no digit.
+    Parse a JSON text. A number with a fraction or an exponent becomes a `Decimal`, so that it loses no precision.
 
-    Bytes may begin with a byte order mark, which programs on Windows write.
+    Bytes may start with a byte order mark, as written by Windows programs.
 
-    :raises ValueError: the text isn't JSON. The message says why. It is a `DuplicateName` if a value would be lost.
+    :raises ValueError: the text isn't valid JSON, and the message says why. The subclass `DuplicateName` means that an
+        object repeats a key, so a value would be lost.
     """
     try:
         data = data.encode() if isinstance(data, str) else data.removeprefix(codecs.BOM_UTF8)
@@ -86,7 +88,7 @@ _CAUSES = (
 
 
 def dumps(value: object) -> bytes:
-    """Return any value as compact JSON, in UTF-8."""
+    """Serialize any value as compact JSON, in UTF-8."""
     try:
         return _encode(to_json(value))
     except RecursionError:
@@ -95,7 +97,7 @@ def dumps(value: object) -> bytes:
 
 def pieces(value: object, progress: Callable[[int], None] = lambda count: None) -> Iterator[bytes]:
     """
-    Yield the JSON of a large value in pieces.
+    Serialize a large value as JSON incrementally, yielding the output in pieces.
 
     :param progress: called with the number of items that have been written since the last call; see `count_items`.
     """
@@ -126,7 +128,7 @@ def to_json(value: Any) -> Any:
     if scalar := _scalar_writer(kind):
         return scalar(value)
     if fields := _plain_fields(kind):
-        # The same as below, but three times as fast for the most common kind of state.
+        # A fast path for the most common kind of state. It is equivalent to the code below, but three times as fast.
         found = {}
         for key, name in fields:
             if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET:
@@ -162,7 +164,7 @@ def open_up(value: Any) -> tuple[Sequence[str] | None, Sequence[Any]]:
 
 
 def names_of(keys: Iterable[object]) -> list[str]:
-    """Return the names that the keys of a dict have in JSON. All of them differ, even for the keys 1 and "1"."""
+    """Convert a dict's keys to distinct JSON object keys. Collisions, as of 1 and "1", get a suffix such as ` (2)`."""
     names = [*map(name_of, keys)]
     taken = {*names}
     if len(taken) < len(names):
@@ -179,7 +181,7 @@ def names_of(keys: Iterable[object]) -> list[str]:
 
 
 def name_of(key: object) -> str:
-    """Return a dict key's name in a JSON object. A key that isn't a JSON string gets its JSON as the name."""
+    """Convert a dict key to a JSON object key. A key that isn't a string in JSON is represented by its JSON text."""
     if type(key) is int and key.bit_length() < 64:
         return str(key)
     written = to_json(key) if is_scalar(key) else None
@@ -187,7 +189,7 @@ def name_of(key: object) -> str:
 
 
 def printable(text: str, keep: str = "", only_ascii: bool = False) -> str:
-    """Make a string safe for a terminal: give unprintable characters JSON's escapes, except for those in `keep`."""
+    """Make a string safe for a terminal by JSON-escaping its unprintable characters, except for those in `keep`."""
     if text.isprintable() and not only_ascii:
         return text
 
@@ -198,7 +200,7 @@ def printable(text: str, keep: str = "", only_ascii: bool = False) -> str:
 
 
 def readable(data: bytes) -> str:
-    """Return JSON as one line for people, with a space after each comma and colon."""
+    """Format JSON as one human-readable line, with a space after each comma and colon."""
     with contextlib.suppress(RecursionError, msgspec.DecodeError):
         data = msgspec.json.format(data, indent=0)
     return printable(data.decode())
@@ -243,7 +245,7 @@ def _has_plain_offset(value: Any) -> bool:
     """
     Return whether a time's UTC offset, if it has one, is in whole minutes, as RFC 3339 requires.
 
-    Long ago, time zones had offsets with seconds. msgspec rounds those.
+    Historical time zones have offsets with seconds, which msgspec rounds.
     """
     offset = value.utcoffset() if hasattr(value, "utcoffset") else None
     return offset is None or not offset % dt.timedelta(minutes=1)
@@ -281,7 +283,7 @@ def _layout(kind: Any) -> tuple[dict[str, Any], list[tuple[str, str]], bool]:
     """
     Return how a record class is written as JSON: its tag, its fields, and whether it is an array.
 
-    Each field is a pair of its name in JSON and its attribute.
+    Each field is a pair of its JSON key and its attribute name.
     """
     fields = [*record_of(kind).fields.items()]
     if not issubclass(kind, msgspec.Struct):
@@ -299,15 +301,16 @@ def _plain_fields(kind: Any) -> list[tuple[str, str]]:
     return [] if tag or is_array else fields
 
 
-# -- large and tangled values
+# -- large, cyclic and deeply nested values
 
 
 def _is_taken_apart(value: Any, share: int) -> bool:
     """
-    Return whether a value's JSON is streamed in several pieces, instead of being encoded at once.
+    Return whether a value's JSON is streamed in several pieces, instead of being encoded in one call.
 
-    A container with more than `_BATCH` items always is. A smaller one may hold a long one, so it is split while its
-    budget `share` is positive. Its items divide that budget, so only about `_BATCH` small containers are split.
+    A container with more than `_BATCH` items is always split. A smaller container may hold a large one, so it is split
+    as long as its budget `share` is positive. The budget is divided among its items, so only about `_BATCH` small
+    containers are split in total.
     """
     return not is_scalar(value) and (share > 0 or (isinstance(value, Sized) and len(value) > _BATCH))
 
@@ -315,8 +318,8 @@ def _is_taken_apart(value: Any, share: int) -> bool:
 class _Pieces:
     def __init__(self, progress: Callable[[int], None]) -> None:
         self._progress = progress
-        # Where each object was written first. Empty until a value has turned out to contain itself, or to be nested too
-        # deeply.
+        # The location at which each object was first written, by `id`. It stays empty until a value turns out to be
+        # cyclic or too deeply nested.
         self._places: dict[int, tuple[object, _Place]] = {}
 
     def of(self, value: object, share: int, place: _Place) -> Iterator[bytes]:
@@ -358,9 +361,9 @@ _Place = Any
 
 def _tangled(whole: object, start: _Place, places: dict[int, tuple[object, _Place]]) -> Iterator[bytes]:
     """
-    Yield the JSON of a value that contains itself or is nested very deeply, without recursion.
+    Yield the JSON of a cyclic or very deeply nested value, without recursion.
 
-    An object that was written before becomes `{"$ref": its JSON pointer}`.
+    An object that has already been written is replaced by `{"$ref": its JSON pointer}`.
     """
     waiting: list[tuple[bytes, Any, _Place]] = [(b"", whole, start)]
     while waiting:

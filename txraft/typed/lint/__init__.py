@@ -1,1 +1,1 @@
-"""Warnings about a class that is accepted, but may not do what its author expects."""
+"""Lints a user's machine class: warns about code that is accepted, but may not do what its author expects."""

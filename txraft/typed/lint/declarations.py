@@ -1,4 +1,4 @@
-"""Warns of declarations that don't do what they seem to: decorators that hide a method, caches, and unfit defaults."""
+"""Warns about misleading declarations: decorators that hide a method, caches, and defaults of the wrong type."""
 
 from __future__ import annotations
 
@@ -27,11 +27,13 @@ _MARKS = {
     "txraft_hooks": "on_failed",
     "txraft_drops": "migration",
 }
-"""The names of txraft's decorators, by the attribute that each sets. For `txraft_kind`, its value is the name."""
+"""
+Maps the attribute that each txraft decorator sets to the decorator's name. For `txraft_kind`, the value is the name.
+"""
 
 _ONLY_OF_FUNCTIONS = ("txraft_hooks", "txraft_drops")
 _CACHES = re.compile(r"cached_?(property|method)|lru_cache|reify|^cachetools\.", re.IGNORECASE)
-"""Matches the full class names of caching decorators, also those of Django, Werkzeug and Pyramid."""
+"""Matches the full class names of caching decorators, including those of Django, Werkzeug and Pyramid."""
 _MUTABLE = kinds.ListType | kinds.DictType | kinds.SetType | kinds.ByteArrayType | kinds.TypedDictType | kinds.AnyType
 
 
@@ -68,7 +70,7 @@ def _lost_marks(part: Part) -> Iterator[str]:
         if written is None:
             continue
         wrapper = (member if type(member) is FunctionType else type(member)).__qualname__
-        # After `_retrying = retry(deposit)`, the mark belongs to another method.
+        # After `_retrying = retry(deposit)`, the inner decorators' attributes belong to a different method.
         for layer in layers_of(member) if written.__name__ == key else [member]:
             for mark, decorator in _MARKS.items():
                 is_seen = hasattr(outer, mark) and (inspect.isfunction(outer) or mark not in _ONLY_OF_FUNCTIONS)
@@ -139,9 +141,9 @@ def _is_cached(member: object) -> bool:
 
 def _attributes_used(method: FunctionType, members: Mapping[str, object]) -> Iterator[str]:
     """
-    Yield the names of the attributes of `self` that a method uses, also through other methods.
+    Yield the names of the attributes of `self` that a method uses, directly or through other methods.
 
-    An empty name means that the method passes `self` on, so it may use any attribute.
+    An empty name means that the method passes `self` to other code, which may use any attribute.
     """
     functions = [method]
     for function in functions:
@@ -162,7 +164,7 @@ def _attributes_used(method: FunctionType, members: Mapping[str, object]) -> Ite
 
 def _unfit_fields(part: Part) -> Iterator[str]:
     """
-    Warn of an argument's field whose default doesn't fit its type, as in `note: str = None`.
+    Warn about each field of an argument's record whose default doesn't match its type, as in `note: str = None`.
 
     Unlike a parameter's default, a field's default is always sent, so the call would be refused.
     """

@@ -1,4 +1,4 @@
-"""Finds commands that would do different things on different servers, by their source."""
+"""Finds non-deterministic commands, which would behave differently on different servers, by analysing their source."""
 
 from __future__ import annotations
 
@@ -54,7 +54,11 @@ CHANGING_ALONE = {
     "sort",
     "update",
 }
-"""Methods that change a container. Those in `CHANGING` always count, and the others only if their result isn't used."""
+"""
+Methods that mutate a container.
+
+A call of a method in `CHANGING` always counts as a mutation. The others count only if their result isn't used.
+"""
 
 CONSTANTS = (int, float, str, bytes, tuple, datetime.timedelta, type(None))
 _MAKERS = ("dataclasses", "msgspec", "attr")
@@ -66,10 +70,12 @@ View = Callable[[Iterable[object]], list[types.FunctionType]]
 
 def require_deterministic(machine: type[Machine]) -> None:
     """
-    Refuse a machine if the source of its methods, or its parts', is non-deterministic. Their callees aren't checked.
+    Reject a machine if the source of its methods, or of its parts' methods, is non-deterministic.
 
-    :raises ConfigError: a line reads the clock, random numbers or the environment, or hashes something. Or a query
-        changes the state. Only one server runs a query, so that server's state would differ from the others'.
+    Functions that these methods call aren't checked.
+
+    :raises ConfigError: a line reads the clock, random numbers or the environment, or calls `hash`. It is also raised
+        if a query changes the state: only one server runs a query, so that server's state would diverge.
     """
     for mistake, is_hidden in _all_mistakes(machine):
         if not is_hidden:
@@ -80,7 +86,7 @@ def hidden_mistakes(machine: type[Machine]) -> list[str]:
     """
     Return a warning for each non-deterministic line that release 0.5 overlooked because of a decorator.
 
-    That release accepted such a class, so it must still start.
+    These are only warnings, because that release accepted such a class, so servers must still start with it.
     """
     return [str(mistake) for mistake, is_hidden in _all_mistakes(machine) if is_hidden]
 
@@ -98,9 +104,9 @@ def _outermost(methods: Iterable[object]) -> list[types.FunctionType]:
 
 def warnings_about(machine: type[Machine], classes: Sequence[type]) -> list[str]:
     """
-    Return a warning for each line that `require_deterministic` refuses, and for further likely mistakes.
+    Return a warning for each line that `require_deterministic` rejects, and for other likely mistakes.
 
-    A server only warns, because the class may already have data.
+    A server only warns about these, because the cluster may already have data for this class.
 
     :param classes: the classes in the machine's annotations.
     """
@@ -141,7 +147,7 @@ def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigEr
     for function in functions:
         lines = set()
         for line, name in _names(function):
-            # `os.environ.get` also contains `os.environ`.
+            # Report each line once, because `os.environ.get` also contains `os.environ`.
             if line not in lines and (advice := _advice(name)):
                 lines.add(line)
                 yield mistake_at(function, line, f"uses {name}, which differs between servers; {advice}")
@@ -149,9 +155,9 @@ def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigEr
 
 def outside_names(expression: ast.expr, space: dict[str, Any]) -> Iterator[str]:
     """
-    Yield the names of the clocks, random sources and the like that an expression uses, also through functions.
+    Yield the names of the non-deterministic sources, such as clocks, that an expression uses directly or via functions.
 
-    `space` has the expression's globals.
+    `space` holds the expression's globals.
     """
     names, functions = vars(builtins) | space, []
     for node in ast.walk(expression):
@@ -170,7 +176,7 @@ def _advice(name: str) -> str:
 
 
 def mistake_at(function: types.FunctionType, line: int, why: str) -> ConfigError:
-    """Return an error that names a function and a line. `why` is the rest of the sentence."""
+    """Return an error with a function's name and source line. `why` is the text that follows the name."""
     return ConfigError(f"{function.__qualname__} {why}", f"{os.path.basename(function.__code__.co_filename)}:{line}")
 
 
@@ -186,9 +192,9 @@ def _helpers(functions: list[types.FunctionType]) -> Iterator[types.FunctionType
 
 def _unordered_or_global(function: types.FunctionType, machine: type[Machine]) -> Iterator[ConfigError]:
     """
-    Yield a warning where a function uses `global`, or relies on the order of a set in the state, as `for` does.
+    Yield a warning wherever a function uses `global`, or depends on the iteration order of a set in the state.
 
-    `pop` relies on that order, too, which differs between servers.
+    That order differs between servers. It affects `for`, `list`, `tuple`, `iter` and `pop`.
     """
     types_ = attributes_of(machine)
     sets = {f"self.{name}" for name, kind in types_.items() if (typing.get_origin(kind) or kind) in (set, frozenset)}
@@ -211,7 +217,7 @@ def _unordered_or_global(function: types.FunctionType, machine: type[Machine]) -
 
 
 def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator[ConfigError]:
-    """Warn of a dataclass's attributes that lack the annotation to be fields, and of non-deterministic defaults."""
+    """Warn about a record class's unannotated attributes, which aren't fields, and about non-deterministic defaults."""
     declared = {name for each in kind.__mro__ for name in inspect.get_annotations(each)}
     for name, value in vars(kind).items():
         if name not in declared and not name.isupper() and not name.startswith("_") and isinstance(value, _DATA):
@@ -220,7 +226,7 @@ def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator
                 f"{kind.__name__}.{name} has no type, so it is no field: {why}; "
                 f"write `{name}: {type(value).__name__}`, or `{name}: ClassVar` for a constant"
             )
-    # If only clients make the objects, all servers get the same values.
+    # Defaults matter only if the machine creates the objects. If clients do, all servers get the same values.
     if any(kind.__name__ in _global_names(function.__code__) for function in functions):
         for field in fields_of(kind):
             factory: Any = field.factory
@@ -261,8 +267,9 @@ def _written(methods: Iterable[object]) -> list[types.FunctionType]:
     """
     Return the undecorated functions behind these methods, so that only the user's own source is checked.
 
-    Decorators are left out, since they read the clock for traces and metrics. But a user's wrapper without
-    `functools.wraps` is returned too, because it can't be told from a method that a factory function has built.
+    Decorators are skipped, because they often read the clock for tracing and metrics. However, a user's wrapper without
+    `functools.wraps` is returned too, because it can't be distinguished from a method that a factory function has
+    built.
     """
     found = []
     for method in methods:
@@ -285,9 +292,9 @@ def _global_names(code: types.CodeType) -> set[str]:
 
 def _names(function: types.FunctionType) -> Iterator[tuple[int, str]]:
     """
-    Yield the line and the full name of each global thing that a function uses, such as `datetime.datetime.now`.
+    Yield the line number and the full name of each global that a function uses, such as `datetime.datetime.now`.
 
-    Also yield defaults that can change, such as `the default []`.
+    Also yield mutable default arguments, with a name such as `the default []`.
     """
     lines, tree, above = source_of(function)
     local = {*function.__code__.co_varnames, *function.__code__.co_cellvars}
@@ -310,13 +317,13 @@ def source_of(function: types.FunctionType) -> tuple[list[str], ast.Module, int]
     """
     Return a function's source lines, its syntax tree, and the offset from the tree's line numbers to the file's.
 
-    Without source, the lines and the tree are empty.
+    If the source isn't available, the lines and the tree are empty.
     """
     try:
         lines, first = inspect.getsourcelines(function)
     except OSError:
         return [], ast.Module([], []), 0
-    # One more line above, so that an indented method can be parsed.
+    # Prepend a line, so that an indented method can be parsed.
     lines.insert(0, "if True:\n" if lines[0][0].isspace() else "\n")
     try:
         return lines, parse("".join(lines)), first - 2
@@ -326,7 +333,7 @@ def source_of(function: types.FunctionType) -> tuple[list[str], ast.Module, int]
 
 
 def _changes(function: types.FunctionType) -> Iterator[tuple[int, str]]:
-    """Yield the line number and the target of each write to `self` that a method's source shows."""
+    """Yield the line number and the target of each mutation of `self` that is visible in a method's source."""
     lines, tree, above = source_of(function)
     for node in ast.walk(tree):
         changed: ast.expr | None = None
@@ -355,7 +362,9 @@ def _commands_of_parts(function: types.FunctionType, machine: type[Machine]) -> 
 
 
 def _is_of_self(part: ast.expr, function: types.FunctionType) -> bool:
-    """Return whether an expression refers to the state, as `self.a` and `self.a[0].b` do. A slice is only a copy."""
+    """
+    Return whether an expression refers to the state, as `self.a` and `self.a[0].b` do. A slice, being a copy, doesn't.
+    """
     is_attribute = False
     while isinstance(part, ast.Attribute | ast.Subscript):
         if isinstance(part, ast.Subscript) and isinstance(part.slice, ast.Slice) and isinstance(part.ctx, ast.Load):

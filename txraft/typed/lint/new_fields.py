@@ -1,9 +1,9 @@
 """
-Finds new fields whose default differs between servers, such as `default_factory=uuid4`.
+Finds newly added fields whose default differs between servers, such as `default_factory=uuid4`.
 
-Each server fills in a new field of old records and old calls by itself. With such a default, each would invent a
-different id for the same record. Once all records have the field, its default matters only to the code that makes a
-record.
+Each server independently fills in a new field of old records and old calls. With such a default, each server would
+generate a different id for the same record. Once all records have the field, its default matters only to the code that
+creates a record.
 """
 
 from __future__ import annotations
@@ -46,7 +46,7 @@ TRIALS = 8
 
 def require_equal_defaults(machine: Any, active: Mapping[str, Schema]) -> None:
     """
-    Refuse a class that adds a field with a non-deterministic default to records that the cluster may already store.
+    Reject a class that adds a field with a non-deterministic default to records that the cluster may already store.
 
     :raises WrongVersion: the servers would give such a field different values.
     """
@@ -55,7 +55,7 @@ def require_equal_defaults(machine: Any, active: Mapping[str, Schema]) -> None:
 
 
 def varying_fields(machine: Any, active: Mapping[str, Schema]) -> Iterator[Misfit]:
-    """Yield the new fields that each server would fill differently. The class must be able to read the data."""
+    """Yield a `Misfit` for each new field with a non-deterministic default. The class must be able to read the data."""
     fields = Fields(active, lineage_of(machine).schemas(machine))
     for kind in _stored_records(machine, active):
         try:
@@ -70,7 +70,7 @@ def varying_fields(machine: Any, active: Mapping[str, Schema]) -> Iterator[Misfi
 
 @functools.cache
 def incomplete_calls(migration: Migration) -> list[str]:
-    """Return the commands whose old calls lack a field that each server would fill differently."""
+    """Return the commands to whose argument records a migration adds a field with a non-deterministic default."""
     before, found = layout_of(migration.old).methods, []
     for name, method in layout_of(migration.new).methods.items():
         if name in before and is_command(method):
@@ -107,8 +107,10 @@ def _stored_records(machine: Any, active: Mapping[str, Schema]) -> Iterator[type
 
 
 def why_varying(kind: type, name: str) -> str:
-    """Return why servers would fill in a missing field with different values. Empty if nothing suggests that."""
-    # Trials can't find a date or a process id, which is the same in each trial. So check the source, too.
+    """
+    Return why servers would fill in the missing field `name` with different values, or "" if they apparently wouldn't.
+    """
+    # Trial runs can't detect a date or a process id, which is the same in each run, so check the source too.
     for used in _outside_names(kind, name, {kind}):
         return f"its value comes from {used}"
     about = record_of(kind)
@@ -122,7 +124,7 @@ def why_varying(kind: type, name: str) -> str:
 
 
 def _varies(make: Callable[[], object]) -> bool:
-    # The user's code may raise anything for invented values, and a digest doesn't know each type.
+    # The user's code may raise anything for generated values, and digests don't support every type.
     with contextlib.suppress(Exception):
         return len({digest_of(make(), lambda count: None) for _ in range(TRIALS)}) > 1
     return False
@@ -132,7 +134,7 @@ def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
     """
     Return a function that tries out a new field's default, so that the caller can see whether its value varies.
 
-    The function invents an old record, fills in the field as a restore does, and returns the field's value.
+    The function generates a random old record, fills in the field as a restore does, and returns the field's value.
     """
     about = record_of(kind)
 
@@ -151,7 +153,9 @@ def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
 
 
 def _outside_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
-    """Yield the clocks, random sources and the like that are used to set a field. `seen` has the enclosing classes."""
+    """
+    Yield the non-deterministic sources, such as clocks, that are used to set a field. `seen` guards against cycles.
+    """
     for base in kind.__mro__:
         if name not in names_of(base).values() and post_init_name(kind) not in vars(base):
             continue
@@ -172,7 +176,7 @@ def _is_bare(value: ast.expr) -> bool:
 
 
 def _assigned(kind: type, name: str, post_init: str) -> Iterator[ast.expr]:
-    """Yield the expressions that a class body and its `__post_init__` assign to a field. Nothing without source."""
+    """Yield the expressions that a class body and its `__post_init__` assign to a field, if the source is available."""
     try:
         source = textwrap.dedent(inspect.getsource(kind))
         body = ast.parse(source).body[0].body  # type: ignore[attr-defined]

@@ -1,7 +1,7 @@
 """
-Warnings for types and initial values that are accepted, but don't do what they seem to do.
+Warns about types and initial values that are accepted, but don't behave as they appear to.
 
-Earlier releases served such classes, so none of this is refused.
+Earlier releases served such classes, so these problems never cause an error.
 """
 
 from __future__ import annotations
@@ -38,7 +38,7 @@ def _failing_sql(machine: Any) -> Iterator[str]:
 
 
 def _frozen_dicts(machine: Any) -> Iterator[str]:
-    """Warn of Python 3.15's `frozendict` in the state. msgspec takes it in calls, but snapshots have no form for it."""
+    """Warn about Python 3.15's `frozendict` in the state. msgspec accepts it in calls, but snapshots can't store it."""
     frozen = getattr(inspect, "FrozenDictType", ())
     for part in layout_of(machine).parts.values():
         for name, kind in part.attributes.items():
@@ -47,7 +47,9 @@ def _frozen_dicts(machine: Any) -> Iterator[str]:
 
 
 def _changed_values(machine: Any) -> Iterator[str]:
-    """Warn of initial values, from the class or from `__init__`, that change when they are decoded as annotated."""
+    """
+    Warn about initial values, from the class or `__init__`, that change when they're decoded as their annotated type.
+    """
     made = parts_in(make(machine))
     for path, part in layout_of(machine).parts.items():
         if part.machine.__module__.startswith(OWN_PARTS):
@@ -83,7 +85,7 @@ def _change(value: object, codec: Codec) -> str:
 
 
 def _inner(values: list[Any]) -> list[Any]:
-    # The order of a set's items may differ, so only one of each type is compared.
+    # The order of a set's items may differ, so compare one item per set, and only if its items have a single type.
     sets = [each for each in values if isinstance(each, set | frozenset)]
     kinds = [{type(item).__name__: item for item in each if not isinstance(item, int | float)} for each in sets]
     return [*inner_values(values), *(item for each in kinds if len(each) == 1 for item in each.values())]
@@ -97,9 +99,10 @@ def _advice(old: object) -> str:
 
 def _inexact_steps(machine: Any) -> Iterator[str]:
     """
-    Warn of a limit such as `multiple_of=0.01`, which refuses most multiples because msgspec divides floats.
+    Warn about a constraint such as `multiple_of=0.01`, which rejects most multiples because msgspec divides floats.
 
-    The servers decode each call with that check. So a more tolerant one would change the results of old entries.
+    The check can't be made more tolerant: servers apply it when they decode each call, so the results of old entries
+    would change.
     """
     for part in layout_of(machine).parts.values():
         places = dict(part.attributes)
@@ -121,7 +124,7 @@ def _hints(method: Any) -> dict[str, Any]:
 
 
 def _ignored_checks(machine: Any) -> Iterator[str]:
-    """Warn of pydantic's validators and limits. They never run, since msgspec makes the values."""
+    """Warn about pydantic's validators and constraints. They never run, because msgspec builds the values."""
     for kind in types_of(machine):
         yield from _ignored_limits(kind)
         for part in parts_of(kind):

@@ -1,7 +1,7 @@
 """
 Hooks: callbacks from a part (a nested machine) to its owner, such as methods with `txraft.parts.on_failed`.
 
-A hook is code, and not state: the part finds it in the classes of its owners. So no snapshot has a hook. After a
+A hook is code, not state: the part looks it up in the classes of its owners, so snapshots don't contain hooks. After a
 migration, the hooks of the new class apply. The fingerprint covers a hook like any other method.
 """
 
@@ -24,18 +24,18 @@ from txraft.typed.values.generics import class_of
 F = TypeVar("F", bound=Callable[..., Any])
 
 REPLICAS: WeakValueDictionary[int, Any] = WeakValueDictionary()
-"""The replica of each machine, by the machine's `id`. It isn't an attribute, since users copy and pickle machines."""
+"""Maps a machine's `id` to the replica that runs it. It isn't an attribute, because users copy and pickle machines."""
 
 
 @attrs.frozen
 class Hook:
     """
-    Says which part calls a method back, and for which events. A decorator such as `@on_failed("mails")` attaches it.
+    Subscribes a method to a part's events. A decorator such as `@on_failed("mails")` attaches it to the method.
 
-    :ivar decorator: its name, for messages.
+    :ivar decorator: the decorator's name, for messages.
     :ivar kind: the class of the part that calls the method.
-    :ivar path: from the machine that has the method to that part.
-    :ivar topic: the method is only for events with this topic, such as the name of a queue. None: for all.
+    :ivar path: the path of that part, relative to the machine that defines the method.
+    :ivar topic: restricts the method to events with this topic, such as the name of a queue. None means all events.
     """
 
     decorator: str
@@ -48,7 +48,11 @@ class Hook:
             raise TypeError(f'@{self.decorator} needs the name of a part as a text, as in @{self.decorator}("mails")')
 
     def mark(self, method: F) -> F:
-        """Mark a method as this hook. :raises TypeError: it doesn't take one argument, or has `async` or `yield`."""
+        """
+        Attach this hook to a method, and return the method.
+
+        :raises TypeError: the method doesn't take exactly one argument besides `self`, or is async or a generator.
+        """
         name = getattr(method, "__qualname__", repr(method))
         lazy = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction
         if not inspect.isfunction(method) or any(is_lazy(method) for is_lazy in lazy):
@@ -64,7 +68,7 @@ class Hook:
         """
         Check that the machine has the part that this hook's decorator names.
 
-        :raises TypeError: the machine that has this hook lacks the part.
+        :raises TypeError: the machine has no part of the right class at that path.
         """
         found = machine
         for name in self.path.split(".") if self.path else ():
@@ -79,13 +83,12 @@ class Hook:
 
 def call_hooks(part: Machine, topic: str, argument: Callable[[], object]) -> None:
     """
-    Tell the machines that contain `part` of an event, by calling their hooks, such as methods with `@on_failed`.
+    Notify the machines that contain `part` of an event, by calling their hooks, such as methods with `@on_failed`.
 
-    The nearest owner comes first. The hooks of one owner run in the order of their names.
+    The nearest owner comes first. The hooks of one owner run in alphabetical order. An exception aborts only the hook
+    that raises it. In a transaction, the changes of that hook are undone.
 
-    An exception ends only its hook. In a transaction, the changes of that hook are undone.
-
-    :param argument: makes the argument, anew for each hook.
+    :param argument: creates the hook's argument. It is called again for each hook.
     """
     owners = [("", part)]
     while (owner := vars(owners[-1][1]).get(_OWNER)) is not None:
@@ -98,15 +101,15 @@ def call_hooks(part: Machine, topic: str, argument: Callable[[], object]) -> Non
                 with part._txraft_undo.savepoint():
                     getattr(owner, name)(argument())
             except (*STOPPING, FatalError):
-                # These exceptions depend on the server, so they must stop it. Another server may have run the hook to
-                # its end.
+                # These exceptions are specific to this server, so they must stop it: another server may have completed
+                # the hook.
                 raise
             except BaseException as error:
                 _report(error, f"{type(owner).__name__}.{name}", owners[-1][1])
 
 
 def _report(error: BaseException, hook: str, root: Machine) -> None:
-    # Clients import this module, too, and don't need Twisted.
+    # Import lazily, because clients also import this module and don't need Twisted.
     from twisted.logger import Logger
 
     if (replica := REPLICAS.get(id(root))) is not None and replica.machine is root:

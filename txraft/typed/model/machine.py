@@ -31,20 +31,24 @@ F = TypeVar("F", bound=Callable[..., Any])
 EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 MS = dt.timedelta(milliseconds=1)
 EMPTY: tuple[object, ...] = (None, {}, [], "", 0, False, b"", dt.timedelta())
-"""Default values of attributes. An attribute gets the first one that fits its type."""
+"""Candidate initial values for an attribute that has no default. The first value that fits its type is used."""
 
 OF_ENTRY = ("now", "elapsed", "random")
 """The attributes whose values come from the log entry that is being applied. All parts of a machine share them."""
 _OWNER = "txraft owner"
-"""The key in a part's `vars` for the machine that owns it. It has a space, so no attribute of a user has this name."""
+"""The key in a part's `vars` that holds its owner. The space keeps it from clashing with a user's attribute."""
 IN_PACK = "txraft call"
-"""The key in a machine's `vars` for the running call's number, from 0, in a pack (an entry with several calls)."""
+"""The key in a machine's `vars` that holds the running call's 0-based position in its pack (a multi-call entry)."""
 TAKES_PARTS = "txraft takes parts"
-"""During a migration: the key in the new machine's `vars` for the function that handles `self.outbox = old.mails`."""
+"""
+A key in the new machine's `vars` during a migration.
+
+It holds the function that handles an assignment to a part, such as `self.outbox = old.mails`.
+"""
 NEW_STORE = "_txraft_new_store"
-"""The name of the method that makes a store. Only `Database` has it. See `txraft.typed.model.stores`."""
+"""The name of the method that creates a `Store`. Only `Database` defines it. See `txraft.typed.model.stores`."""
 OWN_PARTS = "txraft.parts."
-"""The prefix of the modules that have txraft's own parts."""
+"""The module name prefix of txraft's built-in parts."""
 
 Due = dt.timedelta | dt.datetime | None
 
@@ -68,7 +72,7 @@ class _OfEntry(Generic[R]):
         return value
 
 
-# Type checkers know that a cached property can be set.
+# Type checkers see a `cached_property`, so that they allow assignments to these attributes.
 if typing.TYPE_CHECKING:
     from functools import cached_property as _of_entry
 else:
@@ -79,25 +83,25 @@ class Machine:
     """
     The base class of typed state machines.
 
-    Annotated attributes are the replicated state. They start empty, or with the value that the class gives them. A new
-    machine is made without arguments. For a test, make one, and call its methods.
+    Annotated attributes are the replicated state. They start empty, or with the value that the class gives them. The
+    class is instantiated without arguments. In a unit test, create an instance and call its methods directly.
 
     An attribute whose type is a machine is a part, with commands, queries, timers and a version of its own.
 
-    The state must depend only on the commands. So a command may use `self.now`, `self.elapsed` and `self.random`, but
-    no other clock, no other random numbers and no files.
+    The state must depend only on the commands. A command may therefore use `self.now`, `self.elapsed` and
+    `self.random`, but no other clock, no other random numbers and no files.
     """
 
     version: int = 1
     """
-    Lets you change the class in a rolling upgrade. Raise it when you do.
+    The version of the class, which lets you change it in a rolling upgrade. Increase it when you change the class.
 
     In a method, `self.version` is the active version. A higher version becomes active together with its code, so
     commands needn't check it. In a test, you can set it.
     """
 
     _position: tuple[int, int, int] = (0, 0, 0)  # index, time_ms and elapsed_ms of the last entry
-    _txraft_undo: Undo = Undo()  # This one records nothing. With a `Database`, the parts share a real one.
+    _txraft_undo: Undo = Undo()  # This default records nothing. With a `Database`, all parts share a real undo log.
     _txraft_revision: int = 1  # See `txraft.typed.model.revisions`.
 
     def __init_subclass__(cls, **options: Any) -> None:
@@ -117,7 +121,7 @@ class Machine:
         """
         Return this machine.
 
-        To a type checker, the result of `txraft.client.connect` is a machine. This method lets it accept
+        Type checkers treat the result of `txraft.client.connect` as a machine. This method exists so that they accept
         `with connect(...)`.
         """
         return self
@@ -145,25 +149,24 @@ class Machine:
         """
         The time of the command, in UTC. It is the same on every server, and never decreases.
 
-        It is when the leader puts the command into the log, after any wait in the queue of a busy server.
-
-        In a query, it is the time of the last command, or of a later log entry. In a test, you can set it.
+        The leader records this time when it appends the command to the log, after any wait in a busy server's queue. In
+        a query, it is the time of the last command, or of a later log entry. In a test, you can set it.
         """
         return EPOCH + MS * self._position[1]
 
     @_of_entry
     def elapsed(self) -> dt.timedelta:
         """
-        How much time has passed in the cluster. Use it for durations, such as that of a lease.
+        The cluster's monotonic clock: the time that has elapsed so far. Use it for durations, such as leases.
 
-        It is the same on every server, and never decreases. If somebody sets the clocks, `now` jumps, but `elapsed`
-        doesn't. In a test, you can set it.
+        It is the same on every server, and never decreases. If the system clocks are adjusted, `now` jumps, but
+        `elapsed` doesn't. In a test, you can set it.
         """
         return MS * self._position[2]
 
     @_of_entry
     def random(self) -> Random:
-        """Random numbers that are the same on every server. Each command gets new ones. In a test, you can set it."""
+        """A random generator that is seeded anew for each command, identically on all servers. A test can set it."""
         seed = "{} {}".format(*self._position)
         number = self.__dict__.get(IN_PACK)
         return Random(seed if number is None else f"{seed} {number}")
@@ -172,23 +175,23 @@ class Machine:
         """
         Override this to set a timer: return the value of `self.elapsed` at which it is due, or None for no timer.
 
-        For a time of day, return a value of `self.now`, which has a time zone. For the earliest of several times,
-        return a tuple.
+        For a wall-clock time, return a timezone-aware datetime, such as one computed from `self.now`. To wake at the
+        earliest of several times, return them as a tuple.
 
-        `wake` is then called at that time, also if no client sends a command. Don't change the state here.
+        `wake` is then called at that time, even if no client sends a command. Don't change the state here.
         """
         return None
 
     def wake(self) -> None:
         """
-        Override this to do everything that is due at `self.elapsed` and `self.now`, such as to expire leases.
+        Override this to do all work that is due at `self.elapsed` and `self.now`, such as expiring leases.
 
-        Every server calls it at the same place in the log. Afterwards, `wake_at` must return a later time.
+        Every server calls it at the same position in the log. Afterwards, `wake_at` must return a later time, or None.
         """
 
     def check(self) -> None:
         """
-        Override this to test your machine: raise an exception if the state is impossible.
+        Override this to check your machine's invariants: raise an exception if the state is invalid.
 
         Only `raftctl simulate` calls it, after every batch of commands. Don't change the state.
         """
@@ -198,8 +201,8 @@ def command(method: Callable[Concatenate[M, P], R]) -> Callable[Concatenate[Mach
     """
     Make a method of a `Machine` a command, which every server executes in the same order.
 
-    The caller gets its result. If the method raises an exception, the caller gets the exception, and the server goes
-    on.
+    The caller receives the method's result. If the method raises an exception, the caller receives the exception, and
+    the server keeps running.
 
     There is no rollback. If `transfer` debits one account and then raises an exception, the debit stays, on every
     server. So validate first, and change the state last. Only a machine with a `txraft.parts.Database` undoes such
@@ -222,7 +225,8 @@ def helper(method: F) -> F:
     """
     Make a method of a `Machine` a helper, which runs in the client. It may do anything, such as wait in a loop.
 
-    Its `self` stands in for the machine, and has its commands, queries, helpers and parts. See `txraft.client.Remote`.
+    Its `self` is a proxy for the machine, with the machine's commands, queries, helpers and parts. See
+    `txraft.client.Remote`.
     """
     vars(method)["txraft_helper"] = True
     return method
@@ -252,10 +256,10 @@ def on_leader(target: Callable[..., Any]) -> Callable[[F], F]:
 
 def before_sending(check: Callable[..., object]) -> Callable[[F], F]:
     """
-    Refuse wrong arguments early: clients call `check` with them before they send the command or query.
+    Validate arguments early: clients call `check` with the arguments before they send the command or query.
 
-    `check` refuses by raising an exception. It isn't part of the command, so it may use what differs between servers. A
-    server calls it only for `raftctl call` and HTTP, where the server acts as the client. A call from another command
+    `check` rejects the arguments by raising an exception. It isn't part of the command, so it needn't be deterministic.
+    A server calls it only for `raftctl call` and HTTP, where the server acts as the client. A call from another command
     isn't checked, so the method can't rely on the check.
     """
 
@@ -270,12 +274,12 @@ def before_sending(check: Callable[..., object]) -> Callable[[F], F]:
 
 
 def is_machine(kind: Any) -> bool:
-    """Return whether this is a subclass of `Machine`, with type arguments or without."""
+    """Return whether `kind` is a subclass of `Machine`, with or without type arguments."""
     return isinstance(class_of(kind), type) and issubclass(class_of(kind), Machine)
 
 
 def _is_part(kind: Any) -> bool:
-    # A machine that is also a dataclass stays plain data, as it was in the releases without parts.
+    # A machine that is also a dataclass is treated as plain data, as it was in the releases before parts existed.
     return is_machine(kind) and not is_dataclass(class_of(kind))
 
 
@@ -319,16 +323,16 @@ class PartName:
             raise AttributeError(
                 f"{self}.{name} is neither a @command nor a @query; for a @helper, write client.part({self}).{name}"
             )
-        # Cache the method, so that the next lookup doesn't get here.
+        # Cache the method, so that the next lookup bypasses `__getattr__`.
         method = vars(self)[name] = layout.methods[path]
         return method
 
 
 def name_parts(machine: Any) -> None:
     """
-    Give a class a `PartName` for each part, so that clients can write `Shop.mails.put`.
+    Give a class a `PartName` attribute for each part, so that clients can write `Shop.mails.put`.
 
-    Do nothing if a type isn't defined yet: the first use of the class repeats this.
+    Do nothing if an annotation can't be resolved yet. This step is repeated when the class is first used.
     """
     with contextlib.suppress(Exception):
         _name_parts(class_of(machine), part_types(machine))
@@ -348,16 +352,18 @@ def part_types(machine: Any) -> dict[str, Any]:
 
 
 def is_txrafts(machine: type) -> bool:
-    """Return whether txraft ships this class, or a base class of it other than `Machine`."""
+    """Return whether a class is one of txraft's built-in parts, such as `Jobs`, or inherits from one."""
     return any(str(each.__module__).startswith(OWN_PARTS) for each in machine.__mro__)
 
 
 def lost_timers(machine: type[Machine]) -> Iterator[str]:
-    """Yield a message for each base class whose timer another base class hides, as in `class Both(Jobs, Locks)`."""
+    """
+    Yield an error message if one base class shadows the timer methods of another, as in `class Both(Jobs, Locks)`.
+    """
     for name in ("wake", "wake_at"):
         bases = [each for each in machine.__mro__ if name in vars(each) and each is not Machine]
         for first, hidden in itertools.pairwise(bases):
-            # Hiding is intended if a class overrides the method of its own base class, or calls it through `super`.
+            # Shadowing is intentional if a class overrides the method of its own base class, or calls it via `super`.
             used = getattr(getattr(undecorated(vars(first)[name]), "__code__", None), "co_names", ())
             if not (issubclass(bases[0], hidden) or issubclass(first, hidden) or ("super" in used and name in used)):
                 yield (
@@ -370,10 +376,11 @@ def lost_timers(machine: type[Machine]) -> Iterator[str]:
 
 def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
     """
-    Return what the type variables of a generic machine stand for, by the class that declares them.
+    Return the type arguments of a generic machine, grouped by the class that declares the type variables.
 
-    The result is empty for a class that txraft could serve before it had parts. Those releases treated a type variable
-    as `Any`, even in `class Names(Box[str])`. Resolving it now would change the tags that identify methods in calls.
+    The result is empty for a class that would also have run on the releases before parts existed. Those releases
+    treated a type variable as `Any`, even in `class Names(Box[str])`. Resolving it now would change the tags that
+    identify methods in calls.
     """
     is_new = is_part or not isinstance(machine, type) or is_txrafts(machine) or part_types(machine)
     return arguments_of(machine) if is_new else {}
@@ -390,15 +397,15 @@ def make(machine: Any, is_part: bool = False) -> Machine:
 
 
 def _fill(made: Machine, machine: Any, is_part: bool) -> None:
-    """Give a new object its initial state."""
+    """Initialize `made`, a new instance of the class `machine`: create its attributes, its parts and any database."""
     vars(made).update(msgspec.structs.asdict(state_type(machine, is_part)()))
     for name, kind in _checked_parts(machine).items():
         initial = getattr(type(made), name).txraft_initial
         try:
             part = vars(made)[name] = make(kind, is_part=True) if initial is None else copy.deepcopy(initial)
         except TypeError as error:
-            # For a wrong type argument, as in `Jobs[Path]`, the error names a private attribute of the part. Name the
-            # user's attribute instead.
+            # For an invalid type argument, as in `Jobs[Path]`, the error names a private attribute of the part. Name
+            # the user's attribute instead.
             place, _, why = str(error).partition(": ")
             if not (is_txrafts(class_of(kind)) and place.startswith(f"{class_of(kind).__name__}._")):
                 raise
@@ -414,13 +421,13 @@ def _fill(made: Machine, machine: Any, is_part: bool) -> None:
 
 @functools.cache
 def has_store(machine: Any) -> bool:
-    """Return whether a `Database` is among the parts of a class, or among their parts."""
+    """Return whether a machine class has a `Database` part, at any depth."""
     return any(hasattr(class_of(each), NEW_STORE) or has_store(each) for each in _checked_parts(machine).values())
 
 
 @functools.cache
 def _checked_parts(machine: Any) -> dict[str, Any]:
-    """Validate a class's parts, and return their types by name. :raises TypeError: an attribute can't be a part."""
+    """Validate a class's parts, and return their types by name. :raises TypeError: a part's declaration is invalid."""
     owner, parts = class_of(machine), part_types(machine)
     _name_parts(owner, parts)
     for name, kind in parts.items():
@@ -450,9 +457,9 @@ def _contains(machine: Any, wanted: type, seen: set[type]) -> bool:
 
 def attributes_of(machine: Any, is_part: bool = False) -> dict[str, Any]:
     """
-    Return the types of the state's attributes, by name. Parts aren't among them.
+    Return the types of a machine's state attributes, by name, excluding its parts.
 
-    :raises TypeError: a type isn't defined.
+    :raises TypeError: an annotation refers to an undefined name.
     """
     annotations = _annotations(machine, type_arguments(machine, is_part))
     return {name: kind for name, kind in annotations.items() if not _is_part(kind)}
@@ -475,9 +482,9 @@ def _annotations(machine: Any, arguments: dict[type, Arguments]) -> dict[str, An
 @functools.cache
 def state_type(machine: Any, is_part: bool = False) -> type[msgspec.Struct]:
     """
-    Return a type with the state's attributes as fields. Without arguments, it makes the initial state.
+    Return a struct type whose fields are the state attributes. Calling it without arguments creates the initial state.
 
-    :raises TypeError: an attribute can't be encoded, or has no default. The message names it.
+    :raises TypeError: an attribute can't be encoded, or has no default. The message names the attribute.
     """
     owner = class_of(machine)
     _require_types(owner)
@@ -508,9 +515,9 @@ def _require_no_part(kind: Any) -> None:
 
 def _require_types(machine: type[Machine]) -> None:
     """
-    Refuse a class with an attribute that is meant as replicated state, but lacks its annotation.
+    Reject a class with an attribute that looks like replicated state but has no annotation.
 
-    :raises TypeError: a container looks like state, but has no type. Its changes would be lost at a restart.
+    :raises TypeError: a mutable container or a built-in part isn't annotated. Changes to it would be lost on restart.
     """
     declared = {name for each in machine.__mro__ for name in inspect.get_annotations(each)}
     for name, _ in inspect.getmembers(machine, lambda value: isinstance(value, list | dict | set | bytearray)):
@@ -520,14 +527,14 @@ def _require_types(machine: type[Machine]) -> None:
                 f"`{name}: dict[str, int]`, or `{name}: ClassVar = ...` if it is a constant"
             )
     for name, value in untyped_parts(machine):
-        # Refuse only txraft's own parts. A class from before there were parts may hold another machine, so that only
-        # gets a warning.
+        # Reject only txraft's built-in parts. A class written before parts existed may hold another machine as a plain
+        # attribute, so that case only gets a warning.
         if is_txrafts(type(value)):
             raise TypeError(why_untyped(machine, name, value))
 
 
 def untyped_parts(machine: type[Machine]) -> Iterator[tuple[str, Machine]]:
-    """Yield the name and value of each class attribute that holds a machine, but lacks the annotation to be a part."""
+    """Yield the name and value of each class attribute that holds a machine but isn't annotated, so isn't a part."""
     declared = {name for each in machine.__mro__ for name in inspect.get_annotations(each)}
     found = inspect.getmembers(machine, lambda value: _is_part(type(value)))
     return ((name, value) for name, value in found if name not in declared and not name.isupper())
@@ -539,7 +546,7 @@ def why_untyped(machine: type[Machine], name: str, value: Machine) -> str:
 
 
 def _default(machine: type[Machine], name: str, kind: Any) -> Callable[[], object]:
-    """Return a function that makes the attribute's initial value."""
+    """Return a factory for the initial value of the state attribute `name`, whose type is `kind`."""
     if hasattr(Machine, name):
         raise TypeError("every Machine has an attribute of this name; choose another one")
     if inspect.isroutine(getattr(machine, name, None)):
@@ -558,7 +565,7 @@ def _default(machine: type[Machine], name: str, kind: Any) -> Callable[[], objec
 
 
 def empty_of(kind: Any) -> Callable[[], object] | None:
-    """Return a function that makes the empty value of a type, such as 0 or []. None: the type has none."""
+    """Return a factory for a type's empty value, such as 0 or [], or None if the type has no empty value."""
     codec = Codec(kind)
     for empty in map(msgspec.msgpack.encode, EMPTY):
         try:

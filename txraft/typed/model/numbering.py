@@ -1,12 +1,14 @@
 """
 Keeps clients and servers from misreading each other after a migration has renumbered the members of an enum.
 
-Arguments and results carry a member's value, and a tag only covers the set of values. So a client with the other class
-would send PAID, and the servers would read CANCELLED. To prevent that, such a migration gives each method with that
-enum a *mark*: the version that it activates. From then on, the mark is part of the method's tags.
+Arguments and results encode an enum member as its value, and a call's tag covers only the set of values. A client with
+a different version of the enum could therefore send PAID, and the servers would read CANCELLED. To prevent that, such a
+migration assigns a *mark* to each method that uses the enum: the number of the version that the migration activates.
+From then on, the mark is mixed into the method's tags.
 
-The marks are replicated state, since a class forgets them when the user removes its migration. When a server refuses a
-call, it sends the marks. The client then sends its call again with the mark, if its class has the same enum values.
+The marks are replicated state, because they can't be derived from the class once the user has removed the migration.
+When a server refuses a call, it includes the marks in its reply. The client then resends the call with the mark,
+provided that its class has the same enum values.
 """
 
 from __future__ import annotations
@@ -36,7 +38,8 @@ def marked(call: bytes, mark: int) -> bytes:
     """
     Mix `mark` into the checksum of a call or its tag, so that only servers with the same enum values accept it.
 
-    A mark is the version that last renumbered an enum of the method. Mixing it in again removes it; 0 changes nothing.
+    A mark is the version that last renumbered an enum used by the method. The operation is an XOR, so repeating it
+    removes the mark. A mark of 0 changes nothing.
     """
     if not mark:
         return call
@@ -45,7 +48,7 @@ def marked(call: bytes, mark: int) -> bytes:
 
 
 def renumbered(old: Any, new: Any) -> list[str]:
-    """Return the methods whose arguments or results use an enum in which the new class gives a member another value."""
+    """Return the methods whose arguments or results use an enum whose values differ between two machine classes."""
     before, after = layout_of(old).methods, layout_of(new).methods
     return [name for name in after if name in before and _differ(_enums_of(before[name]), _enums_of(after[name]))]
 
@@ -56,7 +59,7 @@ def _enums_of(method: Callable[..., Any]) -> dict[str, Any]:
 
 
 def _differ(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
-    # An enum may get another name, too.
+    # The enum may also have been renamed.
     renamed = [kind for name, kind in new.items() if name not in old]
     return any(
         member.value != other[key].value
@@ -72,11 +75,11 @@ class Numbering:
     """
     Tracks, for one client, which methods use an enum that a migration has renumbered.
 
-    Calls of such a method carry a mark: the version that the migration has activated.
+    Calls of such a method carry a mark: the number of the version that the migration activated.
 
-    :ivar version: the version of the client's class. None: the client takes its types from the servers.
+    :ivar version: the version of the client's class, or None if the client gets its types from the servers.
     :ivar own: each method's mark according to the migrations of the client's class.
-    :ivar marks: the marks to send, by method. They begin as `own`, so servers that haven't migrated refuse these calls.
+    :ivar marks: the marks to send, by method. They start as `own`, so servers that haven't migrated refuse these calls.
     """
 
     version: int | None = None
@@ -91,17 +94,18 @@ class Numbering:
         return cls(class_of(machine).version, _marks_of(machine), _marks_of(machine))
 
     def mark_of(self, call: bytes) -> int:
-        """Return the version that last renumbered an enum of the called method, which the call must carry; else 0."""
+        """Return the mark that `call` must carry: the version that last renumbered an enum of its method, or 0."""
         return self.marks.get(name_of_call(call), 0) if self.marks else 0
 
     def learn(self, call: bytes, version: int, marks: Mapping[str, int]) -> bool:
         """
-        Adopt the cluster's mark for a method after a server has refused its call, so that the client can retry.
+        Adopt the cluster's mark for a method after a server has refused a call, so that the client can retry.
 
-        Return False instead if the client and the cluster number an enum of this call differently.
+        A mark is the version that last renumbered an enum used by the method. Return True if the call may be retried,
+        or False if the client and the cluster use different values for one of its enums.
 
-        :param version: the active one. 0: the server has an earlier release than 0.5, which knows no marks.
-        :param marks: those of the cluster.
+        :param version: the cluster's active version, or 0 if the server predates release 0.5, which introduced marks.
+        :param marks: the cluster's marks, by method.
         """
         if not (marks or self.marks):
             return True
@@ -109,7 +113,7 @@ class Numbering:
         mark = marks.get(name, 0)
         if 0 < version < self.own.get(name, 0) or (self.version is not None and self.version < mark):
             return False
-        # Threads share this object, so it gets a new dict.
+        # Replace the dict instead of mutating it, because threads share this object.
         self.marks = {key: each for key, each in {**self.marks, name: mark}.items() if each}
         return True
 
@@ -119,7 +123,7 @@ def _marks_of(machine: Any) -> dict[str, int]:
     """Return, by method, the last version that renumbered one of its enums, from a class's chain of migrations."""
     kind, marks = class_of(machine), dict[str, int]()
     for _, method in inspect.getmembers(kind, lambda each: inspect.isfunction(each) and hasattr(each, "txraft_drops")):
-        # Ignore mistakes here: a client's class may lack the types of the state, and the servers check each migration.
+        # Ignore errors: a client's class may be missing the state's types, and the servers validate each migration.
         with contextlib.suppress(TypeError, NameError, AttributeError, LookupError):
             old = typing.get_type_hints(method)[[*inspect.signature(method).parameters][-1]]
             if old.version < kind.version:

@@ -1,9 +1,9 @@
 """
-A machine with all its parts, as one flat table. Servers and clients look up methods and attributes in it.
+Flattens a machine and all its parts into one table, in which servers and clients look up methods and attributes.
 
-A part has a path, such as `mails` or `reports.jobs`. The root has the empty path. The path comes before the names of
-the part's methods and attributes: `mails.put` is in the tags of calls, and `mails.jobs` in snapshots and digests. So
-the rest of this package handles a method of a part like any other.
+Each part has a path, such as `mails` or `reports.jobs`. The root has the empty path. The path is prefixed to the names
+of the part's methods and attributes: call tags contain `mails.put`, and snapshots and digests contain `mails.jobs`. The
+rest of this package can therefore handle a part's method like any other method.
 """
 
 from __future__ import annotations
@@ -38,11 +38,11 @@ class Part:
     """
     Describes one machine in a tree of nested machines: the root, or one of its parts.
 
-    :ivar title: what messages call it, such as `Shop.mails`.
-    :ivar attributes: the types of its state, without its own parts.
-    :ivar parts: the names of its own parts.
-    :ivar methods: its commands and queries, by their names in its schema. Their `__name__` has the path.
-    :ivar proposers: for each `on_leader` method, by its name: the key of its command in `methods`.
+    :ivar title: its name in messages, such as `Shop.mails`.
+    :ivar attributes: the types of its state attributes, excluding its own parts.
+    :ivar parts: the names of its direct parts.
+    :ivar methods: its commands and queries, keyed by their names in its schema. Their `__name__` includes the path.
+    :ivar proposers: maps the name of each `on_leader` method to the key of its command in `methods`.
     """
 
     path: str
@@ -63,8 +63,8 @@ class Layout:
     """
     A flat table of a machine class and all machines nested in it (its parts), for looking up methods and attributes.
 
-    :ivar parts: by path. An owner comes before its parts.
-    :ivar methods: the commands and queries that clients may call, by their names with the path.
+    :ivar parts: the root and all parts, by path. An owner precedes its parts.
+    :ivar methods: the commands and queries that clients may call, by full name, such as `mails.put`.
     :ivar is_new: whether the machine needs release 0.3 or later, as it does with parts or type arguments.
     """
 
@@ -79,12 +79,12 @@ def full_name(path: str, name: str) -> str:
 
 
 def methods_of(machine: Any) -> list[Method]:
-    """Return the commands and queries that clients may call, sorted by name. Those of parts come last."""
+    """Return the commands and queries that clients may call, sorted by name, with the parts' methods last."""
     return [*layout_of(machine).methods.values()]
 
 
 def original(method: Method) -> Method:
-    """Return the function that the user wrote. A `Layout` may list a renamed wrapper instead, which can't be run."""
+    """Return the user's function behind `method`, which may be a renamed stub from a `Layout` that can't be called."""
     return getattr(method, "txraft_original", method)
 
 
@@ -92,7 +92,7 @@ def layout_of(machine: Any) -> Layout:
     """
     Return the flat table of a machine class's parts and methods. The class may have type arguments.
 
-    :raises TypeError: a type isn't defined, or a part can't be one.
+    :raises TypeError: an annotation refers to an undefined name, or a part's declaration is invalid.
     """
     return _layout_of(machine)
 
@@ -111,7 +111,7 @@ def _layout_of(machine: Any) -> Layout:
         for name, method in part.methods.items()
         if not name.startswith(LEADER)
     }
-    # A command of a base class may raise the exceptions of a subclass, through a method that it calls.
+    # An inherited command may raise exceptions from a subclass's module, through a method that it calls.
     names = [base.__module__ for kind in kinds.values() for base in class_of(kind).__mro__]
     modules = {name: vars(sys.modules[name]) for name in names if name in sys.modules}
     for method in methods.values():
@@ -125,7 +125,7 @@ def parts_in(machine: Machine) -> dict[str, Machine]:
 
 
 def state_of(machine: Machine, kind: Any) -> dict[str, Any]:
-    """Return the state of a machine and its parts, by dotted names such as `mails.jobs`. `kind` is its class."""
+    """Return the state of a machine of class `kind` and of its parts, keyed by dotted names such as `mails.jobs`."""
     return {
         part.full(name): vars(_at(machine, path))[name]
         for path, part in layout_of(kind).parts.items()
@@ -134,7 +134,7 @@ def state_of(machine: Machine, kind: Any) -> dict[str, Any]:
 
 
 def set_state(machine: Machine, state: Mapping[str, object]) -> None:
-    """Replace attributes of a machine and its parts. `state` has them by dotted names, such as `mails.jobs`."""
+    """Assign attributes of a machine and its parts from `state`, whose keys are dotted names such as `mails.jobs`."""
     for key, value in state.items():
         path, _, name = key.rpartition(".")
         vars(_at(machine, path))[name] = value
@@ -168,7 +168,7 @@ def _spaces(machine: type) -> Iterator[dict[str, Any]]:
 
 def why_hidden(machine: type, key: str) -> str:
     """
-    Return why a command or query, such as `deposit`, can't be called. Empty if it can.
+    Return an error message if the command or query `key` is shadowed by another method, or "" if it can be called.
 
     Calls and schemas identify a method by its `__name__`, so only one of several methods with the same `__name__` can
     be called: the class attribute of that name, or else the alphabetically last. Stored calls rely on this rule.
@@ -178,7 +178,7 @@ def why_hidden(machine: type, key: str) -> str:
         members = inspect.getmembers(machine, lambda each: hasattr(each, "txraft_kind"))
         owner = max(other for other, each in members if each.__name__ == name)
     own = inspect.getattr_static(machine, key)
-    # After `old = new` in a class, both are calls of `new`, also if a subclass overrides that.
+    # With an alias such as `old = new` in a class, both names call `new`, even if a subclass overrides `new`.
     declaring = next(each for each in machine.__mro__ if key in vars(each))
     if any(inspect.getattr_static(each, owner, None) is own for each in (machine, declaring)):
         return ""

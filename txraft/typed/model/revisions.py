@@ -1,19 +1,20 @@
 """
-How txraft changes its own parts without touching the classes that users derive from them.
+Revisions: how txraft versions its built-in parts without affecting the classes that users derive from them.
 
-`version` belongs to the user. So txraft counts its own changes in `_txraft_revision`. A revision becomes active like a
-version, and a part's methods see the active revision in that attribute.
+`version` belongs to the user, so txraft counts its own changes in `_txraft_revision`. A revision is activated like a
+version, and a part's methods read the active revision from that attribute.
 
-All parts share one count, with one number for each release: 2 for 0.4, 3 for 0.5, and so on. A part that changes
-takes its release's number, even if it skips some. So each change raises the highest revision in a machine. The leader
-needs only that highest revision to compare the members.
+All parts share one sequence, with one number per release: 2 for 0.4, 3 for 0.5, and so on. A part that changes takes
+its release's number, even if that skips some numbers. Every change therefore raises the highest revision in a machine,
+and the leader needs only that highest revision to compare the members.
 
-A revision is pending from the first member's upgrade to the last one's, which can take days. Unlike a pending version,
-that is no deployment: it must not block operations, or permit a change of the user's class. See
-`Schema.has_newer_version` and `Schema.has_newer_revision`.
+A revision is pending from the first member's upgrade until the last member's, which can take days. Unlike a pending
+version, a pending revision isn't a deployment: it must not block operations, or permit a change of the user's class.
+See `Schema.has_newer_version` and `Schema.has_newer_revision`.
 
-A user's subclass may already have a name that a later revision adds. So new private names begin with two underscores.
-New public names are listed in `_txraft_added`, and the subclass's meaning wins (`give_way`).
+A user's subclass may already define a name that a later revision adds. New private names therefore start with two
+underscores. New public names are listed in `_txraft_added`, and the subclass's definition takes precedence
+(`give_way`).
 """
 
 from __future__ import annotations
@@ -24,20 +25,25 @@ from collections.abc import Iterable
 from txraft.core.levels import Feature
 
 REVISION = "txraft-parts"
-"""The key of the revision in `Schema.constants`, and among the parts in a machine's id. No part can have this name."""
+"""The key for the revision in `Schema.constants` and in a machine id's list of parts. It's no valid part name."""
 
 OF_0_5 = 3
 """The revision of txraft's parts in release 0.5. Upgrades and migrations use it while a member runs that release."""
 
 _RECORDS = {"txraft.parts.locks.state.Holder": 2, "txraft.parts.schedule.state.ScheduleInfo": 2}
 """
-The revision in which each public record got its last field. A user's machine that uses the record gets that revision,
-too.
+The revision in which each public record type of the built-in parts last gained a field.
+
+A user's machine that uses the record type requires that revision, too.
 """
 
 
 def revision_at(level: int) -> int:
-    """Return the highest revision that a new version may bring along while all members know this feature level."""
+    """
+    Return the highest revision of the built-in parts that may be activated along with a new version.
+
+    `level` is the feature level that all members support.
+    """
     return 9 if level >= Feature.PARTS_REVISION_9 else 4 if level >= Feature.PARTS_REVISION_4 else OF_0_5
 
 
@@ -52,9 +58,9 @@ def revision_of(own: int, classes: Iterable[type]) -> int:
 
 def among_parts(revisions: Iterable[int]) -> dict[str, int]:
     """
-    Return `{REVISION: highest}`: the item that adds the built-in parts' revision to a dict of versions by part.
+    Return `{REVISION: highest}`, the item that adds the built-in parts' revision to a dict of versions by part.
 
-    The dict is empty for revision 1, as in release 0.3.
+    For revision 1, the result is empty, to stay compatible with release 0.3.
     """
     highest = max(revisions, default=1)
     return {REVISION: highest} if highest > 1 else {}

@@ -1,11 +1,12 @@
 """
 Transactions, schemas and files for a machine with a `Database`. A `Store` holds state that is too large for attributes.
 
-Such a machine gets `Transactions`. On a server, `TypedStateMachine` begins and ends them. An *ordinary* object is one
-that no server runs, as in a test. Its methods get wrappers that begin and end the transactions.
+Such a machine gets a `Transactions` object. On a server, `TypedStateMachine` begins and ends the transactions. An
+*ordinary* object is an instance that no server runs, as in a unit test. Its methods are wrapped so that they begin and
+end the transactions themselves.
 
-The declared tables and the limit are in the part's `Schema`, so they change at one entry of the log, like all else in a
-version. In a snapshot, the chunks of the store come between the head and the attributes.
+The declared tables and the size limit are stored in the part's `Schema`, so they change at a single log entry, like
+everything else in a version. In a snapshot, the store's chunks come between the head and the attributes.
 """
 
 from __future__ import annotations
@@ -51,13 +52,13 @@ class Receiver(Protocol):
 
     @property
     def is_done(self) -> bool:
-        """Whether all chunks of the store have come."""
+        """Whether all of the database's chunks have been received."""
 
     def add(self, chunk: bytes) -> None:
         """Add the next chunk."""
 
     def finish(self) -> Any:
-        """Return the content, for `Store.install`."""
+        """Return the rebuilt content, to be passed to `Store.install`."""
 
 
 class DatabaseImage(Protocol):
@@ -69,17 +70,17 @@ class DatabaseImage(Protocol):
 
 class Store(Nested, Protocol):
     """
-    The SQL database of a machine. `txraft.typed` never looks into its content or files, and only passes them on.
+    The SQL database of a machine. `txraft.typed` treats its content and files as opaque, and only passes them on.
 
-    :ivar directory: for its files. None: they are in memory.
-    :ivar trouble: the error with which the store has failed on this server. From then on, each method raises it, even
-        if a command has caught it.
-    :ivar on_trouble: called once, with that error.
-    :ivar is_active: whether the active version has the store.
+    :ivar directory: the directory for its files, or None to keep them in memory.
+    :ivar trouble: the error with which the store has failed on this server, if any. From then on, every method raises
+        this error, even if a command has caught it.
+    :ivar on_trouble: called once with that error when the store fails.
+    :ivar is_active: whether the active version includes the store.
     :ivar interrupted: the statement at which the last query was interrupted; empty if it wasn't.
-    :ivar installs: how often its content was replaced.
+    :ivar installs: how many times its content has been replaced.
     :ivar libraries: the names and versions of the libraries on which its results depend, such as SQLite.
-    :ivar descriptors: the open files that a forked child needs.
+    :ivar descriptors: the file descriptors that must stay open in a forked child.
     """
 
     directory: str | None
@@ -105,25 +106,27 @@ class Store(Nested, Protocol):
         """List a schema's content: tables and columns as names (`column orders.note`), other objects as their SQL."""
 
     def doubts(self) -> list[str]:
-        """Return a warning for each place in the class's schema that will make statements fail."""
+        """Lint the class's SQL schema, and return a warning for each definition that will make statements fail."""
 
     def obstacles(self, old: str, new: str, declared: str) -> Sequence[str]:
         """Return the reasons why an upgrade can't change the SQL schema from `old` to `merged(old, new, declared)`."""
 
     def merged(self, old: str, new: str, declared: str) -> str:
         """
-        Return the SQL schema `new`, plus what operators' scripts have made, so that an upgrade keeps their work.
+        Return the SQL schema `new` plus the objects that operators' scripts have created, so an upgrade keeps them.
 
         `declared` is the schema before those scripts, and `old` is the schema after them.
         """
 
     def extend(self, old: str, new: str) -> None:
         """
-        Change the tables from the old schema to the new one, ignoring the size limit. There must be no `obstacles`.
+        Alter the tables from the SQL schema `old` to `new`, ignoring the size limit.
+
+        The caller must have checked that `obstacles` reports nothing.
         """
 
     def sizes(self) -> dict[str, float]:
-        """Return figures for monitoring, such as "bytes"; none while the store is unusable."""
+        """Return size metrics for monitoring, such as "bytes". The dict is empty while the store is unusable."""
 
     def limit(self, max_bytes: int) -> None:
         """Set the database's size limit, and switch to the SQL rules of the active revision of txraft's `Database`."""
@@ -135,25 +138,23 @@ class Store(Nested, Protocol):
         """Take the content out of this store and return it, so that another store can `install` it."""
 
     def freeze(self) -> DatabaseImage:
-        """
-        Return a read-only copy of the content, cheaply. While the copy exists, a child that is forked now can read it.
-        """
+        """Return a cheap read-only snapshot of the content. A child that is forked now can read it while it exists."""
 
     def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         """Return a digest of each table."""
 
     @property
     def sums(self) -> TableSums | None:
-        """The running sums of the tables; None if the active revision has none."""
+        """The incrementally maintained checksums of the tables, or None if the active revision doesn't keep them."""
 
     def close(self) -> None:
-        """Free the files and the memory, for good."""
+        """Close the store permanently, releasing its files and memory."""
 
     def fail(self, error: DatabaseFailed) -> DatabaseFailed:
-        """Record that the store has failed on this server: see `trouble`."""
+        """Record that the store has failed on this server with `error`. See `trouble`."""
 
     def begin_query(self) -> None:
-        """Limit the time of statements, until `end_query`."""
+        """Apply the query time limit to all statements until `end_query` is called."""
 
     def end_query(self) -> None:
         """Lift the time limit that `begin_query` has set."""
@@ -163,23 +164,28 @@ class Store(Nested, Protocol):
 
     def forking(self) -> AbstractContextManager[Callable[[], None] | None]:
         """
-        Make it safe to fork inside of the `with` block.
+        Return a context manager inside which it is safe to fork.
 
-        Yield a function with which the child tests its locks, or None; see `Forker.run`.
+        It yields a function that the child calls to test its inherited locks, or None; see `Forker.run`.
         """
 
     def stale_indexes(self) -> Callable[[Callable[[], bool]], list[str]] | None:
         """
-        Return a slow function that names the tables whose indexes don't match their rows. None: no index can be stale.
+        Return a slow function that lists the tables with stale indexes, or None if no index can be stale.
 
-        The function calls its argument now and then, and gives up if that returns True.
+        An index is stale if it doesn't match the table's rows. The function takes a callback, which it polls
+        periodically, and aborts if the callback returns True.
         """
 
     def mend_indexes(self) -> None:
-        """Rebuild stale indexes after a restore, if other versions of the `libraries` have written the content."""
+        """
+        Rebuild stale indexes after a restore, if the content was written by different versions of the `libraries`.
+        """
 
     def rebuild_indexes(self) -> None:
-        """Rebuild the indexes when an entry activates another SQLite version, so their size is equal on all servers."""
+        """
+        Rebuild the indexes when an entry activates a new SQLite version, so that their size is equal on all servers.
+        """
 
     def repair(self, sql: str) -> int:
         """Run an operator's statement in the open transaction. Return how many rows it has changed."""
@@ -197,14 +203,15 @@ class Store(Nested, Protocol):
         """
         Set up the database that a migration works on, and allow any change to it.
 
-        It begins as a copy of the content `old`. If `old` is None, it has the empty tables of the schema `text`.
+        It starts as a copy of the content `old`. If `old` is None, it starts with the empty tables of the SQL schema
+        `text`.
         """
 
     def end_migration(self, text: str, alive: Callable[[], None]) -> bytes:
         """
         Finish a migration, and return the description of its rows that `adopt` needs.
 
-        :raises ValueError: the tables aren't as the schema `text` declares them.
+        :raises ValueError: the tables don't match the SQL schema `text`.
         """
 
     def adopt(self, file: Any, description: bytes) -> None:
@@ -232,7 +239,7 @@ class Transactions(Undo):
         return other
 
     def run(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
-        """Call a function in a transaction."""
+        """Call a function in a transaction: commit if it returns, and roll back if it raises an exception."""
         savepoint = self.begin()
         try:
             result = function(*arguments, **keywords)
@@ -244,16 +251,16 @@ class Transactions(Undo):
 
     def unless_served(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
         """
-        Call a function in a transaction, unless a server runs this machine, or a command or query is running.
+        Call a function in a new transaction, unless transactions are already managed elsewhere.
 
-        In those cases, just call the function.
+        If a server runs this machine, or a command or query is already running, just call the function.
         """
         if self._is_served or self._is_reading or self.depth:
             return function(*arguments, **keywords)
         return self.run(function, *arguments, **keywords)
 
     def reading(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
-        """Call a read-only method outside a server, as in a unit test, and let no callee open a transaction."""
+        """Call a read-only method outside a server, as in a unit test, so that its callees don't open a transaction."""
         was_reading, self._is_reading = self._is_reading, True
         try:
             return function(*arguments, **keywords)
@@ -262,9 +269,9 @@ class Transactions(Undo):
 
     def serve(self, is_served: bool = True) -> None:
         """
-        Let a server begin and end this machine's transactions, so that a query can't begin one.
+        Hand control of this machine's transactions to a server, so that its methods don't begin any themselves.
 
-        With False, each command begins its own transaction again, as in a unit test.
+        With `is_served=False`, each command begins its own transaction again, as in a unit test.
         """
         self._is_served = is_served
         for part in self._parts.values():
@@ -323,9 +330,9 @@ def store_in(machine: Machine) -> Store | None:
 @functools.cache
 def store_path(kind: Any) -> str:
     """
-    Return the path of the `Database` in a class that has one, such as `db`.
+    Return the path of the `Database` part, such as `db`, in a machine class that has one.
 
-    :raises TypeError: there are several, or the class has state that no rollback could restore.
+    :raises TypeError: the class has several databases, or has mutable state that a rollback couldn't restore.
     """
     parts = layout_of(kind).parts
     first, *others = [part for part in parts.values() if hasattr(part.machine, NEW_STORE)]
@@ -360,9 +367,9 @@ def new_store(kind: Any) -> Store:
 
 def constants_of(kind: Any, part: Part) -> dict[str, bytes]:
     """
-    Return a `Database`'s SQL schema and size limit, as items for `Schema.constants`. Empty for any other part.
+    Return a `Database`'s SQL schema and size limit as items for `Schema.constants`, or {} for any other part.
 
-    :raises TypeError: the SQL is wrong.
+    :raises TypeError: the SQL is invalid.
     """
     if not hasattr(part.machine, NEW_STORE):
         return {}
@@ -372,7 +379,7 @@ def constants_of(kind: Any, part: Part) -> dict[str, bytes]:
         text, max_bytes, objects = new_store(kind).declared()
     except DatabaseError as error:
         raise TypeError(f"{part.title}: {error}") from None
-    # The order of the keys is in the bytes of entries.
+    # Keep this key order, because it affects the encoded log entries.
     return {SQL: b"", MAX_BYTES: msgspec.msgpack.encode(max_bytes)} | table_constants(text, objects)
 
 
@@ -390,9 +397,9 @@ def is_of_store(key: str) -> bool:
 @functools.cache
 def fingerprinted(kind: Any) -> Code | None:
     """
-    Return the `Code` of a class: the hashes by which servers tell whether they run the same code.
+    Return the fingerprints (`Code`) of a machine class, by which servers tell whether they run the same code.
 
-    With a `Database`, they include SQLite's version, on which the commands' results depend.
+    With a `Database`, they include SQLite's version, because the commands' results depend on it.
     """
     code = code_of(kind)
     return with_libraries(code, new_store(kind).libraries) if code and has_store(kind) else code
@@ -400,16 +407,18 @@ def fingerprinted(kind: Any) -> Code | None:
 
 class Files:
     """
-    Lets a server manage a machine's database: its directory, failures and forks. See `txraft.server.machine_files`.
+    The server's handle on a machine's database, for setting its directory, learning of failures, and forking safely.
 
-    :ivar directory: where stores keep their files. Without a server that sets it, they stay in memory.
-    :ivar on_trouble: see `Store`.
-    :ivar store: the store of the running class, if that has one.
-    :ivar descriptors: see `Store`.
+    See `txraft.server.machine_files`.
+
+    :ivar directory: where stores keep their files. Unless a server sets it, the files stay in memory.
+    :ivar on_trouble: called with the error when the store fails; see `Store`.
+    :ivar store: the store of the running class, or None if that class has no `Database`.
+    :ivar descriptors: the file descriptors that must stay open in a forked child.
     """
 
     def __init__(self, unused: Store) -> None:
-        """:param unused: an empty store. It gives `descriptors`, and `forking` while the running class has none."""
+        """:param unused: an empty store that supplies `descriptors`, and also `forking` while `store` is None."""
         self.descriptors, self._unused = unused.descriptors, unused
         self.directory: str | None = None
         self.on_trouble: Callable[[DatabaseFailed], None] = lambda error: None
@@ -417,7 +426,7 @@ class Files:
 
     @property
     def used_bytes(self) -> float:
-        """The size of the database, which is about its part of a snapshot."""
+        """The database's size in bytes, which is roughly what it adds to a snapshot."""
         return self.store.sizes().get("bytes", 0) if self.store is not None else 0
 
     def keep_in(self, directory: str) -> None:
@@ -434,7 +443,11 @@ class Files:
             store.directory, store.on_trouble = self.directory, lambda error: self.on_trouble(error)
 
     def forking(self) -> AbstractContextManager[Callable[[], None] | None]:
-        """Make a fork safe, like `Store.forking`, even without a store: a migration's child may make the first one."""
+        """
+        Return a context manager for forking safely, like `Store.forking`.
+
+        It is needed even if there is no store yet, because a migration's child process may create the first one.
+        """
         return (self.store or self._unused).forking()
 
     def on_switch(self, before: Mapping[str, str], now: Mapping[str, str]) -> None:

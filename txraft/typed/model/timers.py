@@ -1,4 +1,4 @@
-"""When the timers of a machine are due, and a way to let time pass in a test."""
+"""Computes the deadlines of a machine's timers, and provides `pass_time` for advancing time in tests."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ _MAX_ROUNDS = 10_000
 
 
 class Dues(NamedTuple):
-    """A timer's deadlines in ms: one in the cluster's elapsed time, and one as a time of day. None: no deadline."""
+    """A timer's deadlines in ms, on the cluster's elapsed-time clock and on the wall clock. None means no deadline."""
 
     elapsed_ms: int | None = None
     time_ms: int | None = None
@@ -40,7 +40,7 @@ def dues_of(due: Any, is_current: bool = True) -> Dues:
     Convert a result of the user's `wake_at` to deadlines, rounded up to whole milliseconds.
 
     :param is_current: if False, accept only a timedelta, as release 0.2 does.
-    :raises TypeError: `due` is no time.
+    :raises TypeError: `due` isn't a supported kind of time.
     """
     if due is None:
         return NEVER
@@ -57,14 +57,14 @@ def dues_of(due: Any, is_current: bool = True) -> Dues:
 
 
 def earliest(dues: Sequence[Dues]) -> Dues:
-    """Return the earliest of these deadlines, separately for the elapsed time and for the time of day."""
+    """Return the earliest of these deadlines, separately for the elapsed time and for the wall-clock time."""
     if len(dues) == 1:
         return dues[0]
     return Dues(*(min([ms for ms in clock if ms is not None], default=None) for clock in zip(*dues, strict=True)))
 
 
 def waking_order(paths: Iterable[str]) -> list[str]:
-    """Return paths in the order in which their timers fire: parts before their owners, and else by name."""
+    """Sort the paths of parts into the order in which their timers fire: deepest parts first, then by name."""
     return sorted(paths, key=lambda path: (-len(path.split(".")) if path else 0, path))
 
 
@@ -72,10 +72,11 @@ def pass_time(machine: Machine, duration: dt.timedelta = dt.timedelta()) -> None
     """
     In a test, let time pass: advance `now` and `elapsed`, and fire the timers of the machine and its parts.
 
-    This calls `wake` where it is due, and the commands that `on_leader` methods ask for, until nothing is left.
+    This repeatedly calls each `wake` that is due, and runs the commands that `on_leader` methods request, until no work
+    is left.
 
-    :raises RuntimeError: the timers or those methods never stop asking for more.
-    :raises TypeError: the duration is no `timedelta`.
+    :raises RuntimeError: the timers or `on_leader` methods never run out of work.
+    :raises TypeError: `duration` isn't a `timedelta`.
     """
     if not isinstance(duration, dt.timedelta):
         raise TypeError(f"{duration!r} is no timedelta; pass one such as timedelta(seconds=30)")

@@ -1,15 +1,15 @@
 """
-Lets a command be undone. Only a machine with a `Database` has transactions; see `txraft.typed.model.stores`.
+The undo log that rolls back a command. Only a machine with a `Database` uses it; see `txraft.typed.model.stores`.
 
 A command can change three kinds of state, and each is undone in its own way:
 
 | what | how it is undone |
 |---|---|
-| an attribute that is assigned, of the machine or of any part | a savepoint keeps the old values |
-| a container or a record inside of one of txraft's parts | the part tells `self._txraft_undo` before it changes that |
+| an assigned attribute of the machine or of any part | a savepoint keeps the old values |
+| a container or a record inside a built-in part | the part notifies `self._txraft_undo` before the change |
 | rows | the `Store` has savepoints of its own |
 
-Any other mutable state is refused at the start. Outside of a transaction, `Undo` records nothing.
+A class with any other mutable state is rejected at startup. Outside a transaction, `Undo` records nothing.
 """
 
 from __future__ import annotations
@@ -43,9 +43,9 @@ class Undo:
     """
     The undo log of one machine and all its parts. Call each recording method *before* the change.
 
-    A rollback undoes the changes in reverse order. So each step finds the state as it was right after its change.
+    A rollback undoes the changes in reverse order, so each undo step sees the state as it was right after its change.
 
-    :ivar depth: how many savepoints are open. On a hot path, `if undo.depth:` saves the calls.
+    :ivar depth: the number of open savepoints. Hot paths can check `if undo.depth:` to skip the recording calls.
     :param attributes: `vars` of the machine and of each part.
     :param kept: the attributes that a rollback doesn't restore.
     """
@@ -67,7 +67,9 @@ class Undo:
             self._steps.append((function, arguments))
 
     def item(self, mapping: dict[Any, Any], key: object) -> None:
-        """Save a dict's item for a rollback, before it is set or removed. A removed key comes back at the *end*."""
+        """
+        Save a dict item for rollback, before it is set or removed. A rollback reinserts a removed key at the *end*.
+        """
         if self.depth:
             step = (setitem, (mapping, key, mapping[key])) if key in mapping else (mapping.pop, (key, None))
             self._steps.append(step)
@@ -78,7 +80,7 @@ class Undo:
             self._steps += [(setattr, (record, name, getattr(record, name))) for name in names]
 
     def content(self, container: Any) -> None:
-        """Save a dict, list, set or deque for a rollback, before any change. This copies it all, in its order."""
+        """Save a full copy of a dict, list, set or deque before it is changed. A rollback also restores its order."""
         if self.depth:
             self._steps.append((_refill, (container, container.copy())))
 
@@ -86,7 +88,7 @@ class Undo:
         """Do `heapq.heappush` so that a rollback can undo it."""
         if self.depth:
             path, at = [], len(heap)
-            # The parents that the item passes. Most new jobs pass none.
+            # Record the ancestors that the item will sift past. For most new jobs, there are none.
             while at and item < heap[at := (at - 1) >> 1]:  # type: ignore[operator]
                 path.append((at, heap[at]))
             self._steps.append((_restore_heap, (heap, len(heap), path)))
@@ -109,7 +111,7 @@ class Undo:
 
     @contextlib.contextmanager
     def savepoint(self) -> Iterator[None]:
-        """If the body raises an exception, undo all that it has changed, and raise it. Needs an open transaction."""
+        """Undo the `with` block's changes if it raises an exception, and re-raise. A no-op outside a transaction."""
         if not self.depth:
             yield
             return
@@ -124,7 +126,7 @@ class Undo:
     # -- for the engine
 
     def begin(self) -> Savepoint:
-        """Begin a transaction, or a savepoint in one. End it with `commit` or `rollback`."""
+        """Begin a transaction, or a savepoint if one is already open. End it with `commit` or `rollback`."""
         if self._nested is not None:
             self._nested.begin(self.depth + 1)
         self.depth += 1

@@ -1,6 +1,6 @@
 """
-The pieces of a `TypedStateMachine`, which itself only executes entries and queries.
+The components of `TypedStateMachine`, which itself only executes entries and queries.
 
-`running` has the class and the version that apply the next entry. `scheduler` runs the methods that no client calls.
-`chunks` writes and reads snapshots. `offline_checks` reads the versions in a data directory without a replica.
+`running` holds the class and the version that apply the next entry. `scheduler` runs timers and `@on_leader` methods.
+`chunks` writes and reads snapshots. `offline_checks` reads the versions in a data directory without building a replica.
 """

@@ -1,4 +1,4 @@
-"""A replica's snapshot: a head with the active versions, the pages of a `Database`, and then the attributes."""
+"""Writes and reads a replica's snapshot: a head with the active versions, any `Database` pages, then the attributes."""
 
 from __future__ import annotations
 
@@ -33,9 +33,9 @@ from txraft.typed.versions.token_floor import Floor
 
 class Head(msgspec.Struct, frozen=True, array_like=True):
     """
-    The first chunk of a snapshot.
+    The first chunk of a snapshot, with the log position and the active versions.
 
-    Release 0.3 refuses `switches` and `floor`, so they are left out while they have their defaults.
+    Release 0.3 rejects `switches` and `floor`, so these fields are omitted while they have their default values.
     """
 
     index: int
@@ -58,7 +58,7 @@ def is_typed_snapshot(first_chunk: bytes) -> bool:
 
 
 def has_database(first_chunk: bytes) -> bool:
-    """Return whether the chunks of a `Database` follow the first chunk of a snapshot."""
+    """Return whether a snapshot contains a `Database`, given the snapshot's first chunk."""
     return is_typed_snapshot(first_chunk) and _has_database(heads.decode(first_chunk).in_force)
 
 
@@ -82,11 +82,11 @@ def chunks_of(version: RunningVersion, switches: Switches, floor: Floor) -> Iter
 
 
 def _chunks_of_0_2(running: RunningClass, state: dict[str, object]) -> Iterator[bytes]:
-    """Yield a state as release 0.2 reads it: one value, which must be as its annotations say."""
+    """Yield the state's chunks in the format of release 0.2: a single value, which must match the annotations."""
     try:
         data = _checked(running, state)
     except ValueError:
-        # Find the attribute.
+        # Find the offending attribute, for the error message.
         for name, value in state.items():
             try:
                 _checked(running, {name: value})
@@ -114,11 +114,12 @@ def _checked(running: RunningClass, state: dict[str, object]) -> bytes:
 
 class Restored(NamedTuple):
     """
-    The content of a snapshot.
+    The decoded content of a snapshot.
 
-    :ivar kind: the class that applies entries from here on: the newest one, or one that it migrates from.
-    :ivar rows: for `Store.install`; None if there is no `Database`.
-    :ivar has_added_fields: whether a record has got a field that the snapshot's writer lacked.
+    :ivar kind: the class that applies entries after this snapshot: the newest class, or an old one that it migrates
+        from.
+    :ivar rows: the database content for `Store.install`, or None if there is no `Database`.
+    :ivar has_added_fields: whether a record was given a field that the snapshot writer's class didn't have.
     """
 
     head: Head
@@ -135,7 +136,7 @@ class Restoring:
     def __init__(
         self, lineage: Lineage, files: Files | None, install: Callable[[Restored], None], with_tables: bool = True
     ) -> None:
-        """:param with_tables: False: accept a snapshot whose SQL tables don't fit the class. See `Lineage.running`."""
+        """:param with_tables: if False, accept SQL tables that don't match the class. See `Lineage.running`."""
         self._with_tables = with_tables
         self._lineage, self._files, self._install = lineage, files, install
         self._head: Head | None = None

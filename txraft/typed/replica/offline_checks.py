@@ -16,14 +16,14 @@ from txraft.typed.versions.schemas import Schema
 
 def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> None:
     """
-    Check that a server with this class can start with a data directory, as far as versions and schemas tell.
+    Check that a server with this class can start from a data directory, judging only by versions and schemas.
 
-    This runs no command and no migration, and reads no state.
+    This doesn't run any command or migration, and doesn't read the state.
 
     :param first_chunk: the machine's first chunk in the newest snapshot; None if there is no snapshot.
     :param log: index and bytes of each committed entry of the kind COMMAND after that snapshot.
-    :raises WrongVersion: the server can't start with this data. It would give the same message.
-    :raises ValueError: the chunk or an entry isn't of a typed machine.
+    :raises WrongVersion: the server can't start with this data, and would report the same message.
+    :raises ValueError: the chunk or an entry doesn't belong to a typed machine.
     """
     likely, *others = _possible_schemas(machine, first_chunk, log)
     if likely:
@@ -38,9 +38,10 @@ def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable
 
 def active_schemas(machine: Any, first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> dict[str, Schema]:
     """
-    Return the schemas that are active after the log, by path; none for a new cluster.
+    Return the schemas that are active at the end of the log, by path. The dict is empty for a new cluster.
 
-    This checks like `require_fit`, except for the tables: the cluster may have a script that this log lacks.
+    This makes the same checks as `require_fit`, except that it doesn't compare the SQL tables: the cluster may have run
+    a script that isn't in this log.
     """
     return _possible_schemas(machine, first_chunk, log)[0]
 
@@ -53,7 +54,11 @@ def _possible_schemas(
 
 
 def active_version(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> int:
-    """Return the version that is active after a log, whatever the class is; 0 for a new cluster. See `require_fit`."""
+    """
+    Return the version that is active at the end of the log, or 0 for a new cluster.
+
+    This doesn't need the machine's class. See `require_fit` for the parameters.
+    """
     head = Head(0, 0, 0, None) if first_chunk is None else heads.decode(first_chunk)
     first = head.in_force.schemas if head.in_force else {}
     *_, last = first, *(schemas for schemas, _ in changes_of_version(first, head.switches, log))

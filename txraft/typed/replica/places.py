@@ -15,7 +15,7 @@ from txraft.typed.replica.running import RunningVersion
 
 @attrs.frozen
 class _Front:
-    """Tells which waiting clients are next at one job queue or lock. Instances for the same queue compare equal."""
+    """A callable that returns which waiting clients are next at a job queue or lock. Equal for the same queue."""
 
     replica: Any
     version: RunningVersion
@@ -23,7 +23,7 @@ class _Front:
     queue: str
 
     def __call__(self, clients: KeysView[str]) -> tuple[set[str], Sequence[str]]:
-        # A migration or a snapshot may have replaced the part. Then all clients must look for their places again.
+        # If a migration or a snapshot has replaced the part, all clients must look up their queue positions again.
         return self.front(self.queue, clients) if self.replica.parts is self.version.parts else ({*clients}, ())
 
 

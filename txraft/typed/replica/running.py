@@ -1,8 +1,8 @@
 """
 The class and the version that apply a replica's next entry.
 
-The two differ during a deployment: the class may be of version 3 while the cluster still uses version 2. A replica
-never changes these objects. An upgrade, a migration or a snapshot replaces them.
+The two differ during a deployment: the class may declare version 3 while the cluster still uses version 2. A replica
+never mutates these objects. An upgrade, a migration or a snapshot replaces them.
 """
 
 from __future__ import annotations
@@ -51,7 +51,9 @@ from txraft.typed.versions.scripts import differences
 
 class RunningClass:
     """
-    The user's class that applies entries now, and its instance with the state. Until a migration, it is an old class.
+    The user's class that currently applies entries, and the instance of it that holds the state.
+
+    While a migration hasn't run yet, this is one of the old classes.
 
     :ivar name: the newest class's name, for messages.
     :ivar modules: the names by which clients know the class's modules; see `encode_error`.
@@ -60,7 +62,7 @@ class RunningClass:
     """
 
     def __init__(self, name: str, lineage: Lineage, kind: Any, machine: Machine, files: Files | None) -> None:
-        """Prepare `machine` to run on a server, and close the database of the class that has run before."""
+        """Prepare `machine` to run on a server, and close the database of the previously running class."""
         self.name, self.kind, self.machine, self.code = name, kind, machine, fingerprinted(kind)
         if (transactions := transactions_of(machine)) is not None:
             transactions.serve()
@@ -94,19 +96,20 @@ class RunningVersion:
     """
     Binds the calls, timers and tables of the cluster's active version to this server's class, which may be newer.
 
-    :ivar active: the cluster's active version. If it has none yet, this is None, and queries use this server's class.
-    :ivar schemas: each active part's schema, by path; empty without `active`. `numbers` has their version numbers.
-    :ivar is_current: False while outcomes and snapshots must have the formats of release 0.2.
-    :ivar waking: the timers of the parts, by path, in the order in which they wake.
+    :ivar active: the cluster's active version. Until there is one, this is None, and queries use this server's class.
+    :ivar schemas: each active part's schema, by path; empty if `active` is None. `numbers` has their version numbers.
+    :ivar is_current: False while outcomes and snapshots must use the formats of release 0.2.
+    :ivar waking: the timers of the parts, by path, in the order in which they fire.
     :ivar calls: decodes the clients' calls, whose tags are in `tags`. `leader_calls` decodes the leader's own calls.
-    :ivar methods: what executes and counts a decoded call, by the call's type.
+    :ivar methods: for each struct type of a decoded call: its function, the part to call it on, its signature and its
+        statistics.
     :ivar proposers: each `on_leader` method and its command, by name.
 
-    `TypedStateMachine` explains `parts`, `counts`, `transactions`, `upgrade` and `is_version_pending`.
+    See `TypedStateMachine` for `parts`, `counts`, `transactions`, `upgrade` and `is_version_pending`.
     """
 
     def __init__(self, running: RunningClass, active: ActiveVersion | None, counts: Mapping[str, Count]) -> None:
-        """Tell the parts and the database which versions are active. The methods keep their statistics in `counts`."""
+        """Set the active versions on the parts and the database. `counts` has the call statistics to carry over."""
         self.running, self.active, own = running, active, running.schemas
         self.schemas = active.schemas if active else {}
         self.numbers = {path: schema.version for path, schema in self.schemas.items()}
@@ -144,7 +147,7 @@ class RunningVersion:
             path, _, name = tag.partition("/")[0].rpartition(".")
             method = self.running.layout.parts[path].methods[name]
             about = signature_of(method)
-            # Release 0.5 refuses an unfit default, and all servers must do the same with a command.
+            # Release 0.5 rejects a default that violates its annotation, and all servers must treat a command alike.
             if about.unfit and (now.level >= Feature.UNFIT_DEFAULTS or not about.is_command):
                 self._lenient[tag] = functools.partial(decode_call, about, kind)
             count = Count(full_name(path, name.removeprefix(LEADER)), "command" if about.is_command else "query")
@@ -160,9 +163,9 @@ class RunningVersion:
 
     def call_with_defaults(self, data: bytes, calls: Codec) -> Any:
         """
-        Decode a refused call again, allowing for a default that doesn't fit its type, as in `limit: int = None`.
+        Retry decoding a rejected call, allowing a default that violates its annotation, as in `limit: int = None`.
 
-        Return None if the codec `calls` has refused the call for another reason.
+        Return None if the codec `calls` rejected the call for a different reason.
         """
         try:
             tag = TAG.decode_exactly(data).tag if self._lenient else ""
@@ -214,7 +217,7 @@ class RunningVersion:
 
     @functools.cached_property
     def table_refusal(self) -> str:
-        """Why this server's class can't run with the SQL tables as they are now; empty if it can."""
+        """The reason why this server's class can't run with the current SQL tables, or "" if it can."""
         try:
             if self.transactions is not None:
                 self.running.lineage.require_nothing_revived(self.schemas)
@@ -228,14 +231,14 @@ class RunningVersion:
         """
         A message for each SQL object that differs between this server's class and the database.
 
-        What a higher version adds doesn't count, since its activation will create that.
+        Objects that a pending higher version adds aren't reported, because activating that version will create them.
         """
         if self.transactions is None or (self.is_version_pending and not self.table_refusal):
             return []
         return differences(self.schemas[self.transactions.path], self.running.schemas[self.transactions.path])
 
     def make_tables(self, before: RunningVersion) -> None:
-        """Create or extend the tables, as this version declares them. This server's class may declare later ones."""
+        """Create or extend the SQL tables to match this active version, not this server's class, which may be newer."""
         if self.transactions is None:
             return
         store, sql = self.transactions.store, self._constant(self.transactions, SQL)
@@ -247,7 +250,9 @@ class RunningVersion:
     # -- the next version
 
     def move_to(self, kind: type[Machine]) -> Machine:
-        """Return an instance of `kind`, an older or newer class, with a copy of the state. The database moves to it."""
+        """
+        Return an instance of `kind`, an older or newer class, with a copy of the state. It takes over the database.
+        """
         running = self.running
         machine: Machine = copy_as(kind, running.kind, running.state(self.schemas)) if self.active else make(kind)
         machine._position = running.machine._position
@@ -257,9 +262,9 @@ class RunningVersion:
 
     def upgrade_to(self, level: int, with_version: bool) -> bytes:
         """
-        Return the entry that activates a protocol level, and with `with_version` also the class's versions.
+        Return the log entry that activates a protocol level and, if `with_version` is true, the class's versions.
 
-        The entry is cached, so it is the same each time.
+        The entry is cached, so repeated calls return identical bytes.
         """
         if (level, with_version) not in self._upgrades:
             self._upgrades[level, with_version] = self.make_upgrade(level, with_version)
@@ -267,13 +272,14 @@ class RunningVersion:
 
     def make_upgrade(self, level: int, with_version: bool, revision: int | None = None) -> bytes:
         """
-        Build the entry that activates a protocol level, and with `with_version` also the class's versions.
+        Build the log entry that activates a protocol level and, if `with_version` is true, the class's versions.
 
-        Unlike `upgrade_to`, this computes new initial values. `revision` is the highest one that all members have.
+        Unlike the cached `upgrade_to`, this recomputes the initial values of added attributes. `revision` is the
+        highest revision of the built-in parts that all members support.
         """
         schemas = self.running.schemas if with_version or self.active is None else self.schemas
         if self.running.layout.is_new and schemas is self.running.schemas:
-            # No release before 0.3 can serve this class. So the entry needn't wait for the members' level.
+            # No release before 0.3 can serve this class, so the entry needn't wait for the members' feature level.
             level = max(level, Feature.EXACT_TYPED_STATE)
         if revision is not None:
             schemas = without_new_revision(schemas, self.schemas, revision)
@@ -290,9 +296,10 @@ class RunningVersion:
 
     def additions(self) -> Iterator[Added]:
         """
-        Yield the attributes that this server's class has and the active version lacks.
+        Yield, for each part, the attributes that this server's class declares but that aren't active yet.
 
-        Skip attributes that only a newer txraft adds to a built-in part, which never writes them before they're active.
+        Skip attributes that only a newer txraft adds to a built-in part, because the part never writes them before
+        they're active.
         """
         if self.active is None or self.upgrade is None:
             return
@@ -307,12 +314,12 @@ class RunningVersion:
 
     def require_sound(self) -> None:
         """
-        Refuse a class with a mistake, such as a timer that never fires.
+        Reject a class with a definition error, such as a timer that never fires.
 
-        This is only for classes that need release 0.3 or later. Any other class may have run with that mistake on an
-        earlier release, so it gets at most a warning.
+        Call this only for classes that need release 0.3 or later. Any other class may already have run with that error
+        on an earlier release, so it gets at most a warning.
 
-        :raises TypeError: the class has such a mistake.
+        :raises TypeError: the class has such an error.
         """
         if (store := store_in(self.running.machine)) is not None and store.is_open:
             raise TypeError("__init__ uses the Database, but its tables begin empty; add the first rows in a command")
@@ -345,8 +352,8 @@ class _NoCall(msgspec.Struct, array_like=True, tag=""):
     """A placeholder in the codec of the leader's calls, if a machine has no `on_leader` method."""
 
 
-# The codecs are cached. Making them takes longer than all the rest of a new replica, and each test of a program makes a
-# new replica.
+# The codecs are cached, because building them takes longer than all the rest of creating a replica, and each of an
+# application's tests creates a new replica.
 
 
 @functools.cache

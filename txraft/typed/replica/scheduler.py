@@ -20,15 +20,15 @@ from txraft.typed.timer_faults import NO_RESULT, TimerFaults
 from txraft.typed.versions.additions import Additions
 
 PROPOSAL_PAUSE_MS = 50
-"""The shortest pause between two commands that `on_leader` methods propose."""
+"""The minimum interval between two commands that `on_leader` methods propose."""
 PROPOSAL_RETRY_MS = 1000
-"""After this time, the leader calls the `on_leader` methods even without a new entry, and may repeat a command."""
+"""After this interval, the leader polls the `on_leader` methods even without a new entry, and may repeat a command."""
 MAX_PROPOSAL_BYTES = 64 << 10
 
 
 class Scheduler:
     """
-    Runs a machine's timers and `@on_leader` methods. Their failures and rate limits outlast a change of its version.
+    Runs a machine's timers and `@on_leader` methods. Their recorded failures and rate limits survive a version change.
 
     :ivar version: the active version of the machine.
     """
@@ -39,9 +39,9 @@ class Scheduler:
         self.version, self._machine, self._name = version, version.running.machine, version.running.name
         self._additions, self._sums, self._on_bug = additions, sums, on_bug
         self._timers = TimerFaults()
-        self._dues: tuple[object, Dues] = None, NEVER  # A cache: a position, and the timers as they were there.
-        # When the `on_leader` methods were last called, and after which entry. Then, by method: when it last proposed a
-        # command, and that command.
+        self._dues: tuple[object, Dues] = None, NEVER  # Caches a log position and the deadlines at it.
+        # `_asked` is the time and log position at which the `on_leader` methods were last called. `_proposed` has, for
+        # each method, the time of its last proposal and the proposed command.
         self._asked: tuple[int, tuple[int, int, int] | None] = (0, None)
         self._proposed: dict[str, tuple[int, bytes]] = {}
 
@@ -49,7 +49,7 @@ class Scheduler:
 
     def next_dues(self) -> Dues:
         """Return when the next timer is due."""
-        # Each step that may change the state replaces the tuple `_position`. So the same tuple means the same timers.
+        # Every step that may change the state replaces the `_position` tuple, so the same tuple means the same timers.
         if self._dues[0] is not self._machine._position:
             self._dues = self._machine._position, earliest([*map(self._dues_of, self.version.waking.values())])
         return self._dues[1]
@@ -80,7 +80,7 @@ class Scheduler:
             dues = self._dues_of(timer)
             if dues is not NEVER and dues.have_come(elapsed_ms, time_ms):
                 if not has_woken:
-                    # `wake` must get other random numbers than the command at this index.
+                    # `wake` must get different random numbers from the command at this index.
                     self._machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
                 self._attempt(timer.wake, is_changing=True)
                 fault = self._timers.faults.get(timer.wake)
@@ -117,11 +117,11 @@ class Scheduler:
     # -- commands of the leader
 
     def has_seen_state(self) -> bool:
-        """Return whether the `@on_leader` methods were asked since the last entry."""
+        """Return whether the `@on_leader` methods have been called since the last entry was applied."""
         return self._asked[1] == self._machine._position
 
     def next_command(self, elapsed_ms: int) -> bytes | None:
-        """Return the next command that an `@on_leader` method wants appended, or None. See `IProposingMachine`."""
+        """Poll the `@on_leader` methods, and return the next command to append, or None. See `IProposingMachine`."""
         if self.has_seen_state() and 0 <= elapsed_ms - self._asked[0] < PROPOSAL_RETRY_MS:
             return None
         if any(0 <= elapsed_ms - at_ms < PROPOSAL_PAUSE_MS for at_ms, _ in self._proposed.values()):

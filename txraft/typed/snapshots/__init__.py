@@ -1,6 +1,6 @@
 """
-The whole state of a typed machine: as the chunks of a snapshot, and as a digest.
+Serializes the whole state of a typed machine as snapshot chunks, and hashes it as a digest.
 
-A snapshot stores the actual values, whatever their annotations say. So a restart changes nothing, and a value of a
-wrong type blocks no snapshot. `image` has the format.
+A snapshot stores the actual values, regardless of their annotations. A restart therefore doesn't change the state, and
+a value of the wrong type doesn't prevent a snapshot. `image` defines the format.
 """

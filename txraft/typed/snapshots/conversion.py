@@ -1,8 +1,8 @@
 """
-Converts an attribute of a snapshot whose annotation has changed, as when an enum has been renamed.
+Converts a restored attribute whose annotation has changed since the snapshot, as when an enum has been renamed.
 
-`replace_enums` changes only the members, in place. So a server that restores a snapshot has the same state as one that
-replays the log. `reencoded` handles each change of a type, but makes all records anew.
+`replace_enums` replaces only the enum members, in place, so a server that restores a snapshot has the same state as one
+that replays the log. `reencoded` handles any change of type, but rebuilds all records.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from txraft.typed.values.records import RECORD, family_of, record_of
 
 
 def reencoded(value: object, annotation: Any, title: str) -> Any:
-    """Encode a value, and decode it as the annotated type. Warn if that changes its data. `title` names the value."""
+    """Convert a value to a new type by encoding and decoding it. Warn, naming it `title`, if that changes its data."""
     codec = StateCodec(exact(annotation))
     converted = codec.decode(codec.encode(value))
     # A warning must not change the outcome.
@@ -42,7 +42,9 @@ def reencoded(value: object, annotation: Any, title: str) -> Any:
 
 
 def _types_in(value: object) -> Counter[type]:
-    """Count the types in a value, to detect lossy conversion. Skip str, int, tuple, dict, enum: they may change."""
+    """
+    Count the types in a value, to detect lossy conversion. Ignore str, int, tuple, dict and enums, which may change.
+    """
     found, level = Counter[type](), [value]
     while level:
         found.update(type(it) for it in level if not isinstance(it, str | int | tuple | enum.Enum))
@@ -60,11 +62,12 @@ class OldMember:
 
 def replace_enums(value: object, annotation: Any, new_enums: Sequence[type]) -> Any:
     """
-    Convert the enum members and literals in a restored value to those that its new annotation names.
+    Convert the enum members and literals in a restored value to those of its new annotation.
 
     Return the converted value. Records and mutable containers are changed in place.
 
-    :param new_enums: the enums that the writer's annotation lacked. They are for members in places without a type.
+    :param new_enums: the enums that weren't in the writer's annotation. They are the candidates for members in untyped
+        positions.
     """
     walk = _Walk(new_enums)
     value = walk.replaced(value, type_info(annotation))
@@ -75,9 +78,9 @@ def replace_enums(value: object, annotation: Any, new_enums: Sequence[type]) -> 
 
 class _Walk:
     """
-    Walks through a value and its annotation together, to replace enum members.
+    Traverses a value and its annotation in parallel, to replace enum members.
 
-    Each `kind` is a type of `msgspec.inspect`, or None for a place without a type.
+    Each `kind` is a type of `msgspec.inspect`, or None for an untyped position.
     """
 
     def __init__(self, new_enums: Sequence[type]) -> None:
@@ -96,7 +99,8 @@ class _Walk:
         is_reused = isinstance(value, dict | list | set | deque) or family_of(own) == RECORD
         if is_reused and (key := (id(value), id(kind))) not in self._seen:
             self._seen[key] = value
-            # A key needs its final hash now. Other values wait, so that a long chain needs no deep stack.
+            # A potential key needs its final hash now. Other values are queued, so that deep nesting doesn't overflow
+            # the stack.
             if own.__hash__ in (None, object.__hash__):
                 self.waiting.append((value, kind))
             else:

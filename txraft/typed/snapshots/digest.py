@@ -1,24 +1,25 @@
 """
-A digest of a typed machine's attributes, for the comparison of replicas.
+Computes the digest of a typed machine's attributes, for comparing replicas.
 
-Values that Python calls equal have the same digest, in every process and on every version of Python. So the order of a
-set or a dict doesn't count, 1 equals 1.0, and it doesn't matter which objects are shared. Of a record, only the name of
-its class and its fields count: a query may have cached something else in it. Snapshots keep all these differences, so
-their bytes can't be compared instead. The digest is stricter than `==` in a few cases: `True` differs from 1, a
-`Decimal` from an equal float, and fields with `compare=False` count.
+Values that are equal in Python have the same digest, in every process and on every version of Python. The order of a
+set or a dict is therefore ignored, 1 equals 1.0, and it doesn't matter which objects are shared. For a record, only its
+class name and its fields are hashed, because a query may have cached something else in it. Snapshots preserve all these
+differences, so their bytes can't be compared instead. The digest is stricter than `==` in a few cases: `True` differs
+from 1, a `Decimal` differs from an equal float, and fields with `compare=False` are included.
 
-**Trees.** The digest of a container is made of those of its items. It is remembered, so a shared container is visited
-once. A value may have any depth, and no step takes long without a call of `progress`. `digest_format` has the bytes.
+**Trees.** A container's digest is computed from the digests of its items. It is memoized, so a shared container is
+visited once. A value may have any depth, and no step runs long without calling `progress`. `digest_format` defines the
+bytes.
 
-**Columns.** `_Walk` visits one value after another. `_ColumnWalk` gets the same digests sooner: it takes many values of
-one type at once, such as one field of a thousand records, so that most loops run in C.
+**Columns.** `_Walk` visits one value after another. `_ColumnWalk` computes the same digests faster: it processes many
+values of one type together, such as one field of a thousand records, so that most loops run in C.
 
-**Cycles.** `==` never ends on a cycle. Two such values count as equal if `==` would never find a difference, however
-far it followed the references. To decide that, the containers that lead to a cycle are collected as a graph, and the
-nodes that can't be told apart are merged. The resulting graph is the same for all equal values.
+**Cycles.** `==` doesn't terminate on a reference cycle. Two cyclic values count as equal if `==` would never find a
+difference, however far it followed the references. To decide that, the containers that lead to a cycle are collected as
+a graph, and indistinguishable nodes are merged. The resulting graph is the same for all equal values.
 
-**Versions.** A later class may have more fields. `Fields` leaves out those that the active version lacks, and
-notes whether they hold anything.
+**Versions.** A newer class may have more fields. `Fields` omits those that aren't in the active version, and records
+whether they hold any data.
 """
 
 from __future__ import annotations
@@ -43,47 +44,50 @@ if TYPE_CHECKING:
     from txraft.typed.versions.schemas import Schema
 
 METHOD = "typed 2"
-"""Names the digest algorithm. Change it if any value's digest changes, or a rolling upgrade raises a false alarm."""
+"""
+Identifies the digest algorithm. Change it whenever a value's digest changes, or rolling upgrades raise false alarms.
+"""
 
 Progress = form.Progress
 
 _CONTAINERS = dict, set, frozenset, list, tuple, deque
 _FEW_ITEMS = 16
-"""A container with up to this many plain items is visited again, since that is cheaper than remembering its digest."""
+"""Containers with at most this many scalar items aren't memoized, because rehashing them is cheaper."""
 
 _MANY_ITEMS = 128
-"""The items of a container are hashed by columns if there are at least this many. A dict's keys count, too."""
+"""The minimum number of items, counting a dict's keys too, for hashing a container in batches (columns)."""
 _SMALL_VALUE = 10_000
 """
-Columns begin once such containers have more items than this in all. A failed attempt costs time and counts as progress,
-and a server that can't fork allows only this much progress.
+Batched (column) hashing starts only once the large containers seen so far have more than this many items in total.
+
+A failed attempt costs time and counts as progress, and a server that can't fork allows only this much progress.
 """
 _MIN_COLUMN = 32
-"""Fewer values are quicker to visit one by one."""
+"""The minimum number of values to hash as a batch (a column). Fewer values are faster to visit one by one."""
 _MAX_ITEMS = 8 * BATCH
-"""Containers that are hashed together have at most this many items in all. This limits the memory."""
+"""The maximum total number of items in containers that are hashed together, which bounds the memory use."""
 _MAX_TEXT = 100
-"""Containers with more characters or bytes than this per item are walked, since columns would copy megabytes."""
+"""Containers with more characters or bytes than this per item are hashed one by one: batching would copy megabytes."""
 _MAX_DEPTH = 10
-"""Columns are recursive, so they leave deeper values to the walk."""
+"""The depth limit of batched (column) hashing, which is recursive. Deeper values are left to the iterative walk."""
 _PAUSE_BATCHES = 8
-"""If columns fail at a batch, the next ones are probably alike. So the next attempt is this many batches later."""
+"""How many batches to skip after column hashing has failed on a batch, since the next ones are probably similar."""
 
 _HOLE = b"\xc1"
-"""Stands for an item that leads to a cycle. No value of msgpack begins with this byte."""
+"""The placeholder for an item that leads to a reference cycle. No msgpack value starts with this byte."""
 
 
 def digest_of(value: object, progress: Progress, fields: Fields | None = None) -> bytes:
     """
     Return the digest of a value. See `IComparedMachine.digest` for `progress`.
 
-    :param fields: None if all fields of records count.
-    :raises TypeError: a part of the value has an unknown type, or see `Fields.of`.
+    :param fields: selects the record fields to hash. None includes all fields.
+    :raises TypeError: the value contains an unsupported type, or `Fields.of` can't determine a record's fields.
     """
     return _ColumnWalk(progress, fields or Fields({}, {})).digest(value)
 
 
-# -- the fields that count
+# -- the fields to hash
 
 
 class Fields:
@@ -95,7 +99,7 @@ class Fields:
 
     :param active: the schemas of the active versions, by the path of the part.
     :param own: the schemas of this server's classes, by path.
-    :ivar are_filled: whether a record has a field that the active version lacks, and that may differ from its default.
+    :ivar are_filled: whether some record has a field that isn't in the active version and may differ from its default.
     """
 
     def __init__(self, active: Mapping[str, Schema], own: Mapping[str, Schema]) -> None:
@@ -112,7 +116,7 @@ class Fields:
         """
         Return the fields of a record class that go into a digest, in an order that all versions share.
 
-        :raises TypeError: this server has a later version, and the active version's schema doesn't list the class.
+        :raises TypeError: this server has a newer version, and the active version's schema doesn't list the class.
         """
         own = names_of(kind)
         # Several classes may have this name.
@@ -125,9 +129,9 @@ class Fields:
 
     def watcher(self, kind: type, names: Sequence[str]) -> Callable[[Sequence[object]], None] | None:
         """
-        Return a function that takes records, and sets `are_filled` if an omitted field may differ from its default.
+        Return a callback that inspects records, and sets `are_filled` if a field that the digest omits may hold data.
 
-        Return None if `names`, which is the result of `Fields.of`, omits no field.
+        `names` is the result of `Fields.of`. If it omits no field, return None.
         """
         added = [name for name in names_of(kind).values() if name not in names]
 
@@ -139,7 +143,7 @@ class Fields:
 
 
 def _have_default(kind: Any, records: Sequence[object], name: str) -> bool:
-    """Return whether a newly added field surely still has its default, as after restoring a snapshot without it."""
+    """Return whether the newly added field `name` certainly still has its default value in all `records`."""
     if family_of(kind) != RECORD or (about := record_of(kind)).has_post_init:
         return False
     if not about.has_default(name) or name in about.derived:
@@ -159,12 +163,14 @@ def _is_default(value: object, default: object) -> bool:
 
 
 def outline_of(kind: type) -> str:
-    """Return the name and the fields of a record's class, as a key for `Schema.constants`. `Fields` reads it there."""
+    """
+    Return a record class's name and field names as JSON, to be stored as a key of `Schema.constants` for `Fields`.
+    """
     return json.dumps([kind.__name__, *sorted(names_of(kind))], separators=(",", ":"))
 
 
 def _records_in(kind: Description) -> Iterator[list[str]]:
-    """Yield the name and the fields of each record in a type."""
+    """Yield `[class name, *field names]` for each record type in a type description."""
     match kind:
         case ["one of", *_]:
             pass
@@ -185,7 +191,8 @@ class _Node(NamedTuple):
     A container from which a reference cycle can be reached. Such containers are hashed together, as a graph.
 
     :ivar label: the container's digest, in which `_HOLE` replaces each item that also leads to a cycle.
-    :ivar edges: for each such item, its position in the container and its node's number. A set has only one position.
+    :ivar edges: for each such item, its position in the container and its node's number. All items of a set share one
+        position.
     """
 
     label: bytes
@@ -196,9 +203,10 @@ class _Walk:
     """
     Computes the digest of one value by visiting everything in it, without recursion.
 
-    :ivar _nodes: the containers that lead to a cycle, by their numbers.
-    :ivar _known: digests by `id`. A container that is still being visited, or is a node, has its `id` here instead.
-    :ivar _kept: keeps those containers alive. A property may return a new object, whose `id` must not be reused.
+    :ivar _nodes: the containers that lead to a cycle, by node number.
+    :ivar _known: memoized digests, by `id`. For a container that is still being visited or that leads to a cycle, the
+        value is the `id` itself.
+    :ivar _kept: keeps the memoized containers alive. A property may return a new object, whose `id` must not be reused.
     """
 
     def __init__(self, progress: Progress, fields: Fields) -> None:
@@ -211,16 +219,16 @@ class _Walk:
     def digest(self, value: object) -> bytes:
         """Return the value's digest."""
         [found] = self._visit([value])
-        # The graph needs the memory.
+        # Free the memory for hashing the graph.
         self._known.clear()
         self._kept.clear()
         return found if isinstance(found, bytes) else _of_graph(self._nodes, found, self._progress)
 
     def _visit(self, values: Iterable[object]) -> list[Any]:
-        """Return each value's digest. For a value that leads to a cycle, return its node's number instead."""
+        """Return each value's digest. For a value that leads to a reference cycle, return its node number instead."""
         progress, shape_of = self._progress, self._shape_of
         known = self._known
-        of_plain: Callable[[Any], bytes] = encode  # Saves a call for each value, until msgpack refuses one.
+        of_plain: Callable[[Any], bytes] = encode  # Saves one call per value, until msgpack rejects a value.
         outer = []
         # The container that is being visited, its remaining items, and the digests of the items so far.
         container, tag, is_flat, has_holes = None, LIST, True, False
@@ -268,7 +276,11 @@ class _Walk:
                 is_flat, has_holes = False, has_holes or had_holes
 
     def _to_visit(self, tag: bytes, items: Iterable[Any], count: int, found: list[Any]) -> Iterable[Any]:
-        """Return the items of a large container. A subclass may leave some out, and append their digests to `found`."""
+        """
+        Return the items of a large container that must be visited individually.
+
+        This is a hook for subclasses, which may hash some items themselves and append their digests to `found`.
+        """
         return items if count <= BATCH else counted(items, self._progress)
 
     def _node(self, tag: bytes, found: list[Any]) -> _Node:
@@ -279,8 +291,8 @@ class _Walk:
                 if type(item) is int:
                     edges.append((encode(None if tag is SET else index), item))
             elif index % 2 and type(key := found[index - 1]) is int:
-                # An edge is named by its key's digest, but a key with a cycle has none. So the pair becomes a node of
-                # its own. Its number is negative, unlike any `id`.
+                # An edge is labelled with its key's digest, but a key that leads to a cycle has no digest. The pair
+                # therefore becomes a node of its own, with a negative number that can't collide with an `id`.
                 number = -1 - len(self._nodes)
                 self._nodes[number] = self._node(LIST, [key, item])
                 edges.append((_HOLE, number))
@@ -292,10 +304,10 @@ class _Walk:
 @attrs.define
 class _Shape:
     """
-    How to hash a type of container.
+    Describes how to hash one type of container or record.
 
     :ivar items_of: returns a container's items and their number.
-    :ivar names: the fields that count; None unless the type is a record.
+    :ivar names: the fields to hash; None unless the type is a record.
     :ivar watch: see `Fields.watcher`.
     """
 
@@ -311,7 +323,7 @@ _OF_SET = _Shape(SET, _OF_LIST.items_of)
 
 
 def _shape_of(fields: Fields, kind: type) -> _Shape | None:
-    """Return how to visit the items or fields of a value of this type, or None if it has none."""
+    """Return how to visit the items or fields of a value of this type, or None for a scalar type."""
     if kind in form.ENCODERS or issubclass(kind, Enum):
         return None
     if kind not in _CONTAINERS and is_record(kind):
@@ -337,14 +349,14 @@ def _shape_of_record(fields: Fields, kind: type) -> _Shape:
             try:
                 return get_all(record), count
             except AttributeError:
-                get_all = None  # A field is unset, probably in more records, and exceptions are slow.
+                get_all = None  # A field is unset, probably in other records too, and exceptions are slow.
         return [getattr(record, name, None) for name in names], count
 
     return _Shape(form.tag_of_record(kind), read, names, watch)
 
 
 def _of_other(value: Any) -> bytes:
-    """Return the digest of a value without parts. An enum's member counts as its value, which may have parts."""
+    """Return the digest of a scalar or an enum member. A member is hashed as its value, which may be a container."""
     if isinstance(value, Enum) and not isinstance(value, float):
         inner = value.value
         return form.of_plain(inner) if type(inner) in form.PLAIN else digest_of(inner, lambda count: None)
@@ -355,21 +367,24 @@ def _of_other(value: Any) -> bytes:
 
 
 class _Entangled(Exception):
-    """Values can't be hashed together, because one leads to a cycle, or because some contain others."""
+    """A batch of values can't be hashed together, because one leads to a cycle, or because some contain others."""
 
 
 class _ColumnWalk(_Walk):
     """
-    A walk that hashes the items of a large container in batches.
+    A `_Walk` that speeds up the digest of a large container by hashing its items in batches.
 
-    A *column* is a list of values that are hashed together. It is split by type. Records then give a column for each
-    field, and small containers of equal length one for each position. Others pool their items, or keys and values.
-    Short, deep and unusual columns are walked. So is the whole batch if it is `_Entangled`, or raises an error.
+    A *column* is a list of values that are hashed together. It is first split by type. Records then produce one column
+    per field, and small containers of equal length one column per position. Other containers pool their items, or their
+    keys and their values.
 
-    :ivar _open: the type and the ids of each column of containers that is being hashed. They can't be marked in
-        `_known`, since a reference from one to another is no cycle.
-    :ivar _pause: the number of items until the next attempt, after a failed one.
-    :ivar _seen: the number of items in the large containers so far.
+    Short, deep and unusual columns fall back to the item-by-item walk. So does the whole batch if it is `_Entangled` or
+    raises an error.
+
+    :ivar _open: the type and the ids of each column of containers that is being hashed. These containers can't be
+        marked in `_known`, because a reference from one to another isn't a cycle.
+    :ivar _pause: after a failed attempt, the number of items to skip before trying columns again.
+    :ivar _seen: the total number of items in the large containers so far.
     """
 
     _open: tuple[tuple[type, Collection[int]], ...] = ()
@@ -388,7 +403,9 @@ class _ColumnWalk(_Walk):
         return chain.from_iterable(map(attempt, form.batches(items, self._progress)))
 
     def _attempt(self, tag: bytes, found: list[Any], batch: list[Any]) -> list[Any]:
-        """Try to append the digests of a batch to `found`. Return the items that are left to visit: none or all."""
+        """
+        Try to hash a batch by columns, appending to `found`. Return [] on success, or else the batch, to be walked.
+        """
         self._pause -= len(batch)
         if self._pause > 0 or self._depth >= _MAX_DEPTH:
             return batch
@@ -405,11 +422,12 @@ class _ColumnWalk(_Walk):
         except Exception:
             if self._depth:
                 raise
-            # Of several errors, the walk's first one counts. It must not skip the containers that were left halfway.
+            # Let the walk raise the error, so that it is always the same one of several. Forget the half-visited
+            # containers, because the walk must not skip them.
             for memo, size in sizes:
                 while len(memo) > size:
                     memo.popitem()
-            # Each large container on the way to the error would fail again, so the pauses grow.
+            # Every large container on the path to the error would fail again, so back off exponentially.
             self._errors += 1
             self._pause = len(batch) * _PAUSE_BATCHES**self._errors
             return batch
@@ -417,7 +435,7 @@ class _ColumnWalk(_Walk):
         return []
 
     def _columns(self, columns: list[list[Any]]) -> list[list[bytes]]:
-        """Return the digests of several columns. Those that may be `_Entangled` go first, so that little is wasted."""
+        """Return the digests of several columns. Those that may raise `_Entangled` are hashed first, to fail early."""
         early = [self._column(each) if each and type(each[-1]) not in form.ENCODERS else None for each in columns]
         return [digests or self._column(each) for digests, each in zip(early, columns, strict=True)]
 
@@ -441,7 +459,7 @@ class _ColumnWalk(_Walk):
             self._depth -= 1
 
     def _of_kind(self, kind: Any, values: list[Any]) -> list[bytes]:
-        """Return the digests of values of one type. A container or an enum's member that repeats is hashed once."""
+        """Return the digests of values of one type. A repeated container or enum member is hashed only once."""
         shape = self._shape_of(kind)
         if shape is None and not issubclass(kind, Enum):
             return form.of_scalars(kind, values, self._progress)
@@ -459,7 +477,7 @@ class _ColumnWalk(_Walk):
         return [*map(get, ids, known)]
 
     def _of_containers(self, kind: Any, shape: _Shape, by_id: dict[int, Any]) -> list[bytes]:
-        """Return the digests of distinct containers of one type, which aren't known yet."""
+        """Return the digests of distinct containers of one type that haven't been memoized yet."""
         outer = self._open
         if any(other is kind and not by_id.keys().isdisjoint(ids) for other, ids in outer):
             raise _Entangled
@@ -482,10 +500,10 @@ class _ColumnWalk(_Walk):
         finally:
             self._open = outer
         if len(by_id.keys() & self._known.keys()) > len(by_id) // 2:
-            raise _Entangled  # A few of them contain the others, which the walk has hashed meanwhile.
+            raise _Entangled  # A few of them contain the others, which the walk has hashed in the meantime.
         contents = form.contents_of(shape.tag, columns, lengths)
         digests = form.of_contents(shape.tag, contents)
-        # Like the walk, remember all but the small, flat containers.
+        # Like the walk, memoize all but the small, flat containers.
         few = _FEW_ITEMS // width
         if longest > few or form.find_nested(b"".join(contents)):
             costly = [length > few or form.find_nested(data) for length, data in zip(lengths, contents, strict=True)]
@@ -496,9 +514,10 @@ class _ColumnWalk(_Walk):
 
 def _columns_of(kind: Any, shape: _Shape, values: list[Any], step: int) -> list[list[Any]]:
     """
-    Return the items of containers of one type, as columns. See `contents_of`.
+    Transpose containers of one type into columns: lists of their items, by field or position. See `contents_of`.
 
-    :param step: 1, or the length that all containers have. Items at the same position usually have the same type.
+    :param step: the common length of all containers, or 1 to pool all items. Items at the same position usually have
+        the same type.
     """
     if shape.watch:
         shape.watch(values)
@@ -511,20 +530,20 @@ def _columns_of(kind: Any, shape: _Shape, values: list[Any], step: int) -> list[
 
 
 def _are_long_texts(columns: list[list[Any]]) -> bool:
-    """Return whether a sample of the items exceeds `_MAX_TEXT` on average."""
+    """Return whether a sample of the items has more than `_MAX_TEXT` characters or bytes per item, on average."""
     sample = [item for column in columns for item in column[::31]]
     return sum(len(item) for item in sample if type(item) in (str, bytes, bytearray)) > _MAX_TEXT * len(sample)
 
 
 def _is_standard(kind: Any) -> bool:
-    """Return whether a type of container surely yields as many items as its `len` says. A subclass may not."""
+    """Return whether a container type is known to yield exactly `len` items, which a subclass may not do."""
     if issubclass(kind, tuple):
         return kind.__iter__ is tuple.__iter__ and kind.__len__ is tuple.__len__
     return kind in _CONTAINERS or kind in (defaultdict, OrderedDict, Counter)
 
 
 def _acyclic(found: list[Any]) -> list[bytes]:
-    """Return the same digests, or raise `_Entangled` if the number of a node is among them."""
+    """Return `found` if it has only digests. Raise `_Entangled` if it has a node number, which indicates a cycle."""
     if int in {*map(type, found)}:
         raise _Entangled
     return found
@@ -538,7 +557,7 @@ def _of_graph(nodes: Mapping[int, _Node], root: int, progress: Progress) -> byte
     names = _names(nodes, progress)
     chosen = {name: number for number, name in counted(names.items(), progress)}
     if len(chosen) < len(nodes):
-        # The names depend on how many equal nodes there are. So keep one of each kind, and begin again.
+        # The names depend on how many equal nodes there are, so merge the equal nodes and start again.
         merged = {}
         for number in counted(chosen.values(), progress):
             label, edges = nodes[number]
@@ -555,12 +574,13 @@ def _of_graph(nodes: Mapping[int, _Node], root: int, progress: Progress) -> byte
 
 def _names(nodes: Mapping[int, _Node], progress: Progress) -> dict[int, bytes]:
     """
-    Return a canonical name for each node of a cyclic value's graph, so that equal values get equal digests.
+    Return a canonical hash (a name) for each node of a cyclic value's graph, so that equal values get equal digests.
 
-    Two nodes have the same name exactly if they are equal. No name depends on the nodes' numbers.
+    Two nodes have the same name if and only if they are equal. No name depends on the nodes' numbers.
 
-    Nodes with the same label begin as one group. When some nodes get a new name, the groups that refer to them may
-    split. The largest piece keeps its name. So a node is renamed at most log n times, as in Hopcroft's algorithm.
+    This is partition refinement. Nodes with the same label start as one group. When some nodes get a new name, the
+    groups that refer to them may split. The largest piece keeps its name, so a node is renamed at most log n times, as
+    in Hopcroft's algorithm.
     """
     names = {number: node.label for number, node in counted(nodes.items(), progress)}
     groups = _groups(names, progress)
@@ -589,7 +609,9 @@ def _names(nodes: Mapping[int, _Node], progress: Progress) -> dict[int, bytes]:
 
 
 def _groups(names: Mapping[int, bytes], progress: Progress) -> dict[bytes, set[int]]:
-    """Group the graph's nodes that have the same hash in `names`. Usually few share one, since records have ids."""
+    """
+    Group the graph nodes that share a hash in `names`, omitting unique ones. Most are unique, as records have ids.
+    """
     first: dict[bytes, int] = {}
     groups: dict[bytes, set[int]] = defaultdict(set)
     for number, name in counted(names.items(), progress):
@@ -607,7 +629,7 @@ def _split(group: set[int], pieces: dict[bytes, list[int]], progress: Progress) 
     """
     largest = max(counted(pieces, progress), key=lambda news: (len(pieces[news]), news))
     rest = len(group) - sum(map(len, pieces.values()))
-    # The cost must not depend on the size of the rest, unless that is small.
+    # The cost must not depend on the number of remaining nodes, unless that number is small.
     kept = {*pieces.pop(largest)} if len(pieces[largest]) > rest else None
     for news, piece in counted(pieces.items(), progress):
         group.difference_update(piece)

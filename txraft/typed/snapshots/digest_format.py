@@ -1,8 +1,10 @@
 """
-The bytes of a digest: how a value without parts is encoded, and how a container combines the digests of its items.
+The byte format of digests: how a scalar is encoded, and how a container combines the digests of its items.
 
-Each digest is one msgpack value, so the boundaries between neighbours are unambiguous. Only long data is hashed.
-Logs store digests, and servers of different releases compare them. So any change here needs a new `digest.METHOD`.
+Each digest is one msgpack value, so concatenated digests have unambiguous boundaries. Short data is kept verbatim, and
+only long data is hashed.
+
+Logs store digests, and servers of different releases compare them, so any change here needs a new `digest.METHOD`.
 """
 
 from __future__ import annotations
@@ -39,9 +41,9 @@ _new_hash = blake2b(digest_size=16).copy
 
 find_nested = re.compile(rb"\xc4(?<=[\x92\x93].).[lsdrt]", re.DOTALL).search
 """
-Searches a container's content for the digest of another container, or of a long value: an array that begins with a tag.
+Searches a container's content for the digest of a nested container or of a long value: an array that starts with a tag.
 
-Other bytes may look the same, so this can only guide what is worth remembering.
+False positives are possible, so this is only a heuristic for which digests are worth memoizing.
 """
 
 
@@ -49,12 +51,12 @@ Other bytes may look the same, so this can only guide what is worth remembering.
 
 
 def tag_of_record(kind: type) -> bytes:
-    """Return what stands for a record's class, as `LIST` stands for a list."""
+    """Return the tag that identifies a record class in a digest, just as `LIST` identifies a list."""
     return b"r" + encode(kind.__name__)
 
 
 def of_container(tag: bytes, items: list[bytes], progress: Progress) -> bytes:
-    """Return the digest of a container from those of its items. In a dict, keys and values alternate."""
+    """Return a container's digest, given its items' digests. For a dict, keys and values alternate in `items`."""
     if tag is DICT:
         return unordered(tag, map(add, each := iter(items), each), len(items) // 2, progress)
     if tag is SET:
@@ -66,10 +68,11 @@ def of_container(tag: bytes, items: list[bytes], progress: Progress) -> bytes:
 
 def contents_of(tag: bytes, columns: list[list[bytes]], lengths: list[int]) -> list[bytes]:
     """
-    Return the content of many containers, whose `lengths` are at most `BATCH`. See `of_content`.
+    Reassemble columns of item digests into each container's content: its concatenated digests, for `of_content`.
 
-    :param columns: the digests of the items: in one column for each position, or all in a single column. For dicts,
-        the columns of the keys are followed by those of the values.
+    :param columns: the digests of the items, either in one column per position, or all in a single column. For dicts,
+        the key columns are followed by the value columns.
+    :param lengths: the number of items in each container, which must be at most `BATCH`.
     """
     if tag is DICT:
         half = len(columns) // 2
@@ -85,7 +88,7 @@ def unordered(tag: bytes, items: Iterable[bytes], count: int, progress: Progress
     """Combine the digests of items into one digest that doesn't depend on their order."""
     if count <= BATCH:
         return of_content(tag, b"".join(sorted(items)))
-    # A sum of hashes doesn't depend on the order either. Unlike a long sort, it can report progress.
+    # A sum of hashes is also order-independent, and unlike a long sort, it can report progress.
     total = sum(map(int.from_bytes, map(blake2b.digest, map(blake2b, counted(items, progress)))))
     return joined(tag + b"+", [b"%x" % total])
 
@@ -96,14 +99,14 @@ def joined(tag: bytes, items: Iterable[bytes]) -> bytes:
 
 
 def of_content(tag: bytes, data: bytes) -> bytes:
-    """Return the digest of a container from its *content*: the joined digests of its items."""
+    """Return the digest of a container from its *content*: the concatenated digests of its items."""
     if len(data) > _SHORT_BYTES:
         return encode((tag, True, _hash(data)))
     return encode((tag, data))
 
 
 def of_contents(tag: bytes, contents: list[bytes]) -> list[bytes]:
-    """Return `of_content` for each content, but encode the beginning of the array only once."""
+    """Return `of_content` for each content. This is faster than a loop, since it encodes the common prefix once."""
     short = encode((tag, None))[:-1]
     long = encode((tag, True, None))[:-1]
     return [long + encode(_hash(data)) if len(data) > _SHORT_BYTES else short + encode(data) for data in contents]
@@ -116,7 +119,7 @@ def _hash(data: bytes) -> bytes:
 
 
 def batches(items: Iterable[_T], progress: Progress) -> Iterator[list[_T]]:
-    """Yield the items in lists of `BATCH`, and show progress before each."""
+    """Yield the items in lists of at most `BATCH`, and report each list's length to `progress` first."""
     remaining = iter(items)
     while batch := [*islice(remaining, BATCH)]:
         progress(len(batch))
@@ -124,19 +127,19 @@ def batches(items: Iterable[_T], progress: Progress) -> Iterator[list[_T]]:
 
 
 def counted(items: Iterable[_T], progress: Progress) -> Iterable[_T]:
-    """Return the same items, and show progress while they are used."""
+    """Pass the items through unchanged, reporting their number to `progress` as they are consumed."""
     if type(items) is list and len(items) <= BATCH:
         progress(len(items))
         return items
     return chain.from_iterable(batches(items, progress))
 
 
-# -- values without parts
+# -- scalars
 
 
 def of_scalars(kind: type, values: list[Any], progress: Progress) -> list[bytes]:
-    """Return the digests of values of one type, which isn't an enum."""
-    # A character takes up to four bytes, and a text has a header.
+    """Return the digests of scalars that all have the type `kind`, which must not be an enum."""
+    # A character takes up to four bytes, and a string also has a header.
     if kind in PLAIN and (kind not in (str, bytes) or max(map(len, values)) <= LONG_BYTES // 5):
         with contextlib.suppress(OverflowError, UnicodeError):
             return [*map(encode, values)]
@@ -167,7 +170,7 @@ def of_plain(value: Any) -> bytes:
 
 
 def of_scalar(value: Any) -> bytes:
-    """Encode any value without parts, also of a subclass."""
+    """Return the digest encoding of any scalar, including instances of subclasses."""
     if isinstance(value, float):
         return _of_float(value)
     if isinstance(value, Decimal | Fraction):
@@ -184,7 +187,7 @@ def of_scalar(value: Any) -> bytes:
         return joined(b"c", map(of_scalar, (value.real, value.imag))) if value.imag else of_scalar(value.real)
     if isinstance(value, re.Pattern):
         return joined(b"p", map(of_plain, (value.pattern, value.flags)))
-    # Such as a UUID. This raises a TypeError that names an unknown type.
+    # For example, a UUID. For an unsupported type, this raises a TypeError that names it.
     return encode(value)
 
 
@@ -205,7 +208,7 @@ def _of_time(value: dt.date | dt.time | dt.timedelta) -> bytes:
     if isinstance(value, (dt.datetime, dt.time)):
         zone = value.tzinfo
         if isinstance(zone, zoneinfo.ZoneInfo) and zone.key not in (None, "UTC"):
-            # The offset isn't state: it comes from this host's time zone files, and another host may have newer ones.
+            # Don't hash the offset: it comes from this host's time zone files, and another host may have newer ones.
             return encode(("local", value.replace(tzinfo=None).isoformat(), value.fold, zone.key))
         if isinstance(value, dt.datetime) and value.utcoffset() is not None:
             return _of_instant(value)
@@ -235,4 +238,4 @@ ENCODERS: dict[type, Callable[[Any], bytes]] = {
     UUID: encode,
     bytearray: encode,
 }
-"""A shortcut past the tests of `of_scalar`, for the usual types but not their subclasses."""
+"""The encoder for each common scalar type (but not its subclasses), as a shortcut past the tests in `of_scalar`."""

@@ -1,28 +1,30 @@
 """
-Writes the state of a typed machine as chunks, and reads it back unchanged, whatever the annotations say.
+Serializes the state of a typed machine as snapshot chunks, and restores it exactly, regardless of the annotations.
 
-A restarted server must have exactly the state of the others. So values keep their types, a dataclass keeps attributes
-that aren't fields, and an object that stood in two places is still one object. Equal states give equal bytes. Nothing
-here is recursive.
+A restarted server must have exactly the same state as the others. Values therefore keep their types, a dataclass keeps
+attributes that aren't fields, and an object that is referenced twice is still one object. Equal states produce equal
+bytes. Nothing here is recursive.
 
-**Columns.** Values of one type are written together, which lets C do the loops: the `name` of 4,096 jobs, then their
-`done`. A column is an array that begins with a code. The columns of its parts follow it:
+**Columns.** Values of one type are written together, so that the loops run in C: the `name` of 4,096 jobs, then their
+`done`. A column is an array that starts with a code. It is followed by its child columns, which hold the items or
+fields of its values:
 
-| code | the rest of the array | columns that follow |
+| code | the rest of the array | child columns |
 |---|---|---|
-| `plain` | the values, which msgpack has types for | |
-| `mixed` | for each value, the number of the column that has it | these |
+| `plain` | the values, which msgpack supports natively | |
+| `mixed` | for each value, the number of the child column that has it | one per number |
 | `same` | for each value, its number among the mutable objects so far | |
 | a name in `_SCALARS` | the values, converted | |
 | `enum` | the class, the members' values | |
 | `tuple`, `frozenset` | the lengths | all items |
 | `row` | the class, the lengths | all items |
-| `record` | class, count, whether mutable, fields, stored names, whether others are left out | each name |
-| a name in `_CONTAINERS` | the lengths, and for each the factory or the greatest length | |
+| `record` | class, count, whether mutable, fields, stored names, whether others are left out | one per name |
+| a name in `_CONTAINERS` | the lengths, and each container's `default_factory` or `maxlen` | |
 
-**Pieces.** A piece is 8 bytes of length and an array of columns. The first piece instead has the `labels` of each
-attribute. Then each attribute has one piece with its value, in which the lists, dicts and sets are still empty. Further
-pieces fill these, in the order in which they appeared, with some thousand items each. So no step takes long.
+**Pieces.** A piece is an 8-byte length followed by an array of columns. The first piece instead has the `labels` of
+each attribute. Then each attribute has one piece with its value, in which the lists, dicts and sets are still empty.
+Further pieces fill these containers in the order in which they appeared, with a few thousand items each, so that no
+step takes long.
 """
 
 from __future__ import annotations
@@ -70,8 +72,9 @@ PIECE_BYTES = 64 << 10
 PIECE_ITEMS = 4096
 FIRST_ITEMS = 256
 """
-The items in the first piece of a container, when their size isn't known yet. Later pieces have about `PIECE_BYTES`, and
-at most `PIECE_ITEMS`.
+The number of items in a container's first piece, when the items' size isn't known yet.
+
+Later pieces have about `PIECE_BYTES` bytes, and at most `PIECE_ITEMS` items.
 """
 
 _LENGTH_BYTES = 8
@@ -90,29 +93,29 @@ _encode = msgspec.msgpack.Encoder().encode
 _decode = msgspec.msgpack.Decoder().decode
 
 Column = tuple[list[Any], Sequence[list[Any]]]
-"""A batch of values in a snapshot: the array to write, and their items or fields, for the columns that follow."""
+"""A batch of values in a snapshot: the array to write, and the lists of their items or fields for the child columns."""
 
 
 class Unwritable(ValueError):
-    """A value can't be written. The message completes a sentence that begins with "the attribute has"."""
+    """A value can't be serialized. The message is a fragment that follows "the attribute has"."""
 
 
 class NotStorable(Unwritable):
-    """A value can't be in a snapshot. The message shows it, and says what to do."""
+    """A value can't be stored in a snapshot. The message shows the value, and says what to do instead."""
 
     def __init__(self, value: object, advice: str = "assign a number, a text, a list, a dict or a dataclass") -> None:
         super().__init__(f"{shown(value)}, which no snapshot can hold; {advice}")
 
 
 def shown(value: object) -> str:
-    """Return a value and its type for a message. It is short, however large the value is."""
+    """Format a value and its type for an error message, abbreviating a large value."""
     return f"the {type(value).__name__} {reprlib.repr(value)}"
 
 
 def _plain_time(value: dt.datetime | dt.time) -> object:
     zone = value.tzinfo
     if (zone is None or zone is dt.UTC) and not value.fold:
-        # msgspec gives the text of `isoformat` several times as fast, but refuses a subclass.
+        # msgspec produces the same text as `isoformat` several times as fast, but rejects subclasses.
         return msgspec.to_builtins(value).replace("Z", "+00:00") if type(value) is dt.datetime else value.isoformat()
     place: object = None
     if isinstance(zone, dt.timezone):
@@ -136,7 +139,7 @@ def _time(kind: Any, plain: Any) -> object:
 
 
 _SCALARS: dict[type, tuple[Callable[[Any], object], Callable[[Any], object]]] = {
-    # Numbers and texts come here only if msgpack refuses them: for more than 64 bits, or for half a surrogate pair.
+    # Integers and strings get here only if msgpack rejects them, for having more than 64 bits or a lone surrogate.
     int: (hex, lambda text: int(text, 16)),
     str: (lambda text: text.encode(errors="surrogatepass"), lambda data: data.decode(errors="surrogatepass")),
     bytearray: (bytes, bytearray),
@@ -163,9 +166,10 @@ _OF_PLAIN = {kind.__name__: back for kind, (_, back) in _SCALARS.items()}
 
 def labels(kind: Any) -> list[str]:
     """
-    Return the names and literals in an annotation that a later version may change, such as the name of an enum.
+    Return the class names and literals in an annotation that a later version may change, such as an enum's name.
 
-    A snapshot stores these labels. If the reader's annotation lacks one, the attribute is converted to its new type.
+    A snapshot stores these labels. If the reader's annotation is missing one of them, the attribute is converted to its
+    new type.
     """
     found = set()
     for part in parts_of(kind):
@@ -198,7 +202,7 @@ class Image:
         self.types: dict[str, Any] = {}
         self.classes: dict[str, Classes] = {}
         machines = [(each, own, classes_in(kinds)) for each, own, kinds in [(machine, types, others), *parts]]
-        # An owner may hand its objects to a part, and keep those of the part.
+        # An owner may pass its objects to a part, and may store the part's objects, so they share their classes.
         shared = [Classes(each, declared) for each, _, declared in machines] if parts else []
         for each, own, declared in machines:
             self.types |= own
@@ -215,7 +219,7 @@ class Image:
 
     def write(self, state: Mapping[str, object]) -> Iterator[bytes]:
         """
-        Serialize these attributes, and yield the chunks for a snapshot. The values must not change meanwhile.
+        Serialize these attributes, and yield the snapshot's chunks. The values must not change during the iteration.
 
         :raises ValueError: a value can't be stored. The message names the attribute and the value.
         """
@@ -240,9 +244,9 @@ class Image:
 
     def exact_digest(self, state: Mapping[str, object], fields: Fields, progress: Progress) -> bytes:
         """
-        Return a hash of all that a snapshot keeps of these attributes, but without fields that aren't active.
+        Return a hash of everything that a snapshot preserves of these attributes, except for fields that aren't active.
 
-        A command can rely on nothing else, since any server may have got its state from a snapshot.
+        A command can't rely on anything else, because any server may have restored its state from a snapshot.
         """
         active_record = functools.cache(lambda kind: record_of(kind).with_fields(fields.of(kind)))
         digest, writer = blake2b(digest_size=16), _Writer(active_record)
@@ -252,7 +256,7 @@ class Image:
                     digest.update(piece)
                     progress(1 + len(piece) // _BYTES_PER_VALUE)
             except (Unwritable, TypeError):
-                # No snapshot could repair this attribute. The other ones still count.
+                # Skip this attribute, since no snapshot could repair it. The other attributes are still hashed.
                 writer = _Writer(active_record)
         return digest.digest()
 
@@ -277,8 +281,9 @@ class _Writer:
 
     def __init__(self, describe: Callable[[type], Record] = record_of) -> None:
         self._describe = describe
-        self._numbers: dict[int, int] = {}  # Of the mutable objects so far, by `id`.
-        self._unfilled: deque[tuple[list[Any], int]] = deque()  # Columns of containers, and how many items they have.
+        self._numbers: dict[int, int] = {}  # The number of each mutable object written so far, by `id`.
+        # The columns of containers whose items haven't been written yet, each with its total number of items.
+        self._unfilled: deque[tuple[list[Any], int]] = deque()
 
     def pieces(self, value: object, classes: Classes) -> Iterator[bytes]:
         """Serialize one attribute, and yield it in small pieces, so that no step takes long."""
@@ -313,7 +318,7 @@ class _Writer:
             try:
                 return ["plain", msgspec.Raw(_encode(values))], ()
             except (OverflowError, UnicodeEncodeError):
-                pass  # `_SCALARS` has a way.
+                pass  # `_SCALARS` handles these values.
         real = {kind: real_class(kind) for kind in kinds}
         if len({*real.values()}) > 1:
             return _mixed(values, map(real.__getitem__, map(type, values)))
@@ -353,7 +358,7 @@ class _Writer:
             return None
         if not added:
             return ["same", numbers], ()
-        # The new objects get their numbers when their own column is written.
+        # Undo the numbering: the new objects get their numbers when their own column is written.
         deque(map(dict.popitem, repeat(known, added)), 0)
         is_repeated = [*map(ne, numbers, count(first))]
         parts = [[*compress(values, map(not_, is_repeated))], [*compress(values, is_repeated)]]
@@ -391,8 +396,8 @@ class _Writer:
         names = {*about.names_in(values[0])} - about.cached
         keys = {field: key for key, field in about.fields.items() if field in names}
         others = sorted(names - keys.keys())
-        # Leave out an attribute that can't be stored, such as a lock, if the class has a `__post_init__` that can make
-        # it again.
+        # Omit an attribute that can't be stored, such as a lock, if the class has a `__post_init__` that can recreate
+        # it.
         lost = [each for each in others if about.has_post_init and not self._can_store(about.get(values, each))]
         if lost and len(values) > 1:
             cases = [tuple(self._can_store(about.get([value], each)) for each in lost) for value in values]
@@ -404,10 +409,12 @@ class _Writer:
         return shared or (column, [about.get(values, each, dicts) for each in keys])
 
     def _can_store(self, values: list[Any]) -> bool:
-        """Return whether these values and the items in them have types that a snapshot can hold."""
+        """
+        Return whether a snapshot can store the types of these values and of their items, checking three levels deep.
+        """
         for _ in range(3):
             for kind in {*map(type, values)} - _PLAIN - {tuple, frozenset, *_SCALARS, *_CONTAINERS.values()}:
-                # Release 0.5 leaves out an object of attrs, and its servers must be able to read this snapshot.
+                # Release 0.5 omits instances of attrs classes, and its servers must be able to read this snapshot.
                 if not self._classes.name_of(kind) or (is_attrs(kind) and not self._classes.has_attrs):
                     return False
             containers = [each for each in values if type(each) in (tuple, frozenset, *_CONTAINERS.values())]
@@ -421,9 +428,9 @@ class _Writer:
 
     def _require_hashable(self, items: list[Any]) -> None:
         """
-        Refuse a frozenset with a mutable record that has appeared before.
+        Reject a frozenset's items if they include a mutable record that has already been written elsewhere.
 
-        A frozenset hashes its items when it is restored, and such a record may still lack its fields at that time.
+        A frozenset hashes its items when it is restored, and such a record's fields may not be set yet at that time.
         """
         for kind in {*map(type, items)}:
             if family_of(kind) == RECORD and kind.__hash__ is not object.__hash__:  # type: ignore[comparison-overlap]
@@ -433,7 +440,7 @@ class _Writer:
 
 
 def _mixed(values: list[Any], cases: Iterable[Hashable]) -> Column:
-    """Split unlike values into one column for each case, such as their type, and record how to restore their order."""
+    """Split mixed values into one column per case, such as per type, and record how to restore their order."""
     numbers: dict[Hashable, int] = defaultdict(count().__next__)
     order = [*map(numbers.__getitem__, cases)]
     parts: list[list[Any]] = [[] for _ in numbers]
@@ -464,9 +471,11 @@ class Reader:
     """
     Rebuilds a machine's attributes from a snapshot, one chunk at a time.
 
-    :param is_upgrade: the snapshot is of an earlier version of the class. So `__post_init__` may have more to add.
-    :param is_replayed: this read is part of applying a log entry, so it must give the same state as in release 0.5.
-    :ivar has_added_fields: whether a record has got a field that the writer's class lacked.
+    :param is_upgrade: whether the snapshot is from an earlier version of the class, in which case `__post_init__` may
+        have attributes to add.
+    :param is_replayed: whether this read is part of applying a log entry, and so must produce the same state as in
+        release 0.5.
+    :ivar has_added_fields: whether a record was given a field that the writer's class didn't have.
     """
 
     def __init__(self, image: Image, is_upgrade: bool = False, is_replayed: bool = False) -> None:
@@ -475,8 +484,8 @@ class Reader:
         self.has_added_fields = False
         self._data = bytearray()
         self._state: dict[str, Any] | None = None
-        self._objects: list[Any] = []  # The mutable ones, by number.
-        self._mutables = 0  # Counts the columns with mutable objects, to notice mutable keys.
+        self._objects: list[Any] = []  # The mutable objects, by number.
+        self._mutables = 0  # Counts the columns with mutable objects, to detect mutable keys.
         self._unfilled: deque[tuple[list[Any], list[int]]] = deque()
         self._may_lack_classes = self._replaces_enums = False
         # Work that must wait until the whole state is read.
@@ -489,7 +498,7 @@ class Reader:
         """
         Decode the next chunk of the snapshot.
 
-        :raises ValueError: the chunk is damaged, or has a class that the machine lacks.
+        :raises ValueError: the chunk is damaged, or refers to a class that the machine doesn't have.
         """
         data = self._data
         data += chunk
@@ -508,7 +517,7 @@ class Reader:
         """
         if self._state is None or self._data:
             raise ValueError("the snapshot is truncated")
-        # The generator refers to this reader, which would keep each object of the state until a full collection.
+        # Break the reference cycle with the generator, which would keep the whole state alive until a full collection.
         self._steps.close()
         return self._state
 
@@ -519,8 +528,8 @@ class Reader:
             self._classes = self._image.classes[name]
             written, own = {*old_labels}, {*self._image.labels[name]}
             self._may_lack_classes = not written <= own
-            # A writer with a later class has only added to the type. Don't convert then: that would lose the attributes
-            # that aren't fields.
+            # A writer with a newer class has only widened the type. Don't convert in that case, because the conversion
+            # would lose the attributes that aren't fields.
             is_converted = self._may_lack_classes and (self._is_upgrade or not own <= written)
             self._replaces_enums = (
                 is_converted
@@ -536,7 +545,7 @@ class Reader:
                 yield from self._fill(*self._unfilled.popleft())
         for fill, container, items in self._late_fills:
             fill(container, items)
-        # This comes first, since a `__post_init__` may compute a new field from a member.
+        # Replace the enums first, because a `__post_init__` may compute a new field from an enum member.
         for name, enums in new_enums.items():
             state[name] = replace_enums(state[name], types[name], enums)
         complete_all(self._incomplete)
@@ -617,7 +626,9 @@ class Reader:
         return (yield from self._records(kind, *rest))
 
     def _class(self, family: str, name: str) -> Any:
-        """Return the class of this name. None: this version lacks it, so its objects become plain values."""
+        """
+        Look up a class by its name in the snapshot. None means it was removed, so its objects become plain values.
+        """
         kind = self._classes.find(family, name)
         if kind is None and not self._may_lack_classes:
             raise ValueError(f"the snapshot has a {name}, and {self._image.name} has no such class; add it again")
@@ -654,7 +665,7 @@ class Reader:
         for key in keys:
             values = yield
             name = about.fields.get(key, key)
-            # Skip a field that this class lacks. A server with a later version has written it.
+            # Skip a field that this class doesn't have, which a server with a newer version has written.
             if key in about.fields or (key not in fields and (about.has_dict or name in about.slots)):
                 about.set(records, name, values)
                 kept.append(name)
@@ -665,7 +676,7 @@ class Reader:
             if name not in about.derived:
                 about.set_default(records, name)
             self.has_added_fields = True
-        # A set needs all fields now, for the hash. The records' lists are still empty, so `complete_all` repeats this.
+        # A set needs all fields now, to hash the records. Their lists are still empty, so `complete_all` repeats this.
         about.derive(records if added else (), kept, may_fail=True)
         if (about.has_post_init and (has_lost or added or self._is_upgrade)) or {*added} & {*about.derived}:
             self._incomplete.append((about, records, kept))

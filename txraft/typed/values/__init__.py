@@ -1,1 +1,1 @@
-"""Values of a declared type: which types may be state, how they are described, and how they become bytes."""
+"""Values of a declared type: which types are allowed in the state, how they are described, and how they are encoded."""

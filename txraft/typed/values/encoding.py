@@ -1,12 +1,12 @@
 """
-Values of a known type as bytes: msgpack, by the library msgspec.
+Encodes and decodes values of a known type as msgpack, using msgspec.
 
-Equal values give equal bytes on every server. A set's order depends on the process, so its items are sorted. A dict
-keeps its order, because a command may iterate over it.
+Equal values produce equal bytes on every server. A set's iteration order depends on the process, so its items are
+sorted. A dict keeps its order, because a command may iterate over it.
 
-msgpack has no integers of more than 64 bits. A value that contains one is JSON, after a byte that msgpack never uses.
-All releases read that. But JSON changes some other values, such as `math.inf`. Then `Codec.encode_exactly` uses the
-format `LONG`: msgpack with an extension for these integers.
+msgpack doesn't support integers of more than 64 bits. A value that contains one is encoded as JSON, prefixed with a
+byte that msgpack never uses. All releases can read that format, but JSON changes some other values, such as `math.inf`.
+In that case, `Codec.encode_exactly` uses the format `LONG`: msgpack with an extension type for big integers.
 """
 
 from __future__ import annotations
@@ -33,13 +33,13 @@ from txraft.util.real_time import dt, is_fake, real_class
 
 JSON = b"\xc1"
 LONG = JSON + b"\xc1"
-"""How a value with integers of more than 64 bits begins if it isn't JSON."""
+"""The prefix of a value that is encoded as msgpack with an extension type for integers of more than 64 bits."""
 
 MAX_DEPTH = 100
-"""How deep a call may be nested. Never change this, since all servers must refuse the same calls."""
+"""The maximum nesting depth of a call. Never change it, because all servers must reject the same calls."""
 
 _NESTING = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0), *b"[{"])
-"""The first bytes of arrays and maps."""
+"""The bytes that can start an array or a map, in msgpack or JSON."""
 
 
 def plain_date(value: object) -> object:
@@ -78,18 +78,20 @@ class Codec:
     """
     Encodes and decodes the values of one type.
 
-    :ivar may_nest: whether the type allows values of any depth.
-    :ivar is_plain: whether the faster function `encode_plain`, if it succeeds, gives the same bytes as this codec.
-    :ivar decode_plain: decodes only plain msgpack, and saves a method call on hot paths. It doesn't need `is_plain`.
+    :ivar may_nest: whether the type allows values of unlimited nesting depth.
+    :ivar is_plain: whether the faster function `encode_plain`, if it succeeds, produces the same bytes as this codec.
+    :ivar decode_plain: decodes only plain msgpack, and saves a method call on hot paths. It works even if `is_plain` is
+        False.
     """
 
     def __init__(self, kind: Any, source: Source = Source.STORED, on_private: OnPrivate = None) -> None:
         """
         Check that the type `kind` can be encoded, and build its decoders.
 
-        :param kind: a type as in an annotation.
-        :param source: decides which logic of a class of attrs runs when it is decoded.
-        :param on_private: gets each class of attrs whose private fields are left out, since no annotation names it.
+        :param kind: a type annotation.
+        :param source: where the data comes from, which determines what code of an attrs class runs during decoding.
+        :param on_private: called with each attrs class whose private fields are dropped because no annotation names the
+            class.
         :raises TypeError: values of this type can't be encoded.
         """
         parts = parts_of(kind)
@@ -149,7 +151,7 @@ class Codec:
         except (MemoryError, RecursionError):
             raise
         except Exception:
-            # JSON refuses the value, or a `__post_init__` refuses what JSON has made of it.
+            # The value can't be encoded as JSON, or a `__post_init__` rejects the result of the JSON round trip.
             return long
         return text if is_same else long
 
@@ -186,7 +188,7 @@ def _as_value_error(error: Exception) -> ValueError:
 
 class StateCodec(Codec):
     """
-    Encodes and decodes whole states, as release 0.2 does. `txraft.typed.snapshots.image` has replaced this format.
+    Encodes and decodes a whole state in the format of release 0.2, now replaced by `txraft.typed.snapshots.image`.
     """
 
     def __init__(self, kind: Any) -> None:
@@ -250,10 +252,10 @@ def exact(kind: Any, keep_ints: bool = True) -> Any:
     Return a variant of the type `kind` that decodes values to exactly what was encoded.
 
     msgspec alone changes values in two ways. It runs `__post_init__` again, which would reset fields with `init=False`
-    to their first values, such as a balance of 0. And it turns an `int` into a `float` if the annotation says `float`.
-    So a server would differ from the others after a restart.
+    to their initial values, such as a balance of 0. It also turns an `int` into a `float` if the annotation says
+    `float`. Either would make a server diverge from the others after a restart.
 
-    Named tuples, typed dicts and numbers with a limit stay as they are. So does a type with stand-ins.
+    Named tuples, typed dicts, constrained numbers and types that need stand-in classes are returned unchanged.
     """
     if stand_in(kind) is not kind:
         return kind
@@ -274,9 +276,9 @@ def exact(kind: Any, keep_ints: bool = True) -> Any:
 
 def _first_values(kind: Any) -> list[str]:
     """
-    Return the fields that have `init=False` and no default.
+    Return the names of a record class's computed fields: those with `init=False` and no default.
 
-    `__post_init__` sets them, and all stored records have them.
+    `__post_init__` gives them their initial values, and every stored record includes them.
     """
     return [each.name for each in fields_of(kind) if each.is_computed] if is_record(kind) else []
 
@@ -293,7 +295,7 @@ def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
         names = _first_values(kind)
 
         def become(record: Any) -> None:
-            # Not an assignment, since the class may be frozen.
+            # A plain assignment would fail if the class is frozen.
             vars(object)["__class__"].__set__(record, kind)
             values = [getattr(record, name) for name in names]
             finish(record)
@@ -341,10 +343,11 @@ def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:
 
 def change_in(whole: object, decoded: object) -> str:
     """
-    Describe how a value has changed by being encoded and decoded, for an error message. Empty if it hasn't.
+    Describe how `decoded`, the result of encoding and decoding `whole`, differs from it. Return "" if it doesn't.
 
-    For example, a dataclass in an untyped `list` becomes a dict, and so does a `Counter` in a `dict[str, int]`. An
-    `int` may become a `float`, since `exact` can't prevent that everywhere. Sets aren't searched.
+    The description is for an error message. For example, a dataclass in an untyped `list` becomes a dict, and so does a
+    `Counter` in a `dict[str, int]`. An `int` is allowed to become a `float`, since `exact` can't prevent that
+    everywhere. The items of sets aren't compared.
     """
     before, after = [whole], [decoded]
     while before:
@@ -391,7 +394,7 @@ def inner_values(values: list[Any]) -> list[Any]:
         elif issubclass(kind, list | tuple):
             inner += chain.from_iterable(same)
         else:
-            # Mostly, all values of one field have the same type.
+            # Group by field, because a field's values usually all have the same type.
             for name in names_of(kind).values():
                 inner += map(attrgetter(name), same)
     return inner
@@ -399,7 +402,7 @@ def inner_values(values: list[Any]) -> list[Any]:
 
 @functools.cache
 def _encoded_fields(kind: type) -> Sequence[str]:
-    """Return the fields that msgspec encodes. It leaves out the private ones of a class of attrs."""
+    """Return the names of the fields that msgspec encodes, which exclude the private fields of an attrs class."""
     return [name for name in names_of(kind).values() if not (name.startswith("_") and is_attrs(kind))]
 
 
@@ -448,7 +451,7 @@ def classes_in(kinds: Iterable[Any]) -> list[type]:
 
 
 def why_unencodable(value: object) -> str:
-    """Return which part of a value can't be encoded, and what to use instead. Empty if there is no such part."""
+    """Return a message that says which part of a value can't be encoded and what to use instead, or "" if all can."""
     level = [value]
     for _ in range(MAX_DEPTH):
         inner: list[Any] = []
@@ -493,9 +496,9 @@ def sorted_items(items: Collection[Any]) -> Collection[Any]:
         by_key = {(_sort_key(_sort_sets(item)), type(item).__name__): item for item in items}
         if len(by_key) == len(items):
             return [by_key[key] for key in sorted(by_key)]
-        # Objects of attrs may differ only in private fields.
+        # Instances of attrs classes may differ only in their private fields.
         return sorted(items, key=lambda item: (_sort_key(_sort_sets(opened(item))), type(item).__name__))
-    # msgspec can't encode them. Any order restores an equal set.
+    # msgspec can't encode the items, so leave them unsorted. Any order restores an equal set.
     return items
 
 

@@ -1,4 +1,6 @@
-"""The type arguments of generic machines, such as `str` in `Jobs[str]`, and annotations with them filled in."""
+"""
+Resolves the type arguments of generic machines, such as `str` in `Jobs[str]`, and substitutes them in annotations.
+"""
 
 from __future__ import annotations
 
@@ -7,7 +9,7 @@ from collections.abc import Mapping
 from typing import Any, TypeVar
 
 Arguments = Mapping[Any, Any]
-"""The type that each type variable of one class stands for."""
+"""Maps each type variable of one class to its type argument."""
 
 
 def class_of(kind: Any) -> Any:

@@ -1,12 +1,11 @@
 """
-Uniform access to *records*: objects of dataclasses, attrs classes and msgspec structs.
+Uniform access to *records*: instances of dataclasses, attrs classes and msgspec structs.
 
-No other module tells the three kinds apart.
+No other module distinguishes the three kinds. This module reads their fields, takes instances apart, rebuilds them, and
+names their classes in a snapshot.
 
-This module reads their fields, takes their objects apart, rebuilds them, and names their classes in a snapshot.
-
-A snapshot can only name records, named tuples and enums that the machine declares or that its modules
-have. So restoring a snapshot imports nothing, and calls no function that the snapshot chooses.
+A snapshot can only name records, named tuples and enums that the machine declares or that its modules contain.
+Restoring a snapshot therefore never imports a module or calls a function that the snapshot chooses.
 """
 
 from __future__ import annotations
@@ -41,7 +40,7 @@ def family_of(kind: type) -> str:
     if issubclass(kind, tuple):
         return ROW if hasattr(kind, "_fields") else ""
     if issubclass(kind, dict | list | set | frozenset | str | bytes | int | float | BaseException):
-        # These keep more than attributes.
+        # Instances of these types hold data outside their attributes.
         return ""
     return RECORD if is_record(kind) else ""
 
@@ -83,10 +82,10 @@ class Field:
     """
     Describes one field of a record, in the same way for dataclasses, attrs classes and msgspec structs.
 
-    :ivar name: its attribute. An alias of attrs only names a parameter of the constructor, so it doesn't count.
-    :ivar key: its name in encoded data. Only a struct may rename its fields.
-    :ivar default: as the class writes it, or `msgspec.NODEFAULT`.
-    :ivar factory: makes the default, or None. If it `takes_self`, it gets the record.
+    :ivar name: the attribute name. An attrs alias is ignored, because it only names a constructor parameter.
+    :ivar key: the field's name in encoded data. Only a struct may rename its fields.
+    :ivar default: the default as written in the class, or `msgspec.NODEFAULT`.
+    :ivar factory: the default factory, or None. If `takes_self` is true, it is called with the record.
     :ivar is_passed: False for `init=False`.
     :ivar is_shown: False for `repr=False`.
     :ivar of_attrs: the `attrs.Attribute`, or None.
@@ -107,7 +106,7 @@ class Field:
 
     @property
     def is_computed(self) -> bool:
-        """Whether only `__post_init__` can give the field its first value."""
+        """Whether only `__post_init__` can initialize the field, because it has `init=False` and no default."""
         return not (self.is_passed or self.has_default)
 
     @property
@@ -169,15 +168,15 @@ def _of_attrs(field: Any) -> Field:
         factory, takes_self = default.factory, default.takes_self
     if factory is not None or default is attrs.NOTHING:
         default = msgspec.NODEFAULT
-    # A function as `repr` often hides a secret.
+    # A custom `repr` function often hides a secret, so treat it like `repr=False`.
     return Field(field.name, field.name, default, factory, field.init, field.repr is True, takes_self, field)
 
 
 def field_types(annotation: Any) -> dict[str, Any]:
     """
-    Return the type of each field, such as `int` for the `item: T` of `Box[int]`. Also for named tuples and typed dicts.
+    Return the type of each field of a record, named tuple or typed dict, such as `int` for the `item: T` of `Box[int]`.
 
-    :raises NameError: a type isn't defined.
+    :raises NameError: an annotation refers to an undefined name.
     """
     kind, arguments = class_of(annotation), arguments_of(annotation)
     found: dict[str, Any] = {}
@@ -197,11 +196,11 @@ class Classes:
     """
     Maps between classes and their names in a snapshot, for the objects in one attribute of a state machine.
 
-    :param declared: the classes in the machine's annotations, beginning with the attribute's own. If several have the
-        same name, the first one gets the plain name, and the next ones `Job#1` and so on.
-    :param others: those of the other parts of the machine. They come last, so a new part changes no name.
-    :ivar has_attrs: whether an annotation names a class of attrs that isn't generic. If not, servers of release 0.5 may
-        run the machine.
+    :param declared: the classes in the machine's annotations, starting with the attribute's own. If several have the
+        same name, the first gets the plain name, and the next ones `Job#1` and so on.
+    :param others: the mappings of the machine's other parts. They are searched last, so adding a part changes no name.
+    :ivar has_attrs: whether an annotation names a non-generic attrs class. If not, servers of release 0.5 may run the
+        machine.
     """
 
     def __init__(self, machine: type, declared: Sequence[type], others: Sequence[Classes] = ()) -> None:
@@ -215,7 +214,9 @@ class Classes:
         self._found: dict[tuple[str, str], list[type]] = {}
 
     def name_of(self, kind: type) -> str:
-        """Return a class's name in a snapshot, such as `Job` or `Job#1`. Empty if `find` couldn't look it up."""
+        """
+        Return a class's name in a snapshot, such as `Job` or `Job#1`, or "" if `find` wouldn't be able to look it up.
+        """
         family = family_of(kind)
         found = self._named(family, kind.__name__) if family else []
         if kind not in found:
@@ -234,7 +235,7 @@ class Classes:
     def undeclared_records(self) -> set[type]:
         """Return the record classes in the machine's modules that no annotation names. Snapshots may hold them, too."""
         kinds = [each for space in self._spaces for each in [*space.values()] if issubclass(type(each), type)]
-        # Schemas list these classes, and must stay as release 0.5 has made them.
+        # Schemas list these classes, and must stay identical to those that release 0.5 has produced.
         kinds = [each for each in kinds if self.has_attrs or not is_attrs(each)]
         return {kind for kind in kinds if family_of(kind) == RECORD and kind not in self._declared}
 
@@ -244,7 +245,8 @@ class Classes:
             values = (*self._declared, *(each for space in self._spaces for each in [*space.values()]))
             kinds = dict.fromkeys(each for each in values if issubclass(type(each), type) and each.__name__ == name)
             kinds |= dict.fromkeys(each for other in self._others for each in other._named(family, name))
-            # Snapshots of release 0.5 have numbered the namesakes without the classes of attrs.
+            # Snapshots of release 0.5 numbered classes of the same name without counting attrs classes, so those go
+            # last.
             ordered = sorted(kinds, key=lambda kind: is_attrs(kind) and not self.declares(kind))
             self._found[family, name] = [kind for kind in ordered if family_of(kind) == family]
         return self._found[family, name]
@@ -252,13 +254,13 @@ class Classes:
 
 class Record:
     """
-    Reads and builds the objects of one dataclass, attrs class or struct, bypassing the class's own methods.
+    Reads and builds the instances of one dataclass, attrs class or struct, bypassing the class's own methods.
 
-    :ivar fields: the attribute of each field, by its name in encoded data. A struct may rename its fields.
+    :ivar fields: maps each field's name in encoded data to its attribute name. A struct may rename its fields.
     :ivar derived: the fields whose default depends on other fields.
     :ivar validated: the fields whose validator the constructor runs.
     :ivar slots: the attributes that aren't in `__dict__`.
-    :ivar cached: the attributes that only keep the result of a `cached_property`.
+    :ivar cached: the attributes that only hold the result of a `cached_property`.
     :ivar is_value: whether the class is frozen and compares by value, so that an object's identity doesn't matter.
     """
 
@@ -276,14 +278,14 @@ class Record:
             if isinstance(value, MemberDescriptorType) and not name.startswith("__") and name not in caches
         }
         self.cached = {name for name, value in members.items() if isinstance(value, functools.cached_property)}
-        self.cached |= {*caches, "__orig_class__"}  # `Box[int](...)` leaves the latter behind.
+        self.cached |= {*caches, "__orig_class__"}  # `Box[int](...)` sets `__orig_class__`.
         self.has_dict = kind.__dictoffset__ != 0
         self._post_init = post_init_name(kind)
         self.has_post_init = self._post_init in members
         self._descriptors = {name for name, value in members.items() if inspect.isdatadescriptor(value)}
         self.caches_hash = any(_HASH in _names_used(vars(base).get("__hash__")) for base in kind.__mro__)
         if is_attrs(kind):
-            # All frozen classes of attrs share one `__setattr__`, and `Field` is such a class.
+            # All frozen attrs classes share one `__setattr__`, and `Field` is such a class.
             self.is_frozen, has_eq = kind.__setattr__ is Field.__setattr__, kind.__eq__ is not object.__eq__
         else:
             options = kind.__struct_config__ if issubclass(kind, msgspec.Struct) else kind.__dataclass_params__
@@ -310,8 +312,8 @@ class Record:
         if issubclass(self.kind, msgspec.Struct):
             return [*map(self.kind.__copy__, repeat(self._empty_struct, count))]
         if self.has_dict:
-            # To save memory, Python shares attribute names among a class's objects, but only those that the first
-            # object had.
+            # To save memory, Python shares attribute names among a class's instances, but only the names that the first
+            # instance had. So populate a throwaway instance first.
             first = [object.__new__(self.kind)]
             for name in self.fields.values():
                 self.set(first, name, [None])
@@ -340,7 +342,7 @@ class Record:
         return struct
 
     def unset(self, records: Sequence[object], name: str) -> None:
-        """Delete the placeholder that `make` has put into the field `name` of structs. Other records have none."""
+        """Delete the placeholder that `make` has put into the field `name` of structs. A no-op for other records."""
         if issubclass(self.kind, msgspec.Struct):
             deque(map(self.slots[name].__delete__, records), 0)
 
@@ -366,9 +368,9 @@ class Record:
         elif name in self._descriptors or issubclass(self.kind, msgspec.Struct):
             deque(map(setitem, map(vars, records), repeat(name), values), 0)
         else:
-            # `setattr` is quicker, but would call a method of the class.
+            # `setattr` is faster, but would call a `__setattr__` that the class defines.
             assign: Any = setattr if self.kind.__setattr__ is object.__setattr__ else object.__setattr__
-            # This saves memory: Python makes `__dict__` only when it is asked for.
+            # Not touching `__dict__` saves memory, because Python only creates it on demand.
             deque(map(assign, records, repeat(name), values), 0)
 
     def set_one(self, record: object, name: str, value: object) -> None:
@@ -421,14 +423,14 @@ class Record:
 
     def complete(self, records: Sequence[Any], kept: Sequence[str]) -> None:
         """
-        Run `__post_init__` on restored objects, to set the attributes that their snapshot lacks.
+        Run `__post_init__` on restored objects, to set the attributes that are missing from their snapshot.
 
-        The attributes named in `kept` came from the snapshot, and refer to the same objects afterwards.
+        The attributes named in `kept` came from the snapshot, and are reset to the same objects afterwards.
         """
         for record in records:
             values = [self.get([record], name)[0] for name in kept]
-            # `__post_init__` may refuse values that commands have assigned later. The other servers have these values,
-            # too, so keep them.
+            # `__post_init__` may reject values that commands have assigned later. The other servers have these values
+            # too, so ignore the error and keep them.
             with contextlib.suppress(Exception):
                 self.post_init(record)
             for name, value in zip(kept, values, strict=True):
@@ -438,15 +440,17 @@ class Record:
 record_of = functools.cache(Record)
 
 Incomplete = tuple[Record, list[Any], list[str]]
-"""Restored objects of one class, and the attributes that they have from the snapshot."""
+"""
+Restored records that still need completing: their class's `Record`, the objects, and the restored attributes' names.
+"""
 
 
 def complete_all(incomplete: Sequence[Incomplete]) -> None:
     """
-    Run `__post_init__` on restored objects to set what the snapshot lacks, and undo its changes to restored data.
+    Run `__post_init__` on restored objects to set their missing attributes, and undo its changes to restored data.
 
-    `__post_init__` has already run once, when the object was made. If it has `self.customer.orders += 1`, a second run
-    would count the order again, on this server alone.
+    `__post_init__` has already run once, when the object was created. If it contains `self.customer.orders += 1`, a
+    second run would count the order again, on this server only.
     """
     undo = remember(incomplete)
     # A default may read a new field of a record in a list, and such records come later.
@@ -459,7 +463,9 @@ def complete_all(incomplete: Sequence[Incomplete]) -> None:
 
 
 def remember(incomplete: Sequence[Incomplete]) -> Callable[[], None]:
-    """Save the listed attributes of these objects, with all they contain. Return a function that rolls them back."""
+    """
+    Save the listed attributes of these records, with everything they contain. Return a function that restores them.
+    """
     kept = {id(record): names for _, records, names in incomplete for record in records}
     attributes: list[tuple[Record, list[Any], str, list[Any]]] = []
     containers: list[tuple[Any, Any]] = []
@@ -494,7 +500,7 @@ def _undo(attributes: list[tuple[Record, list[Any], str, list[Any]]], containers
 
 _PLAIN = {type(None), bool, int, float, str, bytes}
 _HASH = "_attrs_cached_hash"
-"""Where `cache_hash=True` keeps the hash, which differs between processes."""
+"""The attribute in which attrs caches a hash with `cache_hash=True`. The hash differs between processes."""
 
 
 def _names_used(function: Any) -> Sequence[str]:
@@ -502,6 +508,6 @@ def _names_used(function: Any) -> Sequence[str]:
 
 
 def _cache_slots(kind: type) -> set[str]:
-    """Return the slots that hold no state. attrs turns a `cached_property` into a slot that `__getattr__` fills."""
+    """Return the slots that hold caches rather than state: attrs' cached hash, and its slots for `cached_property`."""
     bases = [vars(base) for base in kind.__mro__ if vars(base).keys() >= {"__attrs_attrs__", "__getattr__"}]
     return {_HASH, *(name for base in bases for name in base.get("__slots__", ()))} - {*names_of(kind).values()}

@@ -1,10 +1,11 @@
 """
-Lets msgspec encode and decode the classes that it would get wrong by itself, mainly attrs classes.
+Lets msgspec encode and decode the classes that it would otherwise mishandle, mainly attrs classes.
 
-For a class of attrs, msgspec drops private fields, refuses a default with `takes_self`, breaks `cache_hash`, and always
-runs the validators. So msgspec never sees such a class. It decodes a *stand-in*: a class with the same fields and no
-logic. `made` then makes the user's objects, and runs as much of their logic as the value's `Source` asks for. A class
-that contains a class of attrs gets a stand-in, too. All other types go to msgspec as they are.
+For an attrs class, msgspec drops private fields, rejects a default with `takes_self`, breaks `cache_hash`, and always
+runs the validators. Such a class is therefore never passed to msgspec, which decodes a *stand-in* instead: a class with
+the same fields and no logic. `made` then builds the user's objects, and runs as much of their initialization code as
+the value's `Source` requires. A class that contains an attrs class gets a stand-in, too. All other types are passed to
+msgspec unchanged.
 """
 
 from __future__ import annotations
@@ -52,15 +53,15 @@ _PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 
 class Source(enum.Enum):
     """
-    Where a decoded value comes from, which decides how much of its class's initialization code runs.
+    Where a decoded value comes from, which determines how much of its class's initialization code runs.
 
     Only records from `JSON` and `ROW` are new. The others have already been through their constructor.
 
     | source | converters | validators | `__post_init__` |
     |---|---|---|---|
     | `JSON` | run | run | runs |
-    | `ROW`, of a table | | run | runs |
-    | `CALL` | | run | may refuse, but changes no field that was sent |
+    | `ROW`, of an SQL table | | run | runs |
+    | `CALL` | | run | may reject the record, but can't change a field that was sent |
     | the others | | | only adds what is missing |
 
     `STORED` is the default, used for initial values, for example. `STATE` is for a whole attribute that is converted to
@@ -78,7 +79,7 @@ _CHECKED = Source.CALL, Source.JSON, Source.ROW
 
 def stand_in(kind: Any, source: Source = Source.STORED) -> Any:
     """
-    Return the type that msgspec should decode for `kind`, with stand-ins for the classes that it would get wrong.
+    Return the type that msgspec should decode for `kind`, with stand-ins for the classes that it would mishandle.
 
     A stand-in has the same fields, but no logic. If the result isn't `kind` itself, pass each decoded value to `made`,
     which builds the user's objects.
@@ -88,7 +89,7 @@ def stand_in(kind: Any, source: Source = Source.STORED) -> Any:
     try:
         hash(kind)
     except TypeError:
-        # `Annotated` may hold anything.
+        # `Annotated` may hold unhashable metadata, so bypass the cache.
         return _stand_in.__wrapped__(kind, source) or kind
     return _stand_in(kind, source) or kind
 
@@ -105,7 +106,8 @@ def _needs_stand_in(kind: Any, source: Source) -> bool:
         return True
     if source in (Source.CALL, Source.STORED):
         return any(is_attrs(class_of(each)) and not _is_in_old_logs(each) for each in classes)
-    # No old entry depends on a result. So there, dataclasses and structs with a `__post_init__` get stand-ins, too.
+    # No old log entry depends on how results are decoded, so for results, dataclasses and structs with a
+    # `__post_init__` get stand-ins too.
     return any(is_attrs(each) or (source is Source.RESULT and post_init_of(each)) for each in map(class_of, classes))
 
 
@@ -113,7 +115,7 @@ def _is_in_old_logs(annotation: Any) -> bool:
     """
     Return whether log entries of release 0.5 may contain this attrs class, so that its decoding must not change.
 
-    That release refused classes of attrs, but overlooked those with type arguments, such as `Box[int]`.
+    That release rejected attrs classes, but overlooked those with type arguments, such as `Box[int]`.
     """
     if isinstance(annotation, type) or record_of(class_of(annotation)).caches_hash:
         return False
@@ -133,7 +135,8 @@ def _classes(kind: Any, seen: set[type], aliases: tuple[Any, ...]) -> Iterator[A
     """
     Yield each class with fields that an annotation contains at any depth, and each fake date class of freezegun.
 
-    `aliases` detects recursion. It has the type aliases around the annotation, up to the nearest class with fields.
+    `aliases` is for detecting recursive aliases. It holds the enclosing type aliases, up to the nearest class with
+    fields.
     """
     origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
     # `get_type_hints` leaves a name unresolved where it appears in its own value.
@@ -214,7 +217,7 @@ class _Rewriter:
         types = field_types(annotation)
         empty = self._without_types(class_of(annotation))
         setattr(empty, ORIGINAL, annotation)
-        # Set the types after noting the class, since it may contain itself.
+        # Set the field types after registering the class, because the class may refer to itself.
         self._made.append(empty)
         empty.__annotations__ = {name: self.rewrite(each) for name, each in types.items()}
         return empty
@@ -234,7 +237,7 @@ class _Rewriter:
             (each.name, Any, UNSET) if each.has_default or (may_compute and each.is_computed) else (each.name, Any)
             for each in fields_of(kind)
         ]
-        # Without `eq`, each object can be a key.
+        # With `eq=False`, all instances are hashable, so they can be dict keys.
         if not issubclass(kind, msgspec.Struct):
             return dataclasses.make_dataclass(name, fields, kw_only=True, eq=False)
         options = {each: getattr(kind.__struct_config__, each) for each in _STRUCT_OPTIONS}
@@ -279,7 +282,7 @@ def made(value: Any, source: Source) -> Any:
     """
     Finish decoding a value: replace the fields-only stand-ins that msgspec has built with the user's own objects.
 
-    :raises msgspec.ValidationError: a record has refused its values with a `ValueError` or a `TypeError`.
+    :raises msgspec.ValidationError: a record class has rejected its values with a `ValueError` or a `TypeError`.
     """
     kind: Any = type(value)
     if kind in _PLAIN:
@@ -297,7 +300,7 @@ def made(value: Any, source: Source) -> Any:
     if kind is dict:
         return dict(zip(map(made, value, repeat(source)), map(made, value.values(), repeat(source)), strict=True))
     if (kind is set or kind is frozenset) and not _PLAIN.issuperset(map(type, value)):
-        # Stand-ins hash by their address, but all servers must refuse the same item.
+        # Sort the items: stand-ins hash by address, but all servers must report the same invalid item.
         return kind(map(made, sorted(value, key=repr), repeat(source)))
     return value
 
@@ -320,13 +323,13 @@ def _record(kind: Any, given: dict[str, Any], source: Source) -> Any:
         if about.has_post_init:
             _finish(about, record, given, source)
     except (ValueError, TypeError) as error:
-        # The further arguments of attrs' own errors have addresses, which differ between servers.
+        # Use only the first argument. In attrs' errors, the others contain addresses, which differ between servers.
         raise msgspec.ValidationError(str(error.args[0]) if error.args else type(error).__name__) from None
     return record
 
 
 def _converted(field: Field, value: object, record: object) -> object:
-    # The value has the field's type already. A converter such as `date.fromisoformat` only takes another type.
+    # The value already has the field's type, which a converter such as `date.fromisoformat` doesn't accept.
     with contextlib.suppress(TypeError, AttributeError):
         return field.converted(value, record)
     return value
@@ -348,7 +351,8 @@ def _finish(about: Record, record: Any, given: dict[str, Any], source: Source) -
         if name not in nested and new is old:
             continue
         data, undo = before.get(name) or (_encoded(old), lambda: None)
-        # Keep what only brings back a form that the encoding loses, such as a time zone, a set or a `defaultdict`.
+        # Keep a change only if it restores something that the encoding loses, such as a time zone, a set or a
+        # `defaultdict`.
         if data is None or data != _encoded(new):
             undo()
             about.set_one(record, name, kept := _in_form_of(new, old))
@@ -358,9 +362,10 @@ def _finish(about: Record, record: Any, given: dict[str, Any], source: Source) -
 
 def _warn_of_others(about: Record, record: object, name: str) -> None:
     """
-    Warn that a decoded result's non-field attributes, if it has any, may not match its field `name`.
+    Warn that a decoded result's non-field attributes, if it has any, may be inconsistent with its field `name`.
 
-    `__post_init__` has changed that field, and may have computed them from the new value before the change was undone.
+    `__post_init__` has changed that field, and may have computed those attributes from the new value before the change
+    was undone.
     """
     if others := [each for each in about.names_in(record) if each not in {*about.fields.values(), *about.cached}]:
         warnings.warn(
@@ -372,7 +377,7 @@ def _warn_of_others(about: Record, record: object, name: str) -> None:
 
 
 def _encoded(value: object) -> bytes | None:
-    """Return a value as msgpack with sorted sets, for comparing it with another. None if it can't be encoded."""
+    """Encode a value as msgpack with sorted sets, for comparisons. Return None if it can't be encoded."""
     try:
         return msgspec.msgpack.encode(opened(value, _sorted))
     except (TypeError, ValueError, OverflowError, RecursionError):
@@ -396,7 +401,7 @@ def _in_form_of(new: Any, old: Any) -> object:
         (new := new.copy()).clear()
         new.update(old)
         return new
-    # Such as a `Path` for a text.
+    # Keep a conversion to a type that can't be encoded, such as from a string to a `Path`.
     return new if type(new) is not type(old) and new is not UNSET and _encoded(new) is None else old
 
 
@@ -407,7 +412,7 @@ def opened(value: Any, make_set: Callable[[Any], Any] = frozenset, scalar: Calla
     """
     Prepare a value so that msgspec encodes all its fields, including the private attrs fields that it would drop.
 
-    :param scalar: converts each value that has no parts and isn't plain, such as a date.
+    :param scalar: converts each leaf value that isn't of a basic type, such as a date.
     """
     kind: Any = type(value)
     if kind in _PLAIN:

@@ -1,4 +1,4 @@
-"""What to use instead of a type that can't be state. Classes of other packages are known by name, and not imported."""
+"""Suggests replacements for unsupported types. Third-party classes are matched by name, to avoid importing them."""
 
 from __future__ import annotations
 

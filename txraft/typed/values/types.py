@@ -1,15 +1,15 @@
 """
-Types of values as plain data, so that versions of a machine can be compared.
+Describes types as plain data, so that versions of a machine can be compared.
 
 | type | description |
 |---|---|
-| `int`, or with a limit | `"int"`, `"int(ge=0)"` |
+| `int`, or with a constraint | `"int"`, `"int(ge=0)"` |
 | `dict[str, int]` | `["dict", "str", "int"]` |
 | an enum or a literal | `["one of", 1, 2]` |
 | `int | None` | `["|", "int", "none"]` |
-| a record | `["record", "Point", ["x", "int", true]]`; false: the field has a default |
-| a named tuple, or a struct that is an array | `["row", ...]`, else like a record |
-| a record or a row inside of itself | its name |
+| a record | `["record", "Point", ["x", "int", true]]`; false means that the field has a default |
+| a named tuple, or an `array_like` struct | `["row", ...]`, otherwise like a record |
+| a recursive reference to a record or a row | its name |
 """
 
 from __future__ import annotations
@@ -67,9 +67,9 @@ def is_inexact(step: float) -> bool:
 
 def reads(new: Description, old: Description) -> bool:
     """
-    Return whether each value of the type `old` can be read as one of the type `new`.
+    Return whether the type `new` is backward compatible with `old`, so that it can decode every value of `old`.
 
-    So `new` may have more alternatives, more members of an enum, and more fields with defaults.
+    `new` may add union members, enum members, and fields with defaults.
     """
     if new == old:
         return True
@@ -103,7 +103,8 @@ class Notation:
 
     It remembers the fields and enum members of each class that it has formatted, so `changes_to` can compare them.
 
-    :param enums: the values of each enum's members. A description has only the values, so these give it its name.
+    :param enums: each enum's members and values, by the enum's name. A description has only the values, so this is
+        needed to recover the name.
     """
 
     def __init__(self, enums: Mapping[str, Mapping[str, object]]) -> None:
@@ -145,7 +146,9 @@ class Notation:
         return f"{kind[0]}[{', '.join(map(self.show, kind[1:]))}]"
 
     def changes_to(self, new: Notation) -> Iterator[str]:
-        """Yield a message for each field or enum member that differs in `new`, in classes that both have formatted."""
+        """
+        Yield a message for each field or enum member that differs in `new`, among the classes both have formatted.
+        """
         for name in sorted(self._classes.keys() & new._classes):
             was, now = ({key: f"{name}.{key}{text}" for key, text in it._classes[name].items()} for it in (self, new))
             yield from (change(was.get(key), now.get(key)) for key in was | now if was.get(key) != now.get(key))

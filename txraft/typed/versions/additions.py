@@ -1,21 +1,21 @@
 """
 Keeps the new attributes and fields of a server's class out of the state, until the class's version is active.
 
-An old command may write to such an addition too early: on a standby, and under release 0.4 also after the new code has
-become active. Each server got the new class at a different entry of the log, so each has written something else. These
+An existing command may write to such an addition too early: on a standby, and under release 0.4 also after the new code
+has become active. Each server got the new class at a different log entry, so each has written different values. These
 writes must never become part of the cluster's state:
 
-- A new attribute or part is in no snapshot. So it gets its initial value again when the state is confirmed. In
-  entries from before release 0.6, it does so after each command.
-- A new field is in snapshots, but in no digest. So a digest can't confirm a server whose new fields may differ from
-  their defaults (`txraft.deploy.replicas.confirmation`). That server gets a snapshot of the active code's state
+- A new attribute or part isn't in any snapshot, so it is reset to its initial value when the state is confirmed. For
+  entries from before release 0.6, it is reset after each command.
+- A new field is in snapshots, but not in digests. A digest therefore can't confirm a server whose new fields may differ
+  from their defaults (`txraft.deploy.replicas.confirmation`). That server gets a snapshot of the active code's state
   instead.
-- The old class drops new fields from its snapshots. So once the new code is active, a server isn't confirmed by
-  restoring a snapshot of the old class (`own_code.may_lack_writes`).
+- The old class drops new fields from its snapshots. Once the new code is active, restoring a snapshot of the old class
+  therefore doesn't confirm a server (`own_code.may_lack_writes`).
 
-There is one exception. A stop may leave calls in the log that no server has answered. If the old code can't run any
-more, the new code applies these calls, and answers them later. So their writes must stay (`Activate.keeps_writes`).
-Each server has applied them to the same confirmed state, so each has written the same.
+There is one exception. A shutdown may leave calls in the log that no server has answered. If the old code can no longer
+run, the new code applies these calls, and answers them later, so their writes must be kept (`Activate.keeps_writes`).
+This is safe because every server has applied them to the same confirmed state, and so has written the same values.
 """
 
 from __future__ import annotations
@@ -31,10 +31,10 @@ from txraft.typed.values.encoding import Codec
 
 class Added(NamedTuple):
     """
-    The attributes of one part that this server's class declares, but the cluster's active version still lacks.
+    The attributes of one part that this server's class declares, but that aren't in the cluster's active version yet.
 
     :ivar title: the name of the part in messages, such as `Shop.mails`.
-    :ivar initial: the initial values of the attributes, as `codec` encodes them.
+    :ivar initial: the initial values of the attributes, encoded with `codec`.
     """
 
     part: Machine
@@ -44,7 +44,7 @@ class Added(NamedTuple):
     initial: bytes
 
     def initial_values(self) -> dict[str, Any]:
-        """Return new objects with the initial values, by attribute."""
+        """Return fresh copies of the initial values, by attribute name."""
         return asdict(self.codec.decode_exactly(self.initial))
 
 
@@ -52,13 +52,13 @@ class Additions:
     """
     Keeps early writes to a newer class's attributes out of the replicated state, until its version is active.
 
-    :ivar fills_fields: whether the last digest in this process has left out a new field that may differ from its
-        default.
+    :ivar fills_fields: whether the last digest in this process omitted a new field that may differ from its default.
     :ivar lacked_fields: whether the last restored snapshot was written by a class without the new fields.
     :ivar is_protected: whether early writes are discarded after each command; see `protect`.
     :ivar collects_writes: whether early writes are kept instead, until `drop_writes` or the version's activation.
     :ivar keeps_writes: whether early writes are kept even when the version is activated.
-    :ivar early_write: tells an operator which writes were dropped. Empty if there were none, or the version is active.
+    :ivar early_write: a warning for the operator that lists the dropped writes. Empty if there were none, or if the
+        version is active.
     """
 
     def __init__(self) -> None:
@@ -70,23 +70,25 @@ class Additions:
         self._written: set[str] = set()
 
     def follow(self, added: Sequence[Added], version: int) -> None:
-        """Set the attributes to guard: those that the active version lacks. `version` is the running class's."""
+        """
+        Set the attributes to guard: those not in the active version. `version` is the version of the running class.
+        """
         self._added, self._version = added, version
         if not added:
             self.early_write, self._written = "", set()
 
     def protect(self, is_protected: bool) -> None:
         """
-        Set whether `reset` discards writes to attributes that the active version lacks.
+        Set whether `reset` discards writes to attributes that aren't in the active version.
 
-        Discarding begins with the first log entry that activates code, so that older entries replay as in release 0.3.
+        Discarding starts with the first log entry that activates code, so that older entries replay as in release 0.3.
         """
         if is_protected:
             self.drop_writes()
         self.is_protected = is_protected
 
     def drop_writes(self) -> None:
-        """Discard all writes to the attributes that the active version lacks, by restoring their initial values."""
+        """Discard all writes to the attributes that aren't in the active version, by restoring their initial values."""
         for each in self._added:
             vars(each.part).update(each.initial_values())
 
@@ -99,13 +101,16 @@ class Additions:
         attributes = vars(part)
         for each in self._added if self.keeps_writes else ():
             for name, own in each.initial_values().items() if each.part is part else ():
-                # Only an unchanged value that differs between servers, such as `uuid4()`, needs the leader's.
+                # Use the leader's value only if the attribute is unchanged and its initial value differs between
+                # servers, as with `uuid4()`.
                 if name in values and (_differs(attributes.get(name), own) or not _differs(values[name], own)):
                     del values[name]
         attributes.update(values)
 
     def around(self, run: Callable[[bytes, bool], bytes]) -> Callable[[bytes, bool], bytes]:
-        """Wrap `run`, which executes a call, so that `reset` discards each command's writes to inactive attributes."""
+        """
+        Wrap `run`, which executes a call, so that each command is followed by a `reset` of the inactive attributes.
+        """
 
         def run_and_reset(call: bytes, as_command: bool) -> bytes:
             outcome = run(call, as_command)
@@ -116,7 +121,7 @@ class Additions:
         return run_and_reset if self._added else run
 
     def reset(self) -> None:
-        """Discard a command's writes to attributes that the active version lacks, and note them for a warning."""
+        """Discard a command's writes to attributes that aren't in the active version, and record them for a warning."""
         if self.collects_writes:
             return
         for each in self._added if self.is_protected else ():
@@ -131,7 +136,7 @@ class Additions:
 
 def _differs(value: object, initial: object) -> bool:
     if type(value) is type(initial) and type(value).__eq__ is object.__eq__ and hasattr(value, "__dict__"):
-        # A record without `==`.
+        # A record without `__eq__`, so compare its attributes.
         return _differs(vars(value), vars(initial))
     try:
         return bool(value != initial)

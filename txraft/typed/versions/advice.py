@@ -1,4 +1,6 @@
-"""Builds the error for a class that doesn't fit the stored data. It lists all problems, so one edit can fix them."""
+"""
+Builds the error for a class that is incompatible with the stored data. It lists all problems, to be fixed in one edit.
+"""
 
 from __future__ import annotations
 
@@ -28,7 +30,7 @@ class Need(Enum):
 
 
 class Misfit(NamedTuple):
-    """One reason why a class can't take over the data. A message shows it as `heading: text`."""
+    """One incompatibility between a class and the stored data. The error message shows it as `heading: text`."""
 
     need: Need
     heading: str
@@ -37,9 +39,9 @@ class Misfit(NamedTuple):
 
 class UnfitClass(WrongVersion):
     """
-    A class doesn't fit the stored data, and this error says how to fix that.
+    A class is incompatible with the stored data. The message says how to fix that.
 
-    The message joins `text`, a command for copying the class `to_copy` (if given), and a `link` to the manual.
+    The message consists of `text`, a command for copying the class `to_copy` (if given), and a `link` to the manual.
 
     :ivar need: the remedy, worded to follow "this edit needs".
     :ivar config_file: the path of raft.conf to show in the copy command. The code that catches the error may set it.
@@ -55,19 +57,19 @@ class UnfitClass(WrongVersion):
 
 
 def copy_command(arguments: str, config_file: str) -> str:
-    """Return the command that copies a server's active code, in backticks. Without a file, it has a placeholder."""
+    """Return a `raftctl copy-code` command line in backticks. If `config_file` doesn't exist, use a placeholder."""
     path = shlex.quote(config_file) if os.path.isfile(config_file) else "RAFT_CONF"
     return f"`raftctl copy-code {arguments} --config {path}`"
 
 
 def refusal(misfits: Sequence[Misfit], reference: str, version: int) -> WrongVersion:
     """
-    Return the error for a class that doesn't fit the stored data: a sentence of facts, and one of advice.
+    Return the error for a class that is incompatible with the stored data. It lists the problems, then the remedy.
 
     `reference` names the class as `MODULE:CLASS`, and `version` is the active version.
     """
     needs = {each.need for each in misfits}
-    # A migration comes with a higher version anyway.
+    # A migration needs a higher version anyway, so don't list that separately.
     shown = [each for each in dict.fromkeys(misfits) if each.need is not Need.VERSION or Need.MIGRATION not in needs]
     groups = groupby(shown, lambda each: each.heading)
     facts = "; ".join(f"{heading}: {'; '.join(each.text for each in group)}" for heading, group in groups)

@@ -1,9 +1,9 @@
 """
-`@migration`, and the earlier classes that a machine keeps with it.
+The `@migration` decorator, and the chain of earlier classes that a machine retains through its migrations.
 
-A migration names the class that it replaces, which may have a migration of its own. So a server has several classes.
-The active version decides which of them runs the log. `txraft.typed.versions.migration_entries` has the switch from
-one to the next.
+A migration names the class that it replaces, which may have a migration of its own, so a server holds several classes.
+The active version determines which of them applies the log. `txraft.typed.versions.migration_entries` implements the
+switch from one class to the next.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from txraft.user_code.fingerprint import OPTIONAL, code_of, parse
 F = TypeVar("F", bound=Callable[..., None])
 
 _STRIPPED = "A migration was here."
-"""`raftctl copy-code` of release 0.6 has replaced each migration with this string."""
+"""The placeholder with which `raftctl copy-code` of release 0.6 replaced each migration in the copied source."""
 
 
 @overload
@@ -49,14 +49,14 @@ def migration(method: Any = None, /, *, drop: str | Iterable[str] = ()) -> Any:
         def from_version_1(self, old: bank_v1.Bank) -> None:
             self.cents = {name: 100 * amount for name, amount in old.balances.items()}
 
-    The earlier class runs all commands until each member has this class. Then attributes and parts with the same name
+    The earlier class runs all commands until every member has this class. Then attributes and parts with the same name
     and a compatible type are carried over, and the method runs on each server. It must be deterministic, like a
     command. If it raises an exception, the earlier class stays active, and its state is unchanged.
 
-    :param drop: the attributes and parts of the earlier class whose data may go, such as `"notes"` or `"billing.log"`.
-        They aren't carried over. So that no data is lost by mistake, each other attribute must be carried over, or be
-        read by the method.
-    :raises TypeError: an item of `drop` isn't a name.
+    :param drop: the attributes and parts of the earlier class whose data may be discarded, such as `"notes"` or
+        `"billing.log"`. They aren't carried over. To prevent accidental data loss, every other attribute must either be
+        carried over or be read by the method.
+    :raises TypeError: an item of `drop` isn't a string.
     """
     names = (drop,) if isinstance(drop, str) or not isinstance(drop, Iterable) else tuple(drop)
     if not all(isinstance(name, str) for name in names):
@@ -74,10 +74,10 @@ def migration(method: Any = None, /, *, drop: str | Iterable[str] = ()) -> Any:
 @attrs.frozen
 class Migration:
     """
-    A method with `@migration`.
+    Describes a `@migration` method, and the two classes that it converts between.
 
     :ivar old: the class whose state the method reads.
-    :ivar new: the class that has the method.
+    :ivar new: the class that defines the method.
     :ivar source: the method's source, as it was when the server started. Empty if Python can't find it.
     """
 
@@ -93,12 +93,14 @@ class Migration:
         return f"{self.new.__name__}.{self.method.__name__}"
 
     def drops(self, name: str) -> bool:
-        """Return whether an attribute may be discarded: `drop` has its dotted name, or a part that holds it."""
+        """
+        Return whether the old attribute `name` may be discarded, because `drop` lists it or a part that contains it.
+        """
         return any(name == each or name.startswith(f"{each}.") for each in self.drop)
 
 
 def version_of(machine: Any) -> int:
-    """Return the version of a class, or of one with type arguments."""
+    """Return the `version` of a machine class, which may have type arguments."""
     return int(class_of(machine).version)
 
 
@@ -115,7 +117,7 @@ class Lineage:
     """
     A machine class, and all earlier classes that it migrates from, directly or in several steps.
 
-    :ivar migrations: those of the newest class come first.
+    :ivar migrations: the migrations of all these classes, starting with those of the newest class.
     """
 
     def __init__(self, newest: Any) -> None:
@@ -151,22 +153,24 @@ class Lineage:
         return self._schemas[machine]
 
     def modules_of(self, machine: Any) -> dict[str, str]:
-        """Return the names by which clients know the modules of one of these classes, such as `bank` for `bank_v1`."""
+        """Map the module names of one of these classes to the names that clients know, such as `bank_v1` to `bank`."""
         own, newest, code = class_of(machine).__module__, class_of(self.newest).__module__, code_of(machine)
         # `raftctl copy-code` puts the same prefix before each module.
         prefix = own.removesuffix(newest) if own.endswith(f".{newest}") else ""
         return {name: name.removeprefix(prefix) for name in (code.modules if code else ())} | {own: newest}
 
     def class_for(self, active: Mapping[str, Schema]) -> Any:
-        """Return the class that applies entries while these schemas are active. Unlike `running`, check nothing."""
+        """Return the class that applies entries under the schemas `active`, like `running` but without any checks."""
         return next((each for each in self._classes if version_of(each) >= active[""].version), self.newest)
 
     def running(self, active: Mapping[str, Schema], with_tables: bool = True) -> Any:
         """
-        Return the class that applies entries while these schemas are active: the oldest with at least their version.
+        Return the class that applies entries while the schemas `active` are active, after checking its compatibility.
 
-        :param with_tables: False: ignore the tables of a `Database`, since a later script may change them.
-        :raises WrongVersion: that class can't take over data with these schemas.
+        This is the oldest class whose version is at least the active version.
+
+        :param with_tables: if False, ignore the tables of a `Database`, because a later script may change them.
+        :raises WrongVersion: that class is incompatible with data that has these schemas.
         """
         version, machine = active[""].version, self.class_for(active)
         for method, old in self._orphans.items():
@@ -199,11 +203,12 @@ class Lineage:
 
     def require_nothing_revived(self, active: Mapping[str, Schema]) -> None:
         """
-        Refuse a class that would bring back SQL objects that an operator's script has dropped.
+        Reject a class that would recreate SQL objects that an operator's script has dropped.
 
-        Check only the schemas at the end of a log: release 0.6 allowed such a class, so older entries must replay.
+        Call this only for the schemas at the end of a log: release 0.6 allowed such a class, so older entries must
+        still replay.
 
-        :raises WrongVersion: the class still declares what a script has removed.
+        :raises WrongVersion: the class still declares something that a script has removed.
         """
         machine = self.running(active, with_tables=False)
         if any(self._revived(machine, active)):
@@ -214,7 +219,7 @@ class Lineage:
             yield from revived(active[path], self._schemas[machine][path], new_store(machine))
 
     def refusal(self, machine: Any, active: Mapping[str, Schema]) -> WrongVersion:
-        """Return the error for a class that doesn't fit the stored data, with the findings of all checks."""
+        """Return the error for a class that is incompatible with the stored data, with the findings of all checks."""
         from txraft.typed.lint.new_fields import varying_fields
 
         found = [*misfits(self.newest.__name__, self._schemas[machine], active, _obstacles_of(machine))]
@@ -224,7 +229,7 @@ class Lineage:
         return refusal(found, _reference_to(self.newest), active[""].version)
 
     def following(self, machine: Any) -> Migration | None:
-        """Return the migration from this class to the highest version. None: this is the newest class."""
+        """Return the migration that leads from `machine` to the highest version, or None if it is the newest class."""
         found = [each for each in self.migrations if each.old == machine]
         return max(found, key=lambda each: version_of(each.new), default=None)
 
@@ -242,7 +247,9 @@ _lineage_of = functools.cache(Lineage)
 
 
 def changed_results(machine: Any) -> Iterator[str]:
-    """Yield a warning for each command that old clients can still call, but whose result they can't read."""
+    """
+    Yield a warning for each command that old clients can call after a migration, but whose result they can't read.
+    """
     for each in _migrations_in(machine):
         before = layout_of(each.old).methods
         for name, method in layout_of(machine).methods.items():
@@ -260,7 +267,7 @@ def changed_results(machine: Any) -> Iterator[str]:
 
 
 def renumbered_enums(machine: Any) -> Iterator[str]:
-    """Yield a warning for each migration after which the same JSON means another member of an enum."""
+    """Yield a warning for each migration that renumbers an enum, so that the same JSON means a different member."""
     for each in _migrations_in(machine):
         if names := [name for name in renumbered(each.old, machine) if "." not in name]:
             yield (
@@ -271,7 +278,7 @@ def renumbered_enums(machine: Any) -> Iterator[str]:
 
 
 def skipped_migrations(machine: Any, version: int) -> Iterator[str]:
-    """Yield a warning for each migration that won't run, because the class takes over data of `version` unchanged."""
+    """Yield a warning for each migration that won't run, because the class accepts data of `version` unchanged."""
     new = version_of(machine)
     for each in _migrations_in(machine) if version < new else ():
         yield (
@@ -284,15 +291,15 @@ def skipped_migrations(machine: Any, version: int) -> Iterator[str]:
 
 def require_no_stripped_migration(machine: Any, version: int) -> None:
     """
-    Refuse to load older data into a copied class whose migration `raftctl copy-code` of release 0.6 has removed.
+    Refuse to load older data into a copied class whose migration was stripped by `raftctl copy-code` of release 0.6.
 
-    Call this only for the version at the end of a log or in a backup. The copy doesn't say which version its migration
-    converted, so during a replay this check would also refuse earlier versions that needed no migration.
+    Call this only for the version at the end of a log or in a backup. The copy doesn't record which version its
+    migration converted, so during a replay this check would also reject earlier versions that needed no migration.
 
     :raises WrongVersion: the class would take over data of `version` without converting it.
     """
     code = code_of(machine) if version < version_of(machine) and not _marked(class_of(machine)) else None
-    # A base class with a version of its own has no migration from that version, or from a later one.
+    # Skip a base class whose own version is at most `version`: it has no migration from that version or a later one.
     bases = [each for each in class_of(machine).__mro__ if not 1 < getattr(each, "version", 1) <= version]
     for module in code.files if code else ():
         names = {each.__name__ for each in bases if each.__module__ == module.name}
@@ -347,7 +354,7 @@ def _orphans_in(machine: Any) -> dict[Any, int]:
 
 def _marked(machine: type) -> list[Any]:
     """
-    Return the migrations of a class. If it has its own, ignore those of its bases, which lead to earlier versions.
+    Return a class's `@migration` methods. If it defines any, ignore its bases' ones, which lead to earlier versions.
     """
     for each in machine.__mro__:
         if found := [value for value in vars(each).values() if inspect.isfunction(value) and _is_marked(value)]:

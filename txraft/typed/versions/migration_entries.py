@@ -1,12 +1,13 @@
 """
-The switch from an old class to a new one, as entries of the log. `txraft.deploy.migrations` decides when to
-append them.
+The log entries that switch from an old class to a new one. `txraft.deploy.migrations` decides when to append them.
 
-A `Begin` fixes the state to migrate. Each server then migrates a copy of it, while the old class still answers queries.
-An `End` says whether the copies replace the state. A replay obeys that entry, even if the method was edited since. An
-abandoned attempt stays abandoned, and a switch must give the state that it gave the first time.
+A `Begin` entry marks the state to migrate. Each server then migrates a copy of that state, while the old class still
+answers queries. An `End` entry says whether the copies replace the state. A replay follows that entry, even if the
+migration method has been edited since: an abandoned attempt stays abandoned, and a switch must produce the same state
+as it did the first time.
 
-The leader appends no command between the two entries. If a command gets there anyway, the attempt is cancelled.
+The leader doesn't append commands between the two entries. If a command is committed there anyway, the attempt is
+cancelled.
 """
 
 from __future__ import annotations
@@ -44,20 +45,20 @@ if TYPE_CHECKING:
 
 
 MAX_PROBLEM = 600
-"""How many characters of an exception's text the log keeps."""
+"""The maximum number of characters of a failed migration's exception text that are stored in the log."""
 
 _LENGTH_BYTES = 4
 
 
 class Begin(msgspec.Struct, frozen=True, omit_defaults=True, tag="begin"):
     """
-    An entry that begins a migration.
+    A log entry that starts a migration.
 
-    :ivar after: the versions that it replaces, by path. If others are active, the entry has no effect.
-    :ivar schemas: those of the new class and of its parts, by path.
+    :ivar after: the versions that it replaces, by path. If different versions are active, the entry has no effect.
+    :ivar schemas: the schemas of the new class and of its parts, by path.
     :ivar offer: a hash of the migration's code. Only a server with the same hash attempts the migration.
     :ivar renumbered: the methods that use an enum whose values change; see `txraft.typed.model.numbering`.
-    :ivar incomplete: the commands whose old calls lack a field that each server would fill differently.
+    :ivar incomplete: the commands whose old calls are missing a new field with a non-deterministic default.
     """
 
     after: dict[str, int]
@@ -69,12 +70,12 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True, tag="begin"):
 
 class End(msgspec.Struct, frozen=True, omit_defaults=True, tag="end"):
     """
-    An entry that ends a migration.
+    A log entry that ends a migration, either activating its result or abandoning it.
 
     :ivar index: the index of the `Begin`. If that `Begin` isn't pending, this entry has no effect.
-    :ivar digest: the digest of the new state, on which all members agree. Empty: the attempt is abandoned.
-    :ivar problem: why the attempt has failed. The same code then doesn't try again. Empty: it may try again. An entry
-        with the index 0 comes from an operator, and clears the last problem.
+    :ivar digest: the digest of the new state, on which all members agree. Empty if the attempt is abandoned.
+    :ivar problem: why the attempt has failed, in which case it isn't retried with the same code. Empty if it may be
+        retried. An entry with the index 0 comes from an operator, and clears the last problem.
     """
 
     index: int
@@ -83,7 +84,7 @@ class End(msgspec.Struct, frozen=True, omit_defaults=True, tag="end"):
 
 
 class Pending(msgspec.Struct, frozen=True):
-    """A migration that has begun and not ended. The user's method sees the index and the times of its `Begin` entry."""
+    """A migration that has begun but not ended. The user's method sees the index and times of its `Begin` entry."""
 
     position: tuple[int, int, int]
     begin: Begin
@@ -111,10 +112,10 @@ class Switching:
     """
     Applies the entries that begin and end a migration, and switches one replica to the new class.
 
-    See `txraft.machine_extras.Switching` for what the node uses.
+    See `txraft.machine_extras.Switching` for the interface that the node uses.
 
-    :param incomplete: returns `Begin.incomplete` for a migration.
-    :ivar state: what all servers know about migrations. It is in snapshots.
+    :param incomplete: computes `Begin.incomplete` for a migration.
+    :ivar state: the replicated record of migrations, which is included in snapshots.
     """
 
     _log = Logger()
@@ -134,8 +135,8 @@ class Switching:
         replica = self._replica
         if replica.active is None or not self._texts:
             return None
-        # Even the old class may have a higher version than the cluster. Then that version must be activated first.
-        # The same holds for a revision that all members have.
+        # Even the old class may have a higher version than the cluster, and then that version must be activated first.
+        # The same applies to a revision that all members have.
         if replica.upgrade is not None:
             own, active = self._schemas_of(replica.running_class), replica.active.schemas
             if replica.is_version_pending or any(own[path].has_newer_revision(active[path]) for path in active):
@@ -146,7 +147,8 @@ class Switching:
         """
         Return a class's schemas as a migration would activate them.
 
-        If a new revision of txraft's parts still waits for some member's upgrade, the migration goes on without it.
+        If a new revision of txraft's parts is still waiting for some member's upgrade, the migration proceeds without
+        that revision.
         """
         own, active = self._lineage.schemas(kind), self._replica.active
         return own if self._replica.upgrade is None or active is None else without_new_revision(own, active.schemas)
@@ -204,14 +206,12 @@ class Switching:
 
     def restore(self, state: Switches) -> None:
         """
-        Replace `state`, as after a snapshot was restored. Forget this server's attempt, which was for the old state.
+        Replace `state`, as after restoring a snapshot, and discard this server's migration attempt for the old state.
         """
         self.state, self._attempt = state, None
 
     def void(self) -> None:
-        """
-        Cancel a pending migration. Call this before the state changes, since the migrated copy would lack the change.
-        """
+        """Cancel a pending migration. Call this before any state change, which the migrated copy wouldn't include."""
         if self.state.pending is not None:
             self.restore(msgspec.structs.replace(self.state, pending=None))
 
@@ -219,7 +219,8 @@ class Switching:
         """
         Apply an entry that begins or ends a migration.
 
-        :raises WrongVersion: the entry switches the class, and this server can't make the state that it names.
+        :raises WrongVersion: the entry switches the class, and this server can't reproduce the state with the entry's
+            digest.
         """
         entry, pending = _entries.decode(data[len(SWITCH) :]), self.state.pending
         if isinstance(entry, Begin):
@@ -245,7 +246,7 @@ class Switching:
                 raise
             except BaseException as error:
                 raise _not_repeated(migration, index, f"now it raises {_problem_of(error)}") from None
-            # Another release may compute digests in another way. Compare only those of the same method.
+            # Another release may use a different digest algorithm, so compare only digests with the same algorithm.
             if attempt.digest != digest and attempt.digest.partition(":")[0] == digest.partition(":")[0]:
                 raise _not_repeated(migration, index, "now it gives another state")
         replica.become(attempt.successor)
@@ -253,7 +254,9 @@ class Switching:
         self._log.info("version {version} of {name} is active", version=replica.version_in_force, name=name)
 
     def run_all(self) -> None:
-        """Upgrade and migrate to the newest class at once, without a cluster. :raises Exception: see `migrate`."""
+        """
+        Upgrade and migrate to the newest class synchronously, without a cluster. :raises Exception: see `migrate`.
+        """
         replica = self._replica
         while True:
             self.void()
@@ -271,7 +274,7 @@ class Attempt:
     """
     One server's run of a migration. See `txraft.machine_extras.Attempt`.
 
-    :ivar successor: a replica of the new class. It has the new state when `is_loaded` is true.
+    :ivar successor: a replica of the new class. It holds the new state once `is_loaded` is true.
     """
 
     def __init__(self, replica: TypedStateMachine, migration: Migration, pending: Pending) -> None:
@@ -282,7 +285,8 @@ class Attempt:
         self._machines = [(replica.machine, migration.old)]
         self.digest = self.problem = ""
         self.is_loaded = False
-        # The child writes the new rows to this file. It has no name, so it must be open before the fork.
+        # The forked child writes the new rows to this file. The file is anonymous, so it must be opened before the
+        # fork.
         self._file = None
         if has_store(migration.new):
             assert replica.txraft_files is not None
@@ -300,7 +304,7 @@ class Attempt:
         Return the description of the new rows, the chunks of the new attributes, and the digest of both.
         """
         migration, old, successor = self._migration, self._replica.machine, self._new_replica()
-        # The migration destroys the old machine, so it needs a copy. A forked child has one already.
+        # The migration destroys the old machine, so it needs a copy. In a forked child, the memory is already a copy.
         if os.getpid() == self._pid:
             old = copy_as(migration.old, migration.old, self._replica.state())
             for path, part in parts_in(old).items():
@@ -311,7 +315,7 @@ class Attempt:
         old._position = self._position
         with contextlib.ExitStack() as closing:
             rows, store = self._old_rows(old, closing), store_in(successor.machine)
-            # By now, this server's class may declare what a later script has made.
+            # Use the logged schema: by now, this server's class may declare objects that a later script has created.
             text = "" if store is None else sql_in(self._active.parts[store_path(migration.new)])
             if store is not None:
                 closing.callback(store.close)
@@ -326,7 +330,9 @@ class Attempt:
         return described, chunks, f"{METHOD}:{digest}"
 
     def _old_rows(self, old: Machine, closing: contextlib.ExitStack) -> object:
-        """Give the machine `old` a read-only copy of the database. Return it if the new class keeps it, else None."""
+        """
+        Give the machine `old` a read-only copy of the database. Return that copy if the new class keeps it, else None.
+        """
         transactions, migration = transactions_of(old), self._migration
         if transactions is None:
             return None
@@ -343,7 +349,9 @@ class Attempt:
         return None if is_dropped else rows
 
     def run(self) -> None:
-        """Run the migration and load its result, at once and in this process. :raises BaseException: see `migrate`."""
+        """
+        Run the migration and load its result, synchronously in this process. :raises BaseException: see `migrate`.
+        """
         described, chunks, digest = self._migrate(lambda: None)
         for _ in self._load(chunks, digest, described):
             pass
@@ -372,7 +380,7 @@ class Attempt:
             self.problem = _problem_of(error)
 
     def _load(self, chunks: Iterable[bytes], digest: str, described: bytes) -> Iterator[None]:
-        # Each server reads its new state from the chunks, as after a restart. So a later restart changes nothing.
+        # Each server loads its new state from the chunks, as after a restart, so that a later restart changes nothing.
         reader = Reader(image_of(self._migration.new))
         for chunk in chunks:
             reader.add(chunk)
@@ -399,9 +407,9 @@ class Attempt:
 
 def _unshared(machine: Machine, kind: Any) -> list[object]:
     """
-    Return the attribute values that nothing else refers to, so that `release` may empty them.
+    Return the attribute values that nothing else refers to, which `release` can safely empty to free their memory.
 
-    A command may have put a module's constant into the state. That must stay intact.
+    A command may have stored a module-level constant in the state, and such a shared value must stay intact.
     """
     state = state_of(machine, kind)
     # Three references are expected: from the machine, from `state`, and from the argument of `getrefcount`.
@@ -423,7 +431,11 @@ def _now_and_then(alive: Alive) -> Callable[[int], None]:
 
 
 def _copy_of(old: Any, newest: Any) -> str:
-    """Return the module or package with an old class: `shop_v1` for `shop_v1.shop.machine` from `raftctl copy-code`."""
+    """
+    Return the name of the module or package that holds the copy of an old class.
+
+    For a class in `shop_v1.shop.machine`, as written by `raftctl copy-code`, this is `shop_v1`.
+    """
     module, original = (title_of(each).rpartition(".")[0] for each in (old, newest))
     package = module.removesuffix(f".{original}")
     return package if getattr(sys.modules.get(package), old.__name__, None) is old else module
@@ -435,12 +447,12 @@ def _text_of(migration: Migration) -> str:
 
 
 def _offer_of(text: str, schemas: Mapping[str, Schema], closed: Sequence[Sequence[str]]) -> str:
-    # A new part begins with the leader's revision, so all members must have the same one. Release 0.4 has revision 2 at
-    # most, and doesn't put it into the offer.
+    # A new part starts with the leader's revision, so all members must have the same one. Release 0.4 has at most
+    # revision 2, and doesn't include the revision in the offer.
     if (revision := max(each.revision for each in schemas.values())) > 2:
         text += f" {revision}"
-    # Release 0.4 would ignore `Begin.renumbered` and `Begin.incomplete`. So they change the offer, and the migration
-    # waits until no member has that release.
+    # Release 0.4 would ignore `Begin.renumbered` and `Begin.incomplete`. Including them in the offer makes the
+    # migration wait until no member runs that release.
     text += repr(closed) if any(closed) else ""
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
@@ -462,7 +474,7 @@ def _migration_for(lineage: Lineage, running: Any, version: int, begin: Begin) -
     """
     Return the migration that this server must run to replay a `Begin` entry.
 
-    :raises WrongVersion: these classes can't repeat a migration that the log has.
+    :raises WrongVersion: this server's classes don't have the migration that the log records.
     """
     migration = lineage.between(running, lineage.running(begin.schemas, with_tables=False))
     if migration is None:
@@ -485,7 +497,7 @@ def _not_repeated(migration: Migration, index: int, why: str) -> WrongVersion:
 
 
 def after_switch(before: ActiveVersion, begin: Begin) -> ActiveVersion:
-    """Return the `ActiveVersion` after a migration. Old calls stay valid if the new class accepts them."""
+    """Return the `ActiveVersion` after a migration. The tags of old calls stay valid if the new class accepts them."""
     schemas, closed = begin.schemas, {*begin.renumbered, *begin.incomplete}
     methods = [
         {full_name(path, name): method for path, each in side.items() for name, method in each.methods.items()}
@@ -502,7 +514,7 @@ def after_switch(before: ActiveVersion, begin: Begin) -> ActiveVersion:
 
 
 def _accepts(new: Method, old: Method, count: int) -> bool:
-    """Return whether a call of the old method with `count` arguments is a call of the new one."""
+    """Return whether a call of the old method with `count` arguments is also a valid call of the new method."""
     pairs = zip(new.parameters, old.parameters[:count], strict=False)
     return (
         new.is_command == old.is_command
@@ -511,17 +523,17 @@ def _accepts(new: Method, old: Method, count: int) -> bool:
     )
 
 
-# -- without a state
+# -- checking a log without applying it
 
 
 def require_log_fit(
     lineage: Lineage, active: ActiveVersion | None, switches: Switches, log: Iterable[tuple[int, bytes]]
 ) -> list[dict[str, Schema]]:
     """
-    Check that this server's classes can replay each change of version in a log. This compares no SQL tables.
+    Check that this server's classes can replay every version change in a log. SQL tables aren't compared.
 
-    Return the schemas that may be active after the log, by path. There may be several candidates, the most likely
-    first, because only the rows tell whether an SQL script has failed despite its dry run.
+    Return the candidates for the schemas that are active at the end of the log, the most likely first, each as a dict
+    by path. There may be several, because an SQL script may fail despite its dry run, and that depends on the rows.
     """
     possible = [active.schemas if active else {}]
     steps = []
@@ -537,9 +549,9 @@ def require_log_fit(
             fitting = [each for each in possible if digest_of_tables(each[path]) == cause.before]
             for each in fitting[:1]:
                 possible.insert(0, each | {path: after_script(each[path], cause.after, new_store(running))})
-            # A script whose trial saw the result of an earlier one proves that this has succeeded.
+            # If a script's dry run saw the result of an earlier script, that earlier script must have succeeded.
             possible = possible[: possible.index(fitting[0], 1) + 1] if fitting else possible
-    # Begin at the end, so that a refusal's advice is about the version that is active now.
+    # Start at the end, so that an error's advice is about the version that is active now.
     for schemas, cause in reversed([*steps, (possible[0], None)]):
         if isinstance(cause, Begin):
             _migration_for(lineage, lineage.class_for(schemas), schemas[""].version, cause)
@@ -554,7 +566,8 @@ def changes_of_version(
     """
     Scan a log for upgrades, migrations and SQL scripts that change tables, without applying any of them.
 
-    For each, yield the declared schemas after it, and its `Begin` or `Script`; None for an upgrade.
+    For each, yield the declared schemas after it, and its cause: a `Begin` for a migration, a `Script`, or None for an
+    upgrade.
     """
     pending = (switches.pending.position[0], switches.pending.begin) if switches.pending else None
     for index, data in log:

@@ -1,9 +1,9 @@
 """
-Runs one migration: makes the state of a new class from that of an old one.
+Runs one migration, which builds the state of a new class from the state of an old class.
 
-To turn objects of old classes into objects of new ones, the values are written as a snapshot, and read with the new
-code. That works because a snapshot names classes without their modules (`txraft.typed.snapshots.image`). So the values
-keep all that a restart keeps, and the result is sure to fit into a snapshot.
+To convert instances of old classes into instances of new ones, the values are written as a snapshot, and read back with
+the new code. This works because a snapshot names classes without their modules (`txraft.typed.snapshots.image`). The
+values therefore keep everything that a restart preserves, and the result is guaranteed to be storable in a snapshot.
 """
 
 from __future__ import annotations
@@ -32,14 +32,14 @@ def migrate(migration: Migration, old: Machine, new: Machine, alive: Alive) -> l
     Run a migration, which fills `new` from `old`. Return the new state as the chunks of a snapshot.
 
     :param old: the old machine. The migration destroys it, so pass a copy.
-    :param alive: called after each step, except in the user's method.
-    :raises Exception: what the method raises, or a `ValueError` for data that would be lost or can't be stored.
+    :param alive: a heartbeat callback. It is called after each step, but not while the user's method runs.
+    :raises Exception: whatever the method raises, or a `ValueError` for data that would be lost or can't be stored.
     """
     old_state = state_of(old, migration.old)
     carried = {name: old_state[name] for name in carried_by(migration)}
     names = _Translation(migration, is_carried=True)
     set_state(new, _read(image_of(migration.new), names.write(carried), alive, is_upgrade=True))
-    # This comes first, since the method may empty what it reads.
+    # Compute this first, because the method may empty the containers that it reads.
     excused = _empty_and_named(migration, old_state)
     read = _run(migration, old, new)
     left = old_state.keys() - carried.keys() - excused
@@ -56,9 +56,9 @@ def migrate(migration: Migration, old: Machine, new: Machine, alive: Alive) -> l
 
 def copy_as(machine: Any, source: Any, state: Mapping[str, object]) -> Machine:
     """
-    Return an object of the class `machine` with a copy of a state.
+    Return a new instance of the class `machine` with a deep copy of `state`, made by a round trip through a snapshot.
 
-    The state is that of the class `source`, or of an earlier version.
+    `state` belongs to the class `source`, or to an earlier version of it.
     """
     made = make(machine)
     set_state(made, _read(image_of(machine), image_of(source).write(state), lambda: None, machine != source))
@@ -82,12 +82,14 @@ def _read(image: Image, chunks: Iterable[bytes], alive: Alive, is_upgrade: bool 
 
 
 def carried_by(migration: Migration) -> list[str]:
-    """Return the dotted names of the attributes that a migration copies automatically, since their types still fit."""
+    """
+    Return the dotted names of the attributes that a migration copies automatically, as their types are compatible.
+    """
     new_parts, found = layout_of(migration.new).parts, []
     for path, part in layout_of(migration.old).parts.items():
         if path in new_parts:
             fitting = {name for name in _fitting(part, new_parts[path]) if not migration.drops(part.full(name))}
-            # The attributes of txraft's own parts refer to each other. So all of them are carried over, or none.
+            # The attributes of a built-in part refer to each other, so either all of them are carried over, or none.
             if not fitting >= (own := _own_attributes(part)):
                 fitting -= own
             found += [part.full(name) for name in part.attributes if name in fitting]
@@ -101,14 +103,16 @@ def _fitting(old: Part, new: Part) -> set[str]:
 
 
 def _fits(new: Any, old: Any) -> bool:
-    """Return whether each value of the type `old` means the same in the type `new`."""
+    """Return whether every value of the type `old` is valid, and has the same meaning, in the type `new`."""
     enums = {kind.__name__: kind for kind in classes_in([new]) if family_of(kind) == ENUM}
     pairs = [(enums.get(kind.__name__, kind), kind) for kind in classes_in([old]) if family_of(kind) == ENUM]
     return reads(describe(new), describe(old)) and all(_class_fits(*pair) for pair in pairs)
 
 
 def _class_fits(new: Any, old: Any) -> bool:
-    """Return whether the objects of one class can become objects of another one, and lose nothing."""
+    """
+    Return whether instances of the enum, named tuple or record class `old` can be converted to `new` without loss.
+    """
     if family_of(old) == ENUM:
         values = [member.value for member in new.__members__.values()]
         members = old.__members__.items()
@@ -132,7 +136,7 @@ class _Translation:
     """
     Serializes state in a migration so that objects of old classes are read back as the new classes of the same names.
 
-    :ivar has_translated: whether there was such an object.
+    :ivar has_translated: whether any object of an old class has been encountered.
     """
 
     def __init__(self, migration: Migration, is_carried: bool) -> None:
@@ -169,7 +173,7 @@ class _Names:
                 return self._new.name_of(namesake)
             why = f"it doesn't fit {title_of(namesake)}"
         elif family == ENUM and translation.is_carried:
-            # The new annotation has the same values under another name. The reader converts them.
+            # The new annotation has the same values under a different name, and the reader converts them.
             return kind.__name__
         else:
             why = f"the new version has no class {kind.__name__}"
@@ -177,7 +181,7 @@ class _Names:
         raise Unwritable(f"a {title_of(kind)}, but {why}; {advice} in {translation.migration.name}")
 
     def _is_new(self, kind: type) -> bool:
-        """Return whether a class belongs to the new code, so that snapshots can name it without the old file."""
+        """Return whether a class belongs to the new code, so that snapshots can refer to it without the old module."""
         if self._new.declares(kind):
             return True
         old, new = (
@@ -238,7 +242,7 @@ def _watched(name: str, full: str, read: set[str]) -> property:
 
 
 def _take_part(migration: Migration, source: str, old: dict[str, Machine], path: str, new: dict[str, Machine]) -> None:
-    """Carry a part over to another name, as for `self.outbox = old.mails`."""
+    """Copy the old part `source` to the new part at `path`, as the assignment `self.outbox = old.mails` requests."""
     before, after = layout_of(migration.old).parts[source], layout_of(migration.new).parts[path]
     fitting = _fitting(before, after)
     for name in sorted(_own_attributes(before) - fitting):
@@ -258,9 +262,9 @@ def _take_part(migration: Migration, source: str, old: dict[str, Machine], path:
 
 def _empty_and_named(migration: Migration, state: Mapping[str, object]) -> set[str]:
     """
-    Return the old attributes that are exempt from the check for data loss: empty ones that the migration's code names.
+    Return the old attributes that are exempt from the data loss check: empty ones that the migration's code mentions.
 
-    They needn't be read: the method may use them only inside of a loop that has nothing to do.
+    The method may not actually read such an attribute, because it may use it only inside a loop that has no iterations.
     """
     named = _names_in(inspect.unwrap(migration.method).__code__)
     empty = (name for name, value in state.items() if value is None or (isinstance(value, Sized) and not len(value)))
@@ -288,7 +292,7 @@ def _require_nothing_lost(migration: Migration, unread: set[str]) -> None:
 
 def _require_converted(migration: Migration, read: set[str]) -> None:
     """
-    Refuse a method that reads old data but never uses `self`, as with `cents = ...` instead of `self.cents = ...`.
+    Reject a migration that reads old data but never uses `self`, as with `cents = ...` instead of `self.cents = ...`.
     """
     names = sorted(name for name in read if not migration.drops(name))
     if names and not _uses_self(inspect.unwrap(migration.method).__code__):

@@ -1,13 +1,13 @@
 """
-What a version of a machine looks like, and whether it can replace another one.
+Schemas, which describe one version of a machine, and the rules for when a version can replace another.
 
-The active version is part of the replicated state. All servers change it at the same entry of the log, once each of
-them has the new class. Until then, a server with the new class behaves like one with the old class: it refuses calls
-that the active version lacks, and keeps its new attributes out of snapshots and digests.
+The active version is part of the replicated state. All servers change it at the same log entry, once each of them has
+the new class. Until then, a server with the new class behaves like one with the old class: it refuses calls that aren't
+in the active version, and keeps its new attributes out of snapshots and digests.
 
-Each part of a machine has a version and a schema of its own. In its owner's schema, it is an attribute of the type
-`PART`. So a server whose class lacks the part stops, even if its release knows nothing of parts. One entry activates
-the versions of all parts.
+Each part of a machine has its own version and schema. In its owner's schema, the part appears as an attribute of the
+type `PART`, so a server whose class doesn't have the part stops, even if its release doesn't support parts. One entry
+activates the versions of all parts.
 """
 
 from __future__ import annotations
@@ -50,14 +50,14 @@ class Method(msgspec.Struct, frozen=True, array_like=True):
 
 class Schema(msgspec.Struct, frozen=True):
     """
-    A version of a machine: its commands and queries, and the types of its attributes.
+    Describes one version of a machine: its commands and queries, and the types of its attributes.
 
-    :ivar wakes: whether the class has a method `wake`.
-    :ivar digest: empty. Releases 0.2 and 0.3 kept a digest of the class's code here.
-    :ivar constants: what stored data relies on, but doesn't contain: the encoded values of enum members, such as
+    :ivar wakes: whether the class overrides `wake`.
+    :ivar digest: always empty now. Releases 0.2 and 0.3 stored a digest of the class's code here.
+    :ivar constants: values that stored data relies on, but doesn't contain: the encoded values of enum members, such as
         `Level.LOW`, and the defaults of fields, such as `Point.x`.
 
-    Because all releases keep `constants` in their snapshots, it also holds:
+    Because all releases preserve `constants` in their snapshots, it also holds:
 
     - the `outline_of` each record class that no annotation names, such as a subclass, as a key without a value;
     - the tables and the size limit of a `Database` (see `txraft.typed.model.stores`);
@@ -74,18 +74,20 @@ class Schema(msgspec.Struct, frozen=True):
     @property
     def revision(self) -> int:
         """
-        txraft's own version number for a built-in part, apart from the user's `version`.
+        txraft's own version number for a built-in part, which is independent of the user's `version`.
 
         See `txraft.typed.model.revisions`.
         """
         return int(_any.decode(self.constants[REVISION])) if REVISION in self.constants else 1
 
     def has_newer_version(self, other: Schema) -> bool:
-        """Return whether the user's `version` is higher. The user's classes and tables may then differ."""
+        """Return whether the user's `version` is higher than in `other`, which allows classes and tables to differ."""
         return self.version > other.version
 
     def has_newer_revision(self, other: Schema) -> bool:
-        """Return whether txraft's revision is higher. This follows from upgrading txraft, with unchanged user code."""
+        """
+        Return whether txraft's revision is higher than in `other`, as after upgrading txraft but not the user's code.
+        """
         return self.revision > other.revision
 
 
@@ -93,11 +95,11 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     A log entry that activates a version of the user's class on all servers.
 
-    :ivar after: the version that it replaces, or 0. If another one is active, the entry has no effect.
-    :ivar state: the initial values of the attributes that the previous version lacks. They are in the entry so that all
-        servers use the same values, even a server whose later class has other defaults.
-    :ivar level: the `Level` that all members have. An entry that only raises it repeats the active version.
-    :ivar parts: the same for each part, by path, also for parts of parts. Their own `level` and `parts` are left out.
+    :ivar after: the version that it replaces, or 0. If a different version is active, the entry has no effect.
+    :ivar state: the initial values of the attributes that this version adds. They are in the entry so that all servers
+        use the same values, even a server whose newer class has different defaults.
+    :ivar level: the `Level` that all members support. An entry that only raises the level repeats the active version.
+    :ivar parts: an `Upgrade` for each part, by path, including nested parts. Their own `level` and `parts` are omitted.
         The entry has no effect if the `after` of any of them isn't active.
     """
 
@@ -108,7 +110,9 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     parts: dict[str, Upgrade] = {}
 
     def applies_to(self, active: Mapping[str, Schema]) -> bool:
-        """Return whether this entry replaces the active versions. False: another leader's entry has come first."""
+        """
+        Return whether this entry replaces the `active` versions. If not, another leader's entry was applied first.
+        """
         replacing = {path: each for path, each in {"": self, **self.parts}.items() if each.after}
         return replacing.keys() == active.keys() and all(
             each.after == active[path].version and each.schema.revision >= active[path].revision
@@ -120,11 +124,12 @@ class ActiveVersion(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     The replicated record of the version that the cluster runs: its schemas, and the calls that it accepts.
 
-    :ivar calls: the tags of the calls that the servers accept, see `txraft.typed.calls.methods`. The tags of earlier
+    :ivar calls: the tags of the calls that the servers accept; see `txraft.typed.calls.methods`. The tags of earlier
         versions are included, because old clients still use them.
-    :ivar level: the `Level` of calls, outcomes and snapshots.
+    :ivar level: the `Level` that determines the formats of calls, outcomes and snapshots.
     :ivar parts: the schema of each part, by path. Their calls are in `calls`.
-    :ivar marks: the mark of each method that has one, by its name with the path. See `txraft.typed.model.numbering`.
+    :ivar marks: for each method with a renumbered enum, by full name, the version that renumbered it. See
+        `txraft.typed.model.numbering`.
     """
 
     schema: Schema
@@ -166,9 +171,9 @@ def without_new_revision(
     own: Mapping[str, Schema], active: Mapping[str, Schema], known: int = OF_0_5
 ) -> dict[str, Schema]:
     """
-    Return the schemas `own`, with the revision of txraft's parts lowered to one that every member supports.
+    Return the schemas `own`, with the revision of txraft's parts capped at one that every member supports.
 
-    That is the active revision, or `known` if it is higher.
+    The cap is the highest revision in `active`, or `known` if that is higher.
     """
     most = max([known, *(each.revision for each in active.values())])
     lowered = {REVISION: _any.encode(most)}
@@ -210,7 +215,9 @@ def _constants(types: list[Any]) -> dict[str, bytes]:
 
 def _outlines(part: Part) -> dict[str, bytes]:
     """
-    Return the names and fields of the record classes that no annotation names. A later version needs them for digests.
+    Return the names and fields of the record classes that no annotation names, as items for `Schema.constants`.
+
+    A later version needs them to compute compatible digests.
     """
     undeclared = Classes(part.machine, classes_in(types_in(part))).undeclared_records()
     return dict.fromkeys(sorted(map(outline_of, undeclared)), _any.encode(None))
@@ -235,16 +242,16 @@ def misfits(
     name: str, own: Mapping[str, Schema], active: Mapping[str, Schema], obstacles: Obstacles | None
 ) -> Iterator[Misfit]:
     """
-    Yield each reason why a class with the schemas `own` can't take over data with the schemas `active`, both by path.
+    Yield each incompatibility between a class with the schemas `own` and data with the schemas `active`, both by path.
 
-    :param obstacles: returns the changes of tables that a higher version can't make. None: don't compare the tables.
+    :param obstacles: returns the table changes that a higher version can't make. If None, the tables aren't compared.
     :raises WrongVersion: the class or txraft is older than the data.
     """
-    # A missing part is a missing attribute of its owner.
+    # A missing part is reported as a missing attribute of its owner.
     for path in sorted(active.keys() & own):
         steps = path.split(".") if path else []
         owners = [".".join(steps[:count]) for count in range(len(steps))]
-        # An owner chooses the class and the type arguments of its part. So the owner's new version may change the part.
+        # An owner chooses its part's class and type arguments, so a new version of the owner may change the part.
         may_differ = any(own[each].has_newer_version(active[each]) for each in [*owners, path])
         title = ".".join([name, *steps])
         yield from _misfits_of_part(title, own[path], active[path], may_differ, obstacles, active[""].version)
@@ -266,11 +273,11 @@ def _misfits_of_part(
             f"the cluster uses {name} as a later release of txraft has it. Upgrade txraft here, or write a migration "
             "if you have replaced a class of txraft.parts; see docs/migrations.md#write-a-migration"
         )
-    # A part's class may be txraft's, so only the machine's version is surely the user's to raise.
+    # A part's class may belong to txraft, so the root's version is the only one that the user can always raise.
     whose = f"the version of {name.partition('.')[0]}" if "." in name else "its version"
     what = f"version {new} of {name} can't replace version {old}" if new > old else f"{name} can't change like this"
-    # A revision may add to a built-in part, but only the user declares a `Database`. Release 0.11 activated changes of
-    # a `Database` together with a revision, so a replay, which has no `obstacles`, must accept them.
+    # A revision may add to a built-in part, but only the user declares a `Database`. However, release 0.11 activated
+    # `Database` changes together with a revision, so a replay, which has no `obstacles`, must accept them.
     may_differ |= own.has_newer_revision(active) and (SQL not in own.constants or obstacles is None)
     for need, found in (
         (Need.MIGRATION, _changes(active, own)),
@@ -285,7 +292,9 @@ def _misfits_of_part(
 
 
 def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:
-    """Yield a text for each difference, and whether the new version can read the old one's calls and state."""
+    """
+    Yield `(description, is_compatible)` for each difference: compatible if `new` can read the old calls and state.
+    """
     for name in sorted(old.methods | new.methods):
         before, after = old.methods.get(name), new.methods.get(name)
         if before != after:
@@ -318,13 +327,13 @@ def _changes_of_tables(old: Schema, new: Schema, obstacles: Obstacles | None) ->
 
 
 def _reads_calls(new: Method, old: Method) -> bool:
-    """Return whether calls of the old method mean the same to the new one."""
+    """Return whether every call of the old method is valid for the new method, and has the same meaning."""
     pairs = list(zip(new.parameters, old.parameters, strict=False))
     return (
         new.is_command == old.is_command
         and len(pairs) == len(old.parameters)
         and all(after.name == before.name and reads(after.type, before.type) for after, before in pairs)
-        # Callers leave out defaults, so the servers must fill in the same ones for ever.
+        # Callers omit default arguments, so the defaults that the servers fill in must never change.
         and all(before.default in (None, after.default) for after, before in pairs)
         and all(added.default is not None for added in new.parameters[len(pairs) :])
     )

@@ -1,9 +1,9 @@
 """
-An operator's SQL script as an entry, and what the active version remembers of scripts that have changed the tables.
+The log entry for an operator's SQL script, and the history of schema changes that such scripts have made.
 
-The active `Schema` of a `Database` always describes the tables as they are. After a script, it also lists the schemas
-that they have had since the version became active. A class may run if it declares any of them. So the release from
-before a script can restart, and can be deployed again.
+The active `Schema` of a `Database` always describes the current tables. After a script, it also lists the SQL schemas
+that the database has had since the version became active. A class may run if it declares any of them, so the
+application code from before a script can still restart, and can be deployed again.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ if TYPE_CHECKING:
     from txraft.typed.versions.schemas import Schema
 
 SCRIPTED = "sql scripted"
-"""The key of `Scripted` in `Schema.constants`. It is absent while the tables owe nothing to an operator's script."""
+"""The key of `Scripted` in `Schema.constants`. It is absent unless an operator's script has changed the schema."""
 
 Row = tuple[Any, ...]
 
@@ -35,7 +35,7 @@ class Keys(IntEnum):
 
     In a script with DDL, the checks are off until the first such step.
 
-    Release 0.6 can't decode an entry that has such a step. So it stops, and never applies that entry with other rules.
+    Release 0.6 can't decode an entry with such a step, so it stops instead of applying that entry with different rules.
     """
 
     OFF = 0
@@ -47,18 +47,19 @@ class Keys(IntEnum):
 
 
 Step = tuple[int, str | Keys]
-"""One step of an SQL script: a line number, and a statement or a setting of the foreign keys."""
+"""One step of an SQL script: a line number, and either a statement or a foreign key setting."""
 
 
 class Script(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     A log entry that runs an operator's SQL statements in one transaction.
 
-    :ivar statements: pairs of a line number, for error messages, and a statement. With 0, errors name no line.
-    :ivar rows: if there are any, the only statement runs once with each of them as its parameters.
+    :ivar statements: pairs of a line number, for error messages, and a statement. With the line number 0, errors name
+        no line.
+    :ivar rows: if not empty, the script's single statement runs once per row, with the row as its parameters.
     :ivar first_row: the row number of `rows[0]` in error messages.
-    :ivar before: the `digest_of_tables` at the script's dry run. With other tables, the entry fails.
-    :ivar after: the schema that the dry run has left. Like `before`, it is empty if the script changes only rows.
+    :ivar before: the `digest_of_tables` at the script's dry run. If the tables have changed since, the entry fails.
+    :ivar after: the SQL schema after the dry run. Like `before`, it is empty if the script changes only rows.
     """
 
     statements: list[Step]
@@ -89,9 +90,9 @@ class Scripted(msgspec.Struct, frozen=True, omit_defaults=True):
     """
     The history of a database's schema under operators' scripts. It lets a class from before a script still run.
 
-    :ivar declared: the SQL schema as the active version's class has declared it, before any script.
+    :ivar declared: the SQL schema that the active version's class declared, before any script.
     :ivar digests: the `digest_of_tables` of each schema in this history. A class may declare any of them.
-    :ivar dropped: the `Store.elements` that scripts have made, and removed again. Release 0.6 doesn't record them, so
+    :ivar dropped: the `Store.elements` that scripts have created and later removed. Release 0.6 doesn't record them, so
         the effect of an entry must never depend on them.
     """
 
@@ -101,7 +102,7 @@ class Scripted(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def scripted_in(schema: Schema) -> Scripted:
-    """Return the history of a `Database`'s schema. If no script has changed it, that is only the current schema."""
+    """Return the history of a `Database`'s schema. If no script has changed it, it has only the current schema."""
     if SCRIPTED in schema.constants:
         return decode(schema.constants[SCRIPTED], type=Scripted)
     return Scripted(sql_in(schema), [digest_of_tables(schema)])
@@ -113,20 +114,20 @@ def sql_in(schema: Schema) -> str:
 
 
 def objects_in(schema: Schema) -> dict[str, str]:
-    """Return the definition of each table, index, view and trigger, by its key."""
+    """Return the SQL definition of each table, index, view and trigger, by keys such as `sql table orders`."""
     keys = filter(is_of_store, schema.constants.keys() - {SQL, MAX_BYTES, SCRIPTED})
     return {key: decode(schema.constants[key]) for key in sorted(keys)}
 
 
 def digest_of_tables(schema: Schema) -> str:
     """
-    Return a hash of a `Database`'s SQL definitions. Entries and snapshots store it, so never change how it is made.
+    Return a hash of a `Database`'s SQL definitions. Entries and snapshots store it, so never change the algorithm.
     """
     return hashlib.blake2b(encode(objects_in(schema)), digest_size=12).hexdigest()
 
 
 def has_had_tables(active: Schema, own: Schema) -> bool:
-    """Return whether a class declares the tables as they are, or as they were before a script."""
+    """Return whether a class's schema `own` declares the current tables, or the tables from before some script."""
     return digest_of_tables(own) in scripted_in(active).digests
 
 
@@ -152,7 +153,7 @@ def after_script(active: Schema, sql: str, store: Store) -> Schema:
 
 def revived(active: Schema, own: Schema, store: Store) -> Iterator[Misfit]:
     """
-    Yield a problem for each SQL object that an operator's script has removed, and an upgrade to `own` would restore.
+    Yield a `Misfit` for each SQL object that an operator's script has removed and an upgrade to `own` would recreate.
     """
     if SCRIPTED not in active.constants or has_had_tables(active, own):
         return
@@ -168,10 +169,10 @@ def after_upgrade(before: Mapping[str, Schema], new: Mapping[str, Schema], store
     """
     Return the schemas that an upgrade activates, by path.
 
-    SQL objects that operators' scripts have made are kept, unless a class has declared them.
+    SQL objects that operators' scripts have created are kept, unless a class has declared them.
 
-    Return None if a script has changed the tables since the leader checked the upgrade, and the upgrade no longer fits
-    them. It then has no effect.
+    Return None if a script has changed the tables since the leader checked the upgrade, and the upgrade is no longer
+    compatible with them. The upgrade then has no effect.
     """
     path = next((path for path in new if path in before and SCRIPTED in before[path].constants), None)
     if path is None:

@@ -1,13 +1,13 @@
 """
-Keeps tokens and ids from repeating after a restore or a recovery.
+Keeps fencing tokens and ids from repeating after a restore or a recovery.
 
 Such a cluster has lost the end of its history, so it doesn't know the highest token that was issued. Its first leader
-appends one entry that raises the counters to a floor: the entry's time of day in microseconds. No cluster issues a
-million tokens a second, so each floor is above all tokens from before, also above those after an earlier floor.
+appends one entry that raises the counters to a floor: the entry's Unix time in microseconds. No cluster issues a
+million tokens per second, so each floor is above all earlier tokens, including those issued after an earlier floor.
 `txraft.node.token_floor` decides when to append the entry.
 
 A part with such counters has a method `_raise_counters(floor)`, which leaves higher counters unchanged. The method must
-work with each version of the part, since a backup may have any.
+work with every version of the part, because a backup may contain any version.
 """
 
 from __future__ import annotations
@@ -20,11 +20,11 @@ from txraft.typed.calls.prefixes import FLOOR
 from txraft.typed.model.machine import Machine, is_txrafts
 
 MAX_FLOOR = 2**53 - 2**50
-"""The highest floor, since JavaScript and Lua count exactly only to 2**53. A clock reaches it after the year 2219."""
+"""The maximum floor, since JavaScript and Lua are exact only up to 2**53. The clock reaches it after the year 2219."""
 
 
 class Floor(msgspec.Struct, frozen=True, array_like=True):
-    """The replicated lower bound for new tokens and ids after a restore, and the cluster that has logged it."""
+    """The replicated lower bound for new tokens and ids after a restore, and the id of the cluster that logged it."""
 
     cluster_id: str = ""
     value: int = 0
@@ -40,7 +40,8 @@ class Floor(msgspec.Struct, frozen=True, array_like=True):
         """
         Raise the parts' counters of tokens and ids to this bound, so that none is issued twice after a restore.
 
-        Call this again when parts are added: they may already have issued tokens in the entries that the restore lost.
+        Call this again when parts are added, because they may already have issued tokens in the entries that the
+        restore lost.
         """
         for part in parts:
             if self.value and has_counters(type(part)):
