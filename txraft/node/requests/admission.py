@@ -1,19 +1,21 @@
 """
-The queue before the log, which keeps a busy server useful. It has no I/O.
+Admission control: a queue in front of the log, which keeps an overloaded server responsive. It does no I/O.
 
-The typed port, the HTTP port and a plugin's requests with a `timeout` (`timeouts`) share it.
+The typed port, the HTTP port and a plugin's requests with a `timeout` (`timeouts`) share this queue.
 
 Raft commits much faster than Python applies, and a committed entry can't be dropped or overtaken. So:
 
-1. A server admits only a little work at a time, by the estimated time of the requests that it hasn't answered yet.
-2. Callers take turns, by the time that they have used (weighted fair queueing). A cheap call of a quiet caller, such as
-   the renewal of a lease, therefore goes first. A caller with several waiting requests gets a larger share of the time,
-   since it may stand for many threads or HTTP clients. That slows down a busy caller, but doesn't delay a quiet one.
-3. A request that its caller gives up is dropped from the queue.
-4. For each request that is given up, one turn goes to the caller's newest request instead of its oldest. Otherwise,
-   each request would be admitted just before its caller leaves.
-5. While the last server with the old code passes its state on, commands wait here and queries pass them. When it gives
-   up the leadership, the commands are refused, and their callers take them to its successor.
+1. A server admits only a small *budget* of work at a time, measured as the estimated run time of the requests that it
+   has admitted but not yet answered.
+2. Each caller has its own queue (a `Line`), and callers take turns according to the time that they have used (weighted
+   fair queueing). So a quiet caller's cheap call, such as a lease renewal, goes first. A caller with several waiting
+   requests gets a larger share of the time, since it may represent many threads or HTTP clients. That slows down a busy
+   caller, but doesn't delay a quiet one.
+3. A request that its caller abandons is dropped from the queue.
+4. For each abandoned request, one turn goes to the caller's newest request instead of its oldest. Otherwise, each
+   request would be admitted just before its caller times out.
+5. While the last server with the old code hands its state over, commands wait here and queries overtake them. When that
+   server gives up leadership, the commands are refused, and their callers retry them at its successor.
 
 Times with `_us` are whole microseconds, so that their sums don't drift.
 """
@@ -35,47 +37,56 @@ from txraft.node.meters import Meters
 from txraft.node.requests.pace import Pace
 
 BUDGET_US = 50_000
-"""How much work may be admitted, in addition to twice the time to commit."""
+"""The base admission budget: the estimated run time of unanswered requests. Twice the commit latency is added."""
 MIN_ADMITTED = 2
-"""So many requests are admitted however slow they are, so that one commits while the other runs."""
+"""This many requests are admitted even beyond the budget, so that one can commit while the other runs."""
 GROUPS = 3
-"""A group is answered as a whole. So the budget is admitted in at least so many groups, or the machine would pause."""
+"""
+The budget is admitted in at least this many groups of requests.
+
+A group is answered as a whole, so with fewer groups the state machine would be idle in between.
+"""
 ROUND_US = 2_000_000
-"""A slow request waits for about this much work of other callers at most, although its fair turn would come later."""
+"""A slow request waits for at most about this much of other callers' work, even if its fair turn would come later."""
 TURN_US = 1000
-"""A turn admits cheap requests until they take this long together."""
+"""In one turn, a caller's cheap requests are admitted until their estimated run times add up to this."""
 EXTRA_SHARES = 7
 """
-A line has one share of the time, and claims another for each further request, up to this many.
+The maximum number of extra time shares for callers that have several waiting requests.
 
-If all lines together claim more, they divide these. So any number of batches delays a loop by only seven turns.
+Each caller has one share, and claims another for each further waiting request. If all callers together claim more than
+this, they divide the extra shares. So any number of batching callers delay a sequential caller by only seven turns.
 """
 EXTRA_US = 1_200_000
-"""The extra shares delay each call of a loop by about this long at most, since seven slow turns outlast a timeout."""
+"""
+The approximate limit on how long `EXTRA_SHARES` may delay each call of a sequential caller.
+
+Seven turns of slow requests could otherwise exceed its timeout.
+"""
 
 REORDER_S = 1.0
 """
-An ordered line keeps its order until its caller gives up a request that has waited for this long.
+An ordered caller's requests are admitted in order, until the caller abandons one that has waited this long.
 
-If that is a query, only queries lose their order.
+After that, newer requests may overtake older ones. If the abandoned request is a query, only queries may.
 """
 OLDEST_EVERY = 10
-"""At least one turn in so many goes to the oldest request."""
+"""Even while a caller's newest requests are preferred, at least one in this many turns goes to its oldest."""
 GIVEN_UP_S = 0.2
-"""A request that is given up sooner doesn't show that the server is too busy."""
+"""An abandoned request counts as a sign of overload only if it had waited at least this long."""
 
 TICK_S = 0.02
-"""While requests wait, the queue looks this often whether there is a leader, and whether commands are held."""
+"""How often a non-empty queue checks whether there is a leader, and whether commands are being held back."""
 STOP_SHARE = 0.9
-"""A server that stops plans work for this share of `stop_timeout`. The rest is for errors of the estimates."""
+"""A stopping server admits work for this fraction of `stop_timeout`. The rest is a margin for estimation errors."""
 
 QUERIES, COMMANDS = range(2)
 
 
 class Busy(Overloaded):
-    """A request was given up in the queue. Nothing was done."""
+    """A request waited too long in the admission queue, and was dropped without any effect."""
 
-    bound, limit = "", 0  # No key sets this limit.
+    bound, limit = "", 0  # This overload isn't caused by a configured limit.
 
     def __init__(self, waited_s: float) -> None:
         why = f"the server has too much work, and this call has waited in its queue for {waited_s:.1f} s"
@@ -83,27 +94,27 @@ class Busy(Overloaded):
 
 
 class Switching(Busy):
-    """A command came while the cluster switched to changed code. Nothing was done."""
+    """A command was refused without any effect, because the cluster is switching to changed code."""
 
     def __init__(self) -> None:
         Refusal.__init__(self, "the cluster takes no commands while it switches to changed code; try again soon")
 
 
 class CallTimes(Protocol):
-    """How long the calls of a machine take."""
+    """Estimates the run time of a state machine's calls, for admission control."""
 
     def estimate_us(self, call: bytes) -> int:
-        """Return the time of a command, a pack or a query."""
+        """Return the estimated run time of an encoded command, pack or query, in microseconds."""
 
     def average_us(self, calls: list[bytes]) -> int:
-        """Return the same for each of several calls, on average."""
+        """Return the average estimated run time of `calls`, in microseconds."""
 
     def busiest(self) -> str:
-        """Return the name of the method that has lately taken most of the time, or an empty string."""
+        """Return the name of the method that has recently used the most time, or an empty string."""
 
 
 class _NoTimes:
-    """Calls take no time, so none waits."""
+    """The default `CallTimes`. It estimates zero for every call, so the budget is never exhausted."""
 
     def estimate_us(self, call: bytes) -> int:
         return 0
@@ -116,7 +127,7 @@ class _NoTimes:
 
 
 class Charge(msgspec.Struct, eq=False):
-    """The part of the budget that `count` admitted requests use."""
+    """The portion of the admission budget that `count` admitted requests hold until they are released."""
 
     admission: Admission
     kind: int
@@ -124,14 +135,18 @@ class Charge(msgspec.Struct, eq=False):
     count: int
 
     def take_one(self) -> Charge:
-        """Return a charge of its own for one of the requests."""
+        """Split off and return a separate charge for one of the requests."""
         if not self.count:
             return self
         self.count -= 1
         return Charge(self.admission, self.kind, self.each_us, 1)
 
     def release(self, count: int = 1) -> None:
-        """So many of the requests are answered, or have moved to a child process. Further releases do nothing."""
+        """
+        Return the budget of `count` requests, which have been answered or moved to a forked child.
+
+        This does nothing once all requests are released.
+        """
         if self.count:
             self.count -= count
             admission = self.admission
@@ -143,9 +158,9 @@ class Charge(msgspec.Struct, eq=False):
 
 class Ticket(msgspec.Struct, eq=False):
     """
-    A request in the queue. `request` is the port's own object for it.
+    A request in the admission queue. `request` is the client port's own object for it.
 
-    :ivar call: what the request's time is estimated from. For a port, that is the encoded call.
+    :ivar call: the value from which the request's run time is estimated. For a port, this is the encoded call.
     :ivar kind: `QUERIES` or `COMMANDS`.
     """
 
@@ -157,18 +172,18 @@ class Ticket(msgspec.Struct, eq=False):
 
 class Line:
     """
-    The requests of one caller that wait, by the caller's own keys.
+    One caller's queue of requests that are waiting for admission. The caller chooses each request's key.
 
-    :param admit: gives the node requests of one kind, and must release their charge.
-    :param refuse: answers requests that were dropped.
-    :param is_ordered: False if the requests don't come from one program.
-    :param estimate_us: returns the time of a ticket's `call`. None: `Admission.times` knows it.
-    :ivar used_us: the virtual time at which its next turn begins.
-    :ivar turn: its entry in the heap of turns; None if it has none.
-    :ivar claim: how many of the `EXTRA_SHARES` it asks for.
-    :ivar may_reorder: whether a request that is given up earns the newest request a turn.
-    :ivar may_reorder_commands: whether that turn may go to a command.
-    :ivar newest_turns: how many turns are due to its newest requests.
+    :param admit: called to submit admitted requests, all of one kind, to the node. It must later release their charge.
+    :param refuse: called to fail requests that were dropped.
+    :param is_ordered: whether the requests' order matters. False if they don't all come from one program.
+    :param estimate_us: returns the estimated run time of a ticket's `call`. With None, `Admission.times` is used.
+    :ivar used_us: the virtual time at which this line's next turn begins.
+    :ivar turn: this line's entry in the heap of turns; None if it has none.
+    :ivar claim: how many of the `EXTRA_SHARES` this line asks for.
+    :ivar may_reorder: whether each abandoned request gives one turn to the newest request instead of the oldest.
+    :ivar may_reorder_commands: whether such a turn may go to a command.
+    :ivar newest_turns: how many turns are still owed to the newest requests.
     """
 
     def __init__(
@@ -193,7 +208,7 @@ class Line:
         return self.newest_turns > 0 and self.turns % OLDEST_EVERY != 0
 
     def next_key(self, only_queries: bool) -> Any:
-        """Return the key of the request whose turn it is, or None."""
+        """Return the key of the request that this line should admit next, or None if none is eligible."""
         if self.is_newest_next:
             key = self._first_of(reversed(self.tickets), only_queries or not self.may_reorder_commands)
             if key is not None:
@@ -209,14 +224,16 @@ class Line:
 
 class Admission:
     """
-    Decides when the requests of one server's callers reach the node. A port tries `enter`, and else calls `add`.
+    Decides when client requests are submitted to the node. A port first tries `enter`, and falls back to `add`.
 
     :ivar is_used: whether any caller of this server uses the queue. If not, the status and the metrics omit it.
-    :ivar times: a real server of a typed class sets this. A simulation may set times that repeat with its seed.
-    :ivar load_us: the admitted work, by kind, like `counts`.
-    :ivar free: the charge of requests that pass the queue, because their callers can't withdraw them or have left.
-    :ivar lines: those with a request.
-    :ivar given_up: how many requests were given up after they had waited, and `given_up_at` when the last one was.
+    :ivar times: the run time estimator. A real server of a typed class sets it. A simulation may set one that is
+        reproducible from its seed.
+    :ivar load_us: the estimated run time of the admitted requests, indexed by kind. `counts` has their number.
+    :ivar free: an empty charge for requests that bypass the queue, because their callers can't withdraw them or have
+        disconnected.
+    :ivar lines: the callers' queues that have a waiting request.
+    :ivar given_up: how many requests were abandoned after waiting. `given_up_at` is when that last happened.
     """
 
     def __init__(self, clock: IReactorTime, pace: Pace, meters: Meters | None = None) -> None:
@@ -231,9 +248,10 @@ class Admission:
         self._clock, self._pace = clock, pace
         self._meters = meters or Meters()
         self._budget_us = BUDGET_US
-        self._claims = 0  # The sum of `Line.claim`.
+        self._claims = 0  # The sum of all `Line.claim` values.
         self._virtual_us = 0.0
-        self._turns: list[tuple[float, int, Line]] = []  # A heap, by when the turn would end. Some entries are stale.
+        # A heap, ordered by the virtual time at which each turn would end. Some entries are stale.
+        self._turns: list[tuple[float, int, Line]] = []
         self._arrivals = count()
         self._is_held = False
         self._hopeless_since = inf
@@ -249,20 +267,20 @@ class Admission:
 
     @property
     def backlog_s(self) -> float:
-        """For how long the oldest admitted request has waited for the state machine."""
+        """The age, in seconds, of the oldest admitted request that is only waiting for the state machine."""
         return self._pace.backlog_s()
 
     @property
     def is_switching(self) -> bool:
-        """See `Pace.is_switching`."""
+        """Whether commands are refused because the cluster is switching to changed code. See `Pace.is_switching`."""
         return self._pace.is_switching()
 
     def busiest(self) -> str:
-        """See `CallTimes`."""
+        """Return the name of the method that has recently used the most time, or an empty string."""
         return self.times.busiest()
 
     def drain(self, timeout_s: float, then: Callable[[], None]) -> None:
-        """The server stops. Admit in turn what it can answer in this time, refuse the rest, and call `then`."""
+        """Empty the queue for shutdown: admit what can be answered in `timeout_s`, refuse the rest, and call `then`."""
         if not self.lines:
             then()
             return
@@ -271,14 +289,14 @@ class Admission:
         self.go_on()
 
     def refuse_all(self, refusal: Refusal) -> None:
-        """The server has stopped answering. Drop and refuse all requests that wait."""
+        """Drop all waiting requests and fail them with `refusal`, because the server has stopped answering."""
         for line in [*self.lines]:
             self.refuse(line, [*line.tickets], refusal)
 
-    # -- what the ports do
+    # -- the interface for client ports
 
     def enter(self, kind: int, each_us: int, count: int = 1) -> Charge | None:
-        """Admit requests at once, and return their charge. Return None if they must wait."""
+        """Try to admit `count` requests immediately. Return their charge, or None if they must be queued with `add`."""
         load_us, counts = self.load_us, self.counts
         cost_us = count * each_us
         is_full = load_us[QUERIES] + load_us[COMMANDS] + cost_us > self._budget_us
@@ -291,7 +309,7 @@ class Admission:
         return Charge(self, kind, each_us, count)
 
     def add(self, line: Line, kind: int, requests: Iterable[tuple[Hashable, Any, Any]]) -> None:
-        """Let requests wait. Each comes as its key in the line, the port's object, and `Ticket.call`."""
+        """Queue requests for admission. Each is a tuple of its key in `line`, the port's object, and `Ticket.call`."""
         now = self._clock.seconds()
         for key, request, call in requests:
             line.tickets[key] = Ticket(request, call, kind, now)
@@ -305,7 +323,11 @@ class Admission:
         self.go_on()
 
     def give_up(self, line: Line, keys: Iterable[Hashable]) -> None:
-        """Drop and refuse the requests that still wait. Call this also for those that were admitted."""
+        """
+        Handle requests that their caller has abandoned: drop and refuse those that are still waiting.
+
+        Also call this for requests that were already admitted, since they count toward `Line.newest_turns`.
+        """
         now, dropped, longest_s = self._clock.seconds(), [], 0.0
         for key in keys:
             if (ticket := line.tickets.pop(key, None)) is not None:
@@ -314,7 +336,8 @@ class Admission:
                 if waited_s >= REORDER_S:
                     line.may_reorder = True
                     line.may_reorder_commands |= ticket.kind == COMMANDS
-                # Without a leader, or while commands are held, callers give up however little work there is.
+                # Without a leader, or while commands are held back, callers time out regardless of load, so that isn't
+                # an overload.
                 if waited_s >= GIVEN_UP_S and not (self._is_held or self._pace.lacks_leader()):
                     self.given_up, self.given_up_at = self.given_up + 1, now
             line.newest_turns += line.may_reorder
@@ -323,12 +346,16 @@ class Admission:
             line.refuse(dropped, Switching() if self.is_switching else Busy(longest_s))
 
     def admit_now(self, line: Line, keys: Iterable[Hashable]) -> None:
-        """Admit these commands in this order, whatever the load. Their callers have left, and expect them to run."""
+        """
+        Admit these commands in order, regardless of load. Their callers have disconnected, and expect them to run.
+        """
         if tickets := self._take_out(line, keys):
             self._pass_to_port(line, tickets, self.free)
 
     def refuse(self, line: Line, keys: Iterable[Hashable], refusal: Refusal) -> None:
-        """Drop and refuse the requests that still wait, although their callers haven't given up."""
+        """
+        Drop the given requests if they are still waiting, and fail them with `refusal`. They don't count as abandoned.
+        """
         if tickets := self._take_out(line, keys):
             line.refuse([each.request for each in tickets], refusal)
 
@@ -337,10 +364,10 @@ class Admission:
         self._plan(line)
         return tickets
 
-    # -- turns
+    # -- scheduling
 
     def _plan(self, line: Line) -> None:
-        """Give a line its place among the turns, after a change of its requests."""
+        """Recompute a line's position in the fair-queueing schedule, after its requests have changed."""
         line.turn = None
         claim = min(max(0, len(line.tickets) - 1), EXTRA_SHARES)
         self._claims += claim - line.claim
@@ -350,7 +377,8 @@ class Admission:
             if not self.lines:
                 self._rest()
         elif (key := line.next_key(self._is_held)) is not None:
-            # A quiet caller waits only as long as among equals. It pays for its smaller share after its turn.
+            # A quiet caller waits only as long as if all shares were equal. It is charged for its smaller share after
+            # its turn.
             shares = self._shares(line)
             shares = max(shares, (self._all_shares() - shares) / max(1, len(self.lines) - 1))
             end_us = line.used_us + self._weight(shares, self._cost_us(line, line.tickets[key]))
@@ -367,7 +395,11 @@ class Admission:
         return len(self.lines) + min(self._claims, EXTRA_SHARES)
 
     def _weight(self, shares: float, cost_us: int) -> float:
-        """Return the virtual time that a request uses. Each other line may use as much before its turn."""
+        """
+        Return the virtual time to charge for a request: its cost divided by its line's shares, capped if it is slow.
+
+        Each other line may use this much virtual time before the request's turn.
+        """
         weight_us = cost_us / shares
         if weight_us <= BUDGET_US:
             return weight_us
@@ -376,35 +408,38 @@ class Admission:
         return min(weight_us, max(BUDGET_US, ROUND_US / self._all_shares()))
 
     def _rest(self) -> None:
-        """The queue is empty."""
+        """Reset the scheduler, because the queue has become empty, and complete a pending `drain`."""
         self._turns.clear()
         self._hopeless_since = inf
         self._budget_us = self._usual_budget_us()
         self._fill_after(TICK_S)
         if self._on_drained is not None:
-            # Not at once, since the last requests have yet to reach the node.
+            # Defer the call, because the last requests haven't reached the node yet.
             self._clock.callLater(0, self._on_drained)
             self._on_drained = None
 
     def go_on(self) -> None:
-        """Admit further requests after this reactor turn, so that those for which it makes room travel together."""
+        """
+        Schedule `fill` for the end of this reactor turn, so that the requests that then fit are submitted together.
+        """
         if not self._is_due:
             self._fill_after(0)
 
     def _fill_after(self, seconds: float) -> None:
-        """Replace the timer. An empty queue needs none."""
+        """Reschedule the next `fill` to run in `seconds`. If the queue is empty, only cancel the timer."""
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
         self._timer = self._clock.callLater(seconds, self.fill) if self.lines else None
         self._is_due = not seconds
 
     def fill(self) -> None:
-        """Admit requests until the budget is used."""
+        """Admit waiting requests, in fair order, until the budget is used up."""
         self._fill_after(TICK_S)
         self._expire()
         if self._stop_at < inf:
             self._refuse_beyond_stop()
-        # Work that passes the queue, here or at another server, would otherwise leave these callers almost no time.
+        # Raise the budget with the backlog. Otherwise, work that bypasses the queue, here or on another server, would
+        # leave the queued callers almost no time.
         self._budget_us = max(self._usual_budget_us(), int(1e6 * self._pace.share_of_backlog_s()))
         is_held = self._pace.are_commands_held()
         if is_held != self._is_held or len(self._turns) > 2 * len(self.lines) + 100:
@@ -437,20 +472,21 @@ class Admission:
             line.newest_turns -= line.is_newest_next
             line.turns += 1
             ticket = line.tickets.pop(key)
-            # Only now, since its method may have run for the first time while it waited.
+            # Estimate as late as possible, since the request's method may have been measured for the first time while
+            # it waited.
             cost_us = self._cost_us(line, ticket)
             admitted.append((ticket, cost_us))
             self.load_us[ticket.kind] += cost_us
             self.counts[ticket.kind] += 1
             left_us -= cost_us
             line.used_us += self._weight(shares, cost_us)
-        # The virtual time follows the lines without passing them. So a caller that begins to wait now neither starves
+        # The global virtual time trails the lines' virtual times. So a caller that starts waiting now neither starves
         # the others, nor waits for a whole round of them.
         self._virtual_us += max(0.0, line.used_us - self._virtual_us) * shares / self._all_shares()
         self._plan(line)
 
     def _admit(self, line: Line, charged: list[tuple[Ticket, int]]) -> None:
-        """Pass requests to their port, in groups."""
+        """Pass admitted requests to their client port, in groups of one kind that each get their own `Charge`."""
         first = group_us = 0
         for stop, (ticket, cost_us) in enumerate(charged, 1):
             group_us += cost_us
@@ -463,7 +499,7 @@ class Admission:
                 first, group_us = stop, 0
 
     def _pass_to_port(self, line: Line, tickets: list[Ticket], charge: Charge) -> None:
-        """Let the port submit a group. The node's histograms then include the group's average time in the queue."""
+        """Have the port submit a group of requests, adding their average queueing time to the latency metrics."""
         arrived_at = sum([each.arrived_at for each in tickets]) / len(tickets)
         self._meters.queued_s = max(0.0, self._clock.seconds() - arrived_at)
         try:
@@ -472,7 +508,9 @@ class Admission:
             self._meters.queued_s = 0.0
 
     def _refuse_beyond_stop(self) -> None:
-        """Refuse the requests that would get no answer before the stop, so that their callers can go elsewhere."""
+        """
+        Refuse the requests that couldn't be answered before shutdown, so that their callers can try another server.
+        """
         ahead_us = max(sum(self.load_us), 1e6 * self.backlog_s) + 1e6 * self._pace.commit_s()
         left_us = 1e6 * (self._stop_at - self._clock.seconds()) - ahead_us
         if self._pace.lacks_leader():

@@ -1,23 +1,24 @@
 """
-Commands that a server passes on to the leader for its clients.
+Forwards clients' commands and reads from a follower to the leader.
 
 No results travel between servers. A follower sends its clients' commands to the leader in a `Propose`. The leader
-appends them like its own, and answers with their index and term. The follower then waits until its own state machine
-applies these entries, and answers its clients with the results.
+appends them like its own, and responds with their index and term. The follower then waits until its own state machine
+applies these entries, and returns the results to its clients.
 
-A command must not be appended twice, and the commands of a client must keep their order. So:
+A command must not be appended twice, and a client's commands must stay in order. So:
 
-- The leader takes the messages of a stream in the order of their ids, and each only once. It remembers its answers, so
-  that a follower can ask again.
-- A message names the term. If its leader is deposed before it has appended the commands, no later leader does.
-- After a change of the leader, a follower first waits a short time for the old leader's answers. If one is missing, the
+- The leader processes the messages of a stream in the order of their ids, and each only once. It remembers its
+  responses, so that a follower can ask again.
+- A message names the term. If that term's leader is deposed before it has appended the commands, no later leader
+  appends them.
+- After a leader change, a follower first waits a short time for the old leader's responses. If one is missing, the
   follower waits until it has applied an entry of a later term. From then on, no more entries of the old leader can be
   committed. So the follower can send the commands that aren't in its log to the new leader, followed by later commands.
 
 Reads need no such care. A follower asks the leader for its *read index*: the entry up to which the log must be applied
 before the reads are answered. The follower then answers from its own state machine. Thesis §6.4.
 
-`Outbox` and `Inbox` have the rules for commands, without I/O and without a clock. `Forwarder` ties them to the node.
+`Outbox` and `Inbox` implement the rules for commands, without I/O or a clock. `Forwarder` connects them to the node.
 """
 
 from __future__ import annotations
@@ -40,31 +41,32 @@ from txraft.node.requests.proposals import Batch, Many, Proposals, Relayed
 from txraft.node.requests.reads import Reads
 
 WINDOW = 16
-"""How many messages a server may send before the leader answers."""
+"""The maximum number of unanswered `Propose` messages from a follower to its leader."""
 
 MAX_SENT_BYTES = 4 << 20
-"""How many bytes these messages may have. The limit matters since answers to heartbeats queue behind them."""
+"""The size limit for all unanswered `Propose` messages together. Heartbeat responses queue behind them."""
 
 MERGE_S = 0.05
-"""Waiting batches are merged if they came within this time."""
+"""Unsent batches are merged if they arrived within this time of each other."""
 
 
 class Outbox:
     """
-    Batches of commands on their way to a leader. The object is truthy while there are any.
+    A follower's queue of command batches to forward to the leader. The object is truthy while it has any.
 
-    A batch waits, is sent to the leader of one term, and leaves when that leader has answered.
+    A batch first waits, is then sent to the leader of one term, and is removed when that leader has responded.
 
-    :ivar leader_id: the server that gets the messages.
-    :ivar term: the term in which it leads, and in which it appends the commands.
-    :ivar size: the bytes that all batches take in the log.
+    :ivar leader_id: the server to which the messages are sent.
+    :ivar term: the term in which that server leads, and in which it appends the commands.
+    :ivar size: the total size that the batches will have in the log, in bytes.
     """
 
     def __init__(self, new_stream: Callable[[], int], retry_s: float, max_bytes: int) -> None:
         """
         :param new_stream: returns a random number for `Propose.stream`.
-        :param retry_s: ask for an answer again after this time. An old leader has this long to answer.
-        :param max_bytes: the size of a message, unless it has a single proposal.
+        :param retry_s: how long to wait for a response before asking again. A former leader also has this long to
+            respond.
+        :param max_bytes: the maximum size of a message, unless it holds a single proposal.
         """
         self.leader_id = ""
         self.term = 0
@@ -81,23 +83,25 @@ class Outbox:
         self._sent: deque[tuple[int, Batch]] = deque()
         self._ask_at = 0.0
         self._give_up_at = inf
-        """The time until which a former leader may answer."""
+        """The deadline for a former leader's outstanding responses."""
 
     def __bool__(self) -> bool:
         return bool(self._waiting or self._sent)
 
     @property
     def awaits_answers(self) -> bool:
-        """Whether a leader has yet to say what became of some commands."""
+        """Whether any forwarded commands are still awaiting the leader's response."""
         return bool(self._sent)
 
     @property
     def began(self) -> float:
-        """When the oldest command has arrived; infinity if there is none."""
+        """The arrival time of the oldest command in the outbox; infinity if there is none."""
         return self._sent[0][1].began if self._sent else self._waiting[0].began if self._waiting else inf
 
     def reserve(self, size: int, limit: int) -> bool:
-        """Reserve space for commands that `add` brings next. Return False if that would exceed `limit`."""
+        """
+        Reserve `size` bytes for commands that the next `add` will queue. Return False if that would exceed `limit`.
+        """
         taken = self.size + self._reserved
         if taken and taken + size > limit:
             return False
@@ -121,10 +125,10 @@ class Outbox:
 
     def messages(self, leader_id: str | None, term: int, now: float, applied_index: int = 0) -> list[Propose]:
         """
-        Return the `Propose` messages to send now to `self.leader_id`, which may be a former leader that owes answers.
+        Return the `Propose` messages to send now to `self.leader_id`, which may be a former leader that hasn't replied.
 
         :param leader_id: the leader of `term`, or None if none is known.
-        :param applied_index: this server's. The commands that are sent now can only get higher indexes.
+        :param applied_index: this server's applied index. Commands that are sent now can only get higher indexes.
         """
         if leader_id is not None and (leader_id, term) != (self.leader_id, self.term) and not self._sent:
             self.leader_id = leader_id
@@ -135,7 +139,7 @@ class Outbox:
             self._give_up_at = now + self._retry_s
         messages = []
         if self._sent and now >= self._ask_at:
-            # A message or its answer may be lost.
+            # Ask again, because the message or its response may have been lost.
             self._ask_at = now + self._retry_s
             messages.append(Propose(self.term, self._stream, self._sent[0][0]))
         if (leader_id, term) != (self.leader_id, self.term) or now < self._open_at:
@@ -161,11 +165,10 @@ class Outbox:
 
     def answered(self, sender: str, answer: Proposed, now: float) -> tuple[Batch | None, list[Propose]]:
         """
-        Handle the leader's answer to forwarded commands.
+        Handle the leader's response to forwarded commands.
 
-        Return the batch that was appended or refused as overloaded, if any, and the messages to send again.
-
-        Answers count only in the order of the messages. If one is missing, the leader is asked again.
+        Return the batch that was appended or refused as overloaded, if any, and the messages to resend. Responses are
+        only accepted in the order of the messages. If one is missing, the leader is asked again.
         """
         if not self._sent or (sender, answer.stream, answer.id) != (self.leader_id, self._stream, self._sent[0][0]):
             return None, []
@@ -186,7 +189,7 @@ class Outbox:
         return batch, []
 
     def take_waiting(self) -> list[Batch]:
-        """Take out all batches that weren't sent, in order."""
+        """Remove and return all unsent batches, in order."""
         batches = list(self._waiting)
         self._waiting = deque()
         self.size -= sum(batch.size for batch in batches)
@@ -194,7 +197,7 @@ class Outbox:
 
     def expire(self, now: float) -> tuple[list[Batch], list[Batch]]:
         """
-        Remove the batches whose deadline has passed. Return those that weren't sent, and those that were.
+        Remove the batches whose deadline has passed, and return them as (unsent batches, sent batches).
 
         A leader may have appended the sent ones, or may still do so.
         """
@@ -211,19 +214,20 @@ class Outbox:
         batches = [batch for _, batch in self._sent]
         self._sent.clear()
         self._give_up_at = inf
-        # Begin a new stream. If the leader lacks one message of the old stream, it refuses all later ones.
+        # Start a new stream, because a leader that is missing one message of the old stream refuses all later ones.
         self._begin_stream()
         return batches
 
     def is_overdue(self, now: float) -> bool:
-        """Whether an old leader has had enough time to answer, and hasn't."""
+        """Return whether a former leader has missed the deadline for its outstanding responses."""
         return now >= self._give_up_at
 
     def settle(self, may_be_committed: Callable[[Batch], bool]) -> list[Batch]:
         """
-        Remove and return the batches that a former leader may have committed. The others wait for the next leader.
+        Resolve unanswered batches: remove and return those that a former leader may have committed; requeue the rest.
 
-        The old leader took the batches in order. So if one may be committed, those before it aren't sent again.
+        The former leader processed the batches in order. So if one may be committed, those before it aren't resent
+        either.
         """
         sent = self._take_sent()
         while sent and not may_be_committed(sent[-1]):
@@ -236,7 +240,7 @@ class Inbox:
     """
     Records which forwarded commands the leader of `term` has received, so that it appends none twice.
 
-    It outlives the leadership, so that the others can still ask what became of their commands.
+    It is kept after leadership ends, so that followers can still ask whether their commands were appended.
     """
 
     def __init__(self, term: int) -> None:
@@ -255,16 +259,20 @@ class Inbox:
 
     def answer(self, sender: str, answer: Proposed) -> None:
         """
-        Remember the answer to forwarded commands, in case their sender asks again.
+        Remember the response to forwarded commands, in case their sender asks again.
 
-        NOT_LEADING closes the stream. The sender then begins a new stream with the remaining commands.
+        NOT_LEADING closes the stream. The sender then starts a new stream with the remaining commands.
         """
         stream = self._streams[sender, answer.stream]
         stream.answers.append(answer)
         stream.is_closed |= answer.outcome is ProposeOutcome.NOT_LEADING
 
     def answers(self, sender: str, message: Propose) -> list[Proposed]:
-        """Return the stored answers to a repeated message and later ones, or NOT_RECEIVED if asked for a lost one."""
+        """
+        Return the responses to resend for a duplicate message: the stored ones for its id and all later ids.
+
+        If the message asks about a `Propose` that never arrived, return NOT_RECEIVED.
+        """
         stream = self._streams[sender, message.stream]
         if message.id > stream.last_id and not message.runs:
             return [Proposed(message.term, message.stream, message.id, ProposeOutcome.NOT_RECEIVED)]
@@ -275,23 +283,23 @@ class Inbox:
 @attrs.define
 class _Stream:
     """
-    What a leader remembers of one follower's numbered `Propose` messages: the last id and the last answers.
+    A leader's record of one follower's numbered `Propose` messages: the last id and the most recent responses.
 
-    A closed stream takes no more messages.
+    A closed stream accepts no more messages.
     """
 
     last_id: int = 0
     is_closed: bool = False
-    # Answers aren't in the order of their ids. Up to 2 * WINDOW - 2 others may follow one that the sender still lacks.
+    # Responses aren't stored in id order. Up to 2 * WINDOW - 2 others may follow one that the sender is still missing.
     answers: deque[Proposed] = attrs.field(factory=lambda: deque(maxlen=2 * WINDOW))
 
 
 class Forwarder:
     """
-    Forwards this server's commands and reads to the leader. On the leader, handles those of the followers.
+    Forwards this server's commands and reads to the leader. On the leader, it handles those of the followers.
 
-    :ivar outbox: the commands of this server's clients that another leader must append.
-    :ivar has_news: whether messages wait for the next flush of the transport, or reads can be answered.
+    :ivar outbox: the commands of this server's clients that are waiting to be appended by a leader.
+    :ivar has_news: whether a flush is needed, because messages are waiting in the transport or reads can be answered.
     :ivar is_too_early: returns whether a `Propose` must be refused, because some member can't read one of its entries.
     """
 
@@ -314,32 +322,34 @@ class Forwarder:
         self._rng = rng
         self._inbox = Inbox(0)
         self.accepted: list[tuple[str, Propose, int]] = []
-        """For each gathered `Propose`: its sender, the message, and how many gathered commands come before its own."""
+        """(sender, message, offset of its commands in the next batch) for each `Propose` that isn't appended yet."""
         self._questions: dict[int, tuple[str, ReadIndex]] = {}
-        """Sender and message of the questions for the read index, by read id. These ids are negative."""
+        """Followers' pending read index requests, as (sender, message) by read id. These ids are negative."""
         self._last_question = 0
         self._read_stream = 0
         self._reads_asked_of: tuple[str, int] = ("", 0)
-        """The leader that was asked last, and its term."""
+        """The id and the term of the leader that was last asked for the read index."""
         self._ask_reads_at = 0.0
 
     def _send(self, receiver: str, message: ClientMessage) -> None:
-        # A server that has restarted may be of an earlier version now.
+        # A peer that has restarted may now run an earlier release.
         if self._transport.takes_requests(receiver):
             self._transport.send(receiver, message)
             self.has_news = True
 
     def _expiry_time(self, raft: Raft) -> float:
         """
-        Return the time to compare deadlines with: usually now. inf expires all requests, since a server that is
-        stopping doesn't wait for a new leader.
+        Return the time against which deadlines are checked: usually the current time.
+
+        A stopping server without a leader gets infinity, which expires all requests instead of waiting for a new
+        leader.
         """
         if self._server.phase is not Phase.RUNNING and raft.leader_id is None:
             return inf
         return self._server.request_time(raft)
 
     def receive(self, raft: Raft, sender: str, message: ClientMessage) -> None:
-        """Handle a message from another server."""
+        """Handle a peer's forwarded commands or read index request, or the leader's response to ours."""
         match message:
             case Propose():
                 self._on_propose(raft, sender, message)
@@ -351,7 +361,7 @@ class Forwarder:
                 self._on_read_index_response(message)
 
     def end(self, why: str, stopped: Stopped) -> None:
-        """Fail the commands in the outbox: this server does nothing more."""
+        """Fail all commands in the outbox, because this server is stopping or has failed."""
         waiting, sent = self.outbox.expire(inf)
         for batch in waiting:
             batch.fail(stopped)
@@ -362,9 +372,9 @@ class Forwarder:
 
     def reserve_space(self, size: int, count: int) -> None:
         """
-        Reserve space in the queue to the leader for commands that are about to be forwarded.
+        Reserve space in the outbox for `count` commands that are about to be forwarded, with `size` bytes in the log.
 
-        :raises Refusal: `count` commands that take `size` bytes in the log can't be forwarded.
+        :raises Refusal: the outbox is full, or the commands don't fit into one message.
         """
         settings = self._server.settings
         if count > 1:
@@ -373,7 +383,7 @@ class Forwarder:
             raise Overloaded("max_uncommitted_bytes", settings.max_uncommitted_bytes)
 
     def require_one_message(self, size: int) -> None:
-        """:raises CommandTooLarge: commands that take `size` bytes in the log can't be forwarded together."""
+        """Raise `CommandTooLarge` unless commands with `size` bytes in the log can be forwarded in one message."""
         if size > (limit := self._server.settings.max_append_bytes):
             raise CommandTooLarge(size, "max_append_bytes", limit)
 
@@ -405,7 +415,7 @@ class Forwarder:
             batch.fail(self._server.not_leader(raft))
 
     def send_proposals(self, raft: Raft) -> None:
-        """Send the commands in the outbox to the leader. If this server leads by now, append them."""
+        """Send the commands in the outbox to the leader. If this server has become the leader, append them instead."""
         outbox = self.outbox
         role = raft.role
         is_outside = raft.is_outside
@@ -424,7 +434,7 @@ class Forwarder:
             batch.fail(self._server.not_leader(raft))
 
     def _settle(self, raft: Raft) -> list[Batch]:
-        """Resolve the batches that a former leader hasn't answered. Return those whose outcome stays unknown."""
+        """Resolve the batches that a former leader hasn't responded to. Return those whose outcome stays unknown."""
         log = raft.log
         term = self.outbox.term
         stop_index = raft.applied_index + 1
@@ -472,7 +482,7 @@ class Forwarder:
             is_limit = bool(message.limit)
             batch.fail(Overloaded(message.bound, message.limit) if is_limit else DiskFull("on the leader"))
         elif message.first_index <= raft.applied_index or message.term < (raft.log.term(raft.applied_index) or 0):
-            # The entry was applied already, and its result is gone. Or a later leader's entry was applied, and then
+            # Either the entry was already applied, and its result is gone, or a later leader's entry was applied, so
             # this entry never will be.
             batch.fail(OutcomeUnknown(message.first_index, "the leader's answer came after the entry"))
         else:
@@ -481,7 +491,7 @@ class Forwarder:
     # -- commands of other servers' clients
 
     def leadership_began(self, term: int) -> None:
-        """Begin to accept forwarded commands for `term`, in which this server has become the leader."""
+        """Start accepting forwarded commands for `term`, in which this server has become the leader."""
         self._inbox = Inbox(term)
 
     def _on_propose(self, raft: Raft, sender: str, message: Propose) -> None:
@@ -545,7 +555,9 @@ class Forwarder:
     # -- reads
 
     def request_reads(self, raft: Raft, is_new: bool) -> None:
-        """Ask the leader for its read index, if `is_new` says that there are new reads, or if an answer may be lost."""
+        """
+        Ask the leader for its read index if there are new reads (`is_new`), or if its response may have been lost.
+        """
         reads = self._reads
         leader_id = raft.leader_id
         now = self._clock.seconds()

@@ -1,9 +1,9 @@
 """
-Whether this server accepts a request, and when the core gets it.
+Decides whether this server accepts a request, and when the request is passed to the core.
 
 Each proposal goes through `Intake.submit`, and each read through `Intake.submit_read`. These only check the limits and
-queue ("gather") the request. The next flush gives the core all gathered requests, so that they share one message and
-one sync. While the server has a `Diversion`, that gets the requests instead.
+queue ("gather") the request. The next flush passes all gathered requests to the core, so that they share one message
+and one disk sync. While the server has a `Diversion`, the requests go there instead.
 """
 
 from __future__ import annotations
@@ -52,15 +52,15 @@ class Intake:
     _machine: MachineExtras
     _single_reads: SingleReads
     _reserved_by: Leader | None = None
-    """The leadership of this server that has counted the gathered proposals towards its limit."""
+    """The `Leader` role that has counted the gathered proposals toward its limit of uncommitted bytes."""
     _reads_requested_of: Leader | None = None
-    """The leadership of this server that was last asked to confirm reads."""
+    """The `Leader` role that was last asked to confirm reads."""
 
     # -- proposals
 
     @property
     def has_unappended(self) -> bool:
-        """Whether proposals were accepted, but have no place in a leader's log yet."""
+        """Whether any accepted proposals aren't known to be in a leader's log yet."""
         return bool(self._proposals.gathered_count or self._forwarder.outbox)
 
     def submit(
@@ -73,13 +73,13 @@ class Intake:
         forward: bool = True,
     ) -> None:
         """
-        Add entries of `size` bytes in all to the next batch, next to each other. `waiter` is called in a later flush.
+        Add consecutive entries, of `size` bytes in total, to the next batch. `waiter` is called in a later flush.
 
-        :param longest: the bytes of the longest command in them, for `max_command_bytes`.
+        :param longest: the size of the longest command in them, which is checked against `max_command_bytes`.
         :raises Refusal: nothing was done, and `waiter` isn't called.
         """
-        # A check comes from the cluster, not from a client. A quarantined server must accept it, since only a check can
-        # end the quarantine.
+        # A replica check comes from the cluster, not from a client. A quarantined server must accept it, since only a
+        # check can end the quarantine.
         is_of_client = kind is not _CHECK
         try:
             if is_of_client and (diversion := self._server.diversion) is not None:
@@ -127,11 +127,11 @@ class Intake:
 
     def reserve(self, size: int, longest: int, count: int, forward: bool, needs_state: bool = True) -> None:
         """
-        Reserve space for `count` commands of `size` bytes in all, and arm the flush that appends or forwards them.
+        Reserve space for `count` commands of `size` bytes in total, and schedule a flush to append or forward them.
 
-        :param longest: the bytes of the longest command.
+        :param longest: the size of the longest command.
         :param needs_state: whether the results come from this server's state. See `LocalServer.may_answer`.
-        :raises Refusal: the commands can't be taken; nothing was done.
+        :raises Refusal: the commands can't be accepted; nothing was done.
         """
         raft = self._server.running_raft(longest, needs_state)
         if needs_state and self._server.refuses_commands:
@@ -146,8 +146,8 @@ class Intake:
         if not needs_state and not self._server.may_accept_entries:
             raise self._server.refusal(raft)
         if leader is not self._reserved_by:
-            # Proposals from before this leadership don't count towards its limit yet. Move them to the outbox, which
-            # checks the limits when it appends them.
+            # Proposals from before this server became the leader don't count toward its limit yet. Move them to the
+            # outbox, which checks the limits when it appends them.
             self._forwarder.set_aside(raft)
             self._reserved_by = leader
         if self._disk_space.problem:
@@ -161,7 +161,7 @@ class Intake:
         self._server.arm_flush()
 
     def append_proposals(self, raft: Raft) -> None:
-        """Append the gathered proposals to the log, if their batch is due, or pass them on to the leader."""
+        """On the leader, append the gathered proposals once their batch is ready. Elsewhere, forward them."""
         role = raft.role
         is_writing = raft.write_age_ticks is not None
         outbox = self._forwarder.outbox
@@ -211,7 +211,11 @@ class Intake:
         presence: Callable[[int], Presence],
         release: Callable[[int], None] | None = None,
     ) -> None:
-        """Queue many independent reads, much faster than `RaftNode.read` for each. See `Separate` for the functions."""
+        """
+        Queue many independent reads, much faster than calling `RaftNode.read` for each.
+
+        For the callbacks `deliver`, `presence` and `release`, see `Separate`.
+        """
         waiter = Separate(deliver, 0, len(requests), presence, release)
         try:
             self.submit_read(requests, max(map(len, requests)), True, waiter)
@@ -250,11 +254,11 @@ class Intake:
         self._server.arm_flush()
         self._reads.add(requests, is_many, waiter)
         if not needs_state:
-            # Logins and purges must not rely on a clock.
+            # Logins and purges must not rely on the read lease, which depends on clocks.
             self._reads.require_round()
 
     def request_reads(self, raft: Raft) -> None:
-        """Ask the core to confirm the leadership, once for all new reads. If another server leads, ask that server."""
+        """Ask the core to confirm leadership, once for all new reads. If another server leads, ask that server."""
         reads = self._reads
         role = raft.role
         if not isinstance(role, Leader):

@@ -1,4 +1,4 @@
-"""Notices that this server has had no leader for longer than an election takes. Other servers may have one."""
+"""Detects that this server has had no leader for longer than an election takes, so that it may be cut off."""
 
 from __future__ import annotations
 
@@ -7,16 +7,16 @@ from collections.abc import Callable
 from txraft.core.raft import Raft
 
 TIMEOUTS = 1.25
-"""After so many of the longest election timeouts, an election is over even if its first vote was split."""
+"""After this many maximum election timeouts, an election should be over even if its first vote was split."""
 
 
 class Isolation:
     """
     Detects that this server has had no leader for so long that its clients should try another server.
 
-    :ivar ticks: how long no leader has been known. Unlike the clock, ticks slow down with an overloaded host.
-    :ivar on_cut_off: called when `is_cut_off` becomes true, and again at the same interval while it stays true.
-        It gets the number of these intervals.
+    :ivar ticks: for how many ticks no leader has been known. Unlike the clock, ticks slow down on an overloaded host.
+    :ivar on_cut_off: called when `is_cut_off` becomes true, and again at the same interval while it stays true. Its
+        argument is the number of intervals that have passed.
     """
 
     def __init__(self) -> None:

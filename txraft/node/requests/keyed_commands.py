@@ -1,15 +1,15 @@
 """
-Proposes commands with an idempotency key. `txraft.sessions.idempotency` has what the servers do with them.
+Proposes commands with an idempotency key. `txraft.sessions.idempotency` defines how servers apply them.
 
-Release 0.3 would stop at such an entry. So a server proposes one only if all members are known to have a later release.
-For a forwarded entry the leader checks that again, because the follower's membership may be old.
+Release 0.3 would stop at such an entry. So a server proposes one only if all members are known to run a later release.
+For a forwarded entry, the leader checks that again, because the follower's membership may be outdated.
 
-Release 0.4 would stop at an entry with a hash of the values. A server leaves that hash out until `Upgrades.all_know`
+Release 0.4 would stop at an entry that has a hash of the values. A server omits that hash until `Upgrades.all_know`
 allows it, so keys work throughout an upgrade.
 
-The proposing server enforces the limit in bytes, and not the replicated table, since answers may differ in length
-between servers. At that limit, it proposes entries that may not add a key. Such entries still get the stored answer for
-an existing key, and they drop expired keys.
+The byte limit is enforced by the proposing server rather than by the replicated table, since stored results may differ
+in length between servers. At that limit, the server proposes entries that aren't allowed to add a key. Such entries
+still get the stored result for an existing key, and they drop expired keys.
 """
 
 from __future__ import annotations
@@ -86,7 +86,11 @@ class KeyedCommands:
         return LETTER in letters and not self._table.is_used and bool(self._behind())
 
     def tick(self) -> None:
-        """Once idempotency keys are in use, keep out releases that can't read them. Call this after each tick."""
+        """
+        Once idempotency keys are in use, raise the feature level, so that releases which can't read them are refused.
+
+        Call this after each tick.
+        """
         level = Feature.VALUE_HASHES if self._table.has_values else Feature.IDEMPOTENCY_KEYS
         if self._table.is_used and self._upgrades.active_level < level:
             self._upgrades.found(level)

@@ -1,7 +1,7 @@
 """
-How quickly this server's requests get through Raft, apart from the time of the state machine.
+Measures how quickly this server's requests get through Raft, excluding the state machine's run time.
 
-`txraft.node.requests.admission` needs that to admit enough work for a distant cluster or a slow disk, and no more.
+`txraft.node.requests.admission` uses that to admit just enough work for a distant cluster or a slow disk.
 """
 
 from __future__ import annotations
@@ -17,26 +17,27 @@ from txraft.node.requests.proposals import Proposals
 from txraft.node.requests.reads import Reads
 
 SAMPLES = 3
-"""The estimated time to commit rises only after so many slower commits in a row."""
+"""The estimated commit latency rises only after this many consecutive slower commits."""
 
 MEASURED_FLUSHES = 100
 
 IDLE_SHARE = 0.05
 """
-A slow commit raises the estimate only if the state machine had no work for this share of its time.
+A slow commit raises the estimated latency only if the state machine was idle for this fraction of that commit.
 
-A busy server reads its peers' answers late. If those times counted, admitted work would justify ever more of it.
+A busy server reads its peers' responses late. If those latencies counted, admitted work would justify admitting ever
+more work.
 """
 
 LATE_S = 0.25
-"""Commands count as held if their commit takes this much longer than usual."""
+"""Commands count as held back if their commit takes this much longer than usual."""
 
 
 class Pace:
     """
-    Tells admission control how long a commit takes at best, and whether requests make any progress.
+    Tells admission control the best-case commit latency, and whether requests are making any progress.
 
-    :ivar flushes_left: for how many more flushes to `measure`. Only `commit_s` turns measuring on.
+    :ivar flushes_left: for how many more flushes to call `measure`. Only a call of `commit_s` turns measuring on.
     :ivar leader_wait_s: how long a request waits for a leader.
     """
 
@@ -53,7 +54,7 @@ class Pace:
         self._idle_since = inf
 
     def commit_s(self) -> float:
-        """Return the lowest recent time to commit a command, or to confirm a read if that is longer."""
+        """Return the lowest recent commit latency, or the lowest recent read confirmation latency if that is higher."""
         self.flushes_left = MEASURED_FLUSHES
         return max(min(self._commits_s), min(self._confirmations_s))
 
@@ -110,16 +111,20 @@ class Pace:
         return now >= max(server.peers_busy_until, began + LATE_S + 2 * self.commit_s())
 
     def is_switching(self) -> bool:
-        """Return whether the node would refuse commands, since it passes its state to servers with changed code."""
+        """
+        Return whether the node refuses commands, because it is handing its state over to servers with changed code.
+        """
         return self._server.refuses_commands
 
     def lacks_leader(self) -> bool:
-        """Return whether all requests would have to wait for a leader."""
+        """Return whether this server accepts requests but knows no leader, so that all requests would have to wait."""
         raft = self._server.live
         return raft is not None and raft.leader_id is None and not raft.is_outside and self._server.may_take_requests
 
     def refusal(self) -> Refusal | None:
-        """Return the error for a request that has waited `leader_wait_s` for a leader, or None if it may wait on."""
+        """
+        Return the error for a request that has waited `leader_wait_s` for a leader, or None if it may keep waiting.
+        """
         raft = self._server.live
         if raft is None:
             return None

@@ -1,7 +1,7 @@
 """
-Proposals of clients that wait until their entries are applied.
+Pending client proposals, which wait until their entries are applied.
 
-On a server that doesn't lead, they also wait for an answer from the leader, and have a deadline. See
+On a server that doesn't lead, they also wait for the leader's response, and have a deadline. See
 `txraft.node.requests.forwarding`. Times are in seconds of the node's clock.
 """
 
@@ -22,7 +22,7 @@ from txraft.node.meters import Meters
 from txraft.node.requests.waiters import OnlyHere, Waiter, tell
 
 LARGE_BATCH = 64
-"""From this many commands on, a batch is appended at once: its fixed cost is small beside that of its commands."""
+"""A batch with this many commands is appended immediately, since its fixed cost is then comparatively small."""
 
 GATHER_TURNS = 4
 """While no disk write is running, a batch may grow for this many reactor turns."""
@@ -51,7 +51,7 @@ class Many(msgspec.Struct, eq=False):
 
 
 class _Single(msgspec.Struct):
-    """Adapts the waiter for one command to `Many`, which delivers a list of results."""
+    """Adapts a single command's waiter to `Many`, by unwrapping the one-item list of results."""
 
     waiter: Waiter
 
@@ -66,7 +66,7 @@ _Waiter = Waiter | Many
 
 
 def _count(waiter: _Waiter) -> int:
-    """How many entries the waiter still waits for."""
+    """Return how many results the waiter is still waiting for."""
     return waiter.missing if isinstance(waiter, Many) else 1
 
 
@@ -84,9 +84,9 @@ class Batch:
     """
     Proposals that are forwarded to the leader together: commands in runs of one kind, and their waiters in order.
 
-    :ivar size: the bytes that the commands take in the log.
-    :ivar deadline: when to give up.
-    :ivar after_index: if the other leader has appended the commands, they come after this entry.
+    :ivar size: the size that the commands have in the log, in bytes.
+    :ivar deadline: when the proposals time out.
+    :ivar after_index: if the leader has appended the commands, their indexes are higher than this.
     :ivar began: when the first command arrived.
     """
 
@@ -104,7 +104,7 @@ class Batch:
         return sum(len(commands) for _, commands in self.runs)
 
     def add(self, kind: EntryKind, commands: Sequence[bytes], waiters: Sequence[_Waiter], size: int) -> None:
-        """Add commands, `size` bytes in all."""
+        """Append commands and their waiters to the batch. `size` is the commands' total size in the log."""
         if self.runs and self.runs[-1][0] is kind:
             self.runs[-1][1].extend(commands)
         else:
@@ -113,7 +113,7 @@ class Batch:
         self.size += size
 
     def take_in(self, batch: Batch) -> None:
-        """Add the proposals of another batch."""
+        """Merge another batch's proposals into this batch."""
         for kind, commands in batch.runs:
             self.add(kind, commands, (), 0)
         self.waiters += batch.waiters
@@ -128,10 +128,10 @@ class Batch:
 
 class _Appended(msgspec.Struct, eq=False):
     """
-    A batch that is in the log: the waiters for its entries, in the log's order.
+    A batch that has been appended to the log: the waiters for its entries, in log order.
 
-    The first waiter waits for the entry at `next_index`. All entries are of `term`. There is a `deadline` if
-    another server has appended them.
+    The first waiter is waiting for the entry at `next_index`. All entries belong to `term`. The batch has a `deadline`
+    only if it went through the outbox, as when another server appended it.
     """
 
     next_index: int
@@ -143,9 +143,9 @@ class _Appended(msgspec.Struct, eq=False):
 
     def answer(self, run: EntryRun, results: Sequence[object]) -> None:
         """
-        Answer the proposals whose entries are in `run`.
+        Deliver the results to the proposals whose entries are in `run`.
 
-        A callback may lead to `end`. So `next_index` and `waiters` are up to date before each callback.
+        A callback may cause a reentrant call of `end`, so `next_index` and `waiters` are updated before each callback.
         """
         waiters = self.waiters
         first_index = run.first_index
@@ -162,7 +162,7 @@ class _Appended(msgspec.Struct, eq=False):
                 at += len(part)
                 if waiter.queued_s:
                     self._meters.applied.add(waited_s + waiter.queued_s, len(part))
-                    start += len(part)  # So that they don't count again below.
+                    start += len(part)  # Don't count these results again below.
                 self.next_index = first_index + at
                 if not waiter.missing:
                     waiters.popleft()
@@ -175,9 +175,9 @@ class _Appended(msgspec.Struct, eq=False):
         self._meters.applied.add(waited_s, at - start)
 
     def end(self, why: str, kept_index: int) -> None:
-        """Fail the proposals with an entry after `kept_index`."""
+        """Fail the proposals that have an entry after `kept_index`, with `OutcomeUnknown`."""
         waiters = list(self.waiters)
-        # In place, because `answer` may be going through this very deque.
+        # Clear in place, because `answer` may be iterating over this deque.
         self.waiters.clear()
         index = self.next_index
         for waiter in waiters:
@@ -190,9 +190,9 @@ class _Appended(msgspec.Struct, eq=False):
 
 class Proposals:
     """
-    Proposals that wait for their result. The object is truthy while there are any.
+    This server's pending proposals, which are waiting for their results. The object is truthy while there are any.
 
-    Commands are gathered until their batch is due, and then appended to the log together. Before that they have had no
+    Commands are first *gathered* into a batch, and then appended to the log together. Until then they have had no
     effect, so they can still be refused.
 
     :ivar gathered_count: the number of commands in the next batch.
@@ -205,7 +205,7 @@ class Proposals:
         """When the first of the gathered commands arrived."""
         self._kind = EntryKind.COMMAND
         self._commands: list[bytes] = []
-        """The last gathered commands, all of `_kind`."""
+        """The most recently gathered commands, all of the kind `_kind`."""
         self._before: list[tuple[EntryKind, list[bytes]]] = []
         """The commands that were gathered before `_commands`, by kind, in order."""
         self._turns = 0
@@ -217,7 +217,7 @@ class Proposals:
         return bool(self._gathered or self._appended)
 
     def gather_many(self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND) -> Deferred[Any]:
-        """Add several commands to the next batch, next to each other. Fires with the list of their results."""
+        """Add several consecutive commands to the next batch. Fires with the list of their results."""
         waiter: Deferred[Any] = Deferred()
         self.add(commands, kind, Many(len(commands), waiter))
         return waiter
@@ -243,11 +243,11 @@ class Proposals:
 
     def is_due(self, is_writing: bool) -> bool:
         """
-        Whether to append the batch now. Call this once a turn.
+        Return whether to append the gathered batch now. Call this once per reactor turn.
 
-        A batch costs each server as much as dozens of commands, so a small batch waits for more. During a disk write it
-        waits for the end of that write. Otherwise it waits for a few turns, as long as each turn brings more proposals.
-        A single proposal doesn't wait, because there may be no others.
+        A batch costs each server as much as dozens of commands, so a small batch waits for more. During a disk write,
+        it waits until that write completes. Otherwise it waits for a few turns, as long as each turn brings more
+        proposals. A single proposal doesn't wait, because there may be no others.
         """
         if self.gathered_count >= LARGE_BATCH:
             return True
@@ -259,7 +259,7 @@ class Proposals:
 
     def take_gathered(self) -> list[tuple[EntryKind, list[bytes]]]:
         """
-        Return the commands of the batch by kind, in order, and begin the next batch.
+        Remove and return the gathered commands, in order, as runs of one kind.
 
         Call `appended` next.
         """
@@ -287,9 +287,9 @@ class Proposals:
         """
         Remove the unappended proposals, and return them in batches to forward to the leader.
 
-        Those that must not be forwarded fail with `refusal()`.
+        Proposals that must not be forwarded fail with `refusal()`.
 
-        :param max_bytes: the size of a batch, unless it is a single proposal.
+        :param max_bytes: the maximum size of a batch, unless it holds a single proposal.
         """
         waiters, self._gathered = self._gathered, deque()
         commands = [(kind, command) for kind, run in self.take_gathered() for command in run]
@@ -301,7 +301,8 @@ class Proposals:
             kind = commands[at][0]
             at = at + len(part)
             size = sum(map(len, part)) + len(part) * ENTRY_OVERHEAD_BYTES
-            # Several commands must be in one message, and the transport drops one that is too long.
+            # Commands that were proposed together must be in one message, and the transport drops a message that is too
+            # long.
             if type(_deferred(waiter)) in (OnlyHere, Relayed) or (len(part) > 1 and size > max_bytes):
                 refused.append(waiter)
                 continue
@@ -314,7 +315,7 @@ class Proposals:
 
     def forwarded(self, batch: Batch, first_index: int, term: int) -> None:
         """
-        Record that a leader has appended this batch, from `first_index` on. Earlier batches have no higher `term`.
+        Record that a leader has appended a forwarded batch at `first_index`. `term` must not decrease between calls.
         """
         self._appended.append(_Appended(first_index, term, batch.waiters, batch.began, self.meters, batch.deadline))
 
@@ -324,15 +325,15 @@ class Proposals:
         return self._appended[0].next_index - 1
 
     def newest_committed(self, commit_index: int) -> float | None:
-        """Return when the newest pending batch with a committed entry has arrived, or None if there is none."""
+        """Return the arrival time of the newest pending batch that has a committed entry, or None if there is none."""
         return next((each.began for each in reversed(self._appended) if each.next_index <= commit_index), None)
 
     def oldest_committed(self, commit_index: int) -> float:
-        """Return when the oldest pending batch with a committed entry has arrived, or infinity if there is none."""
+        """Return the arrival time of the oldest pending batch that has a committed entry, or infinity."""
         return self._appended[0].began if self._appended and self._appended[0].next_index <= commit_index else inf
 
     def oldest_uncommitted(self, commit_index: int) -> float:
-        """Return when the oldest appended batch without a committed entry has arrived, or infinity."""
+        """Return the arrival time of the oldest appended batch that has no committed entry, or infinity."""
         return next((each.began for each in self._appended if each.next_index > commit_index), inf)
 
     def is_awaited(self, index: int) -> bool:
@@ -374,13 +375,13 @@ class Proposals:
             appended.answer(run, results)
             if appended.waiters:
                 return
-            # A callback may have led to `end`, which removes a batch without waiters.
+            # A callback may have called `end`, which removes a batch without waiters.
             if self._appended and self._appended[0] is appended:
                 self._appended.popleft()
 
     def end(self, why: str, kept_index: int) -> None:
         """
-        Fail the appended proposals with an entry after `kept_index`.
+        Fail the appended proposals that have an entry after `kept_index`, with `OutcomeUnknown`.
 
         The other proposals keep waiting. An entry will be applied at their index, though it may not be theirs.
         """

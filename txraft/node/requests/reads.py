@@ -1,10 +1,10 @@
 """
-Linearizable reads of clients that wait for their answer.
+Pending linearizable reads.
 
-A read waits until the leadership is confirmed, and until the state machine has applied everything that was committed
-when the read arrived.
+A read waits until leadership is confirmed, and until the state machine has applied everything that was committed when
+the read arrived.
 
-On a server that doesn't lead, it also waits for an answer from the leader, and has a deadline. See
+On a server that doesn't lead, it also waits for the leader's response, and has a deadline. See
 `txraft.node.requests.forwarding`. Times are in seconds of the node's clock.
 """
 
@@ -25,14 +25,14 @@ from txraft.node.requests.waiters import OnlyHere, PortWaiter, Waiter, tell
 from txraft.util.presence import Presence
 
 READS_TOGETHER = 16
-"""So many queries of different connections run before their replies are sent."""
+"""Up to this many queries from different connections run back to back before their replies are sent."""
 
 POSTPONED = Refusal("the client must first read its earlier replies")
 _PLAIN = PortWaiter()
 
 
 def answer_of(query: Callable[[bytes], object], request: bytes) -> object:
-    """Return the answer of the state machine, or the exception that it raised."""
+    """Call `query(request)`, and return its answer, or the exception that it raised."""
     try:
         return query(request)
     except BaseException as error:
@@ -40,10 +40,10 @@ def answer_of(query: Callable[[bytes], object], request: bytes) -> object:
 
 
 def _as_answer(error: BaseException) -> Exception:
-    """Return the exception that takes the place of an answer."""
+    """Return a query's exception for use as its answer. One that isn't an `Exception` becomes a `RuntimeError`."""
     if isinstance(error, Exception):
         return error
-    # Such as SystemExit, which argparse raises. The reactor would log it, and this read would have no end.
+    # For example SystemExit, which argparse raises. The reactor would only log it, and this read would never complete.
     return RuntimeError(f"the query raised {error!r}")
 
 
@@ -53,8 +53,9 @@ class Separate(PortWaiter):
     The waiter for independent queries that arrived together. They may see different states, and none waits for another.
 
     :ivar deliver: called with a slice of the queries' positions, and their answers. An answer may be an error.
-    :ivar presence: called with the position of a query, and returns whether its caller still waits.
-    :ivar release: called with how many queries need no more time of this process, so that the port can admit others.
+    :ivar presence: called with the position of a query, and returns whether its caller is still waiting.
+    :ivar release: called with the number of queries that need no more CPU time in this process, so that the port can
+        admit others.
     """
 
     deliver: Callable[[slice, list[object]], None]
@@ -88,8 +89,8 @@ class _Read(msgspec.Struct, eq=False):
     """
     A pending read.
 
-    :ivar queued_s: how long it waited in a busy server's queue before it was submitted. See `Meters`.
-    :ivar begun: the applied index and the answers so far, if the slice of time ended before the last query.
+    :ivar queued_s: how long the read waited in the admission queue before it was submitted. See `Meters`.
+    :ivar begun: the applied index and the answers so far, if the time slice ended before the last query.
     """
 
     requests: Sequence[bytes]
@@ -100,18 +101,18 @@ class _Read(msgspec.Struct, eq=False):
 
     def evaluate(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> list[Any]:
         """
-        Run this read's queries, at least one more, and return all answers so far.
+        Run this read's remaining queries, at least one of them, and return all answers so far.
 
         Stop when `is_over` returns True, or after a query that was interrupted as too slow (`Unfinished`).
         """
-        # Keep earlier answers only if the state is unchanged. No entry is applied meanwhile, but a snapshot may have
+        # Keep earlier answers only if the state is unchanged. No entry is applied in between, but a snapshot may have
         # replaced the state.
         answers = self.begun[1] if self.begun is not None and self.begun[0] == applied_index else []
         is_new = False
         for request in self.requests[len(answers) :]:
             if is_new and is_over():
                 break
-            # This is `answer_of` without the call.
+            # This inlines `answer_of`, to save a call.
             try:
                 answer = query(request)
             except BaseException as error:
@@ -133,19 +134,21 @@ class _ReadBatch(msgspec.Struct, eq=False):
 
 class Reads:
     """
-    Reads that wait for their answer. The object is truthy while there are any.
+    This server's pending linearizable reads. The object is truthy while there are any.
 
-    A read begins as *new*. Then the leader is asked to confirm that it still leads, under one read id for all new
-    reads. Once it has, the read waits until the state machine has applied everything up to the read index. Thesis §6.4.
+    A read starts as *new*. All new reads then get one read id, and the leader is *asked* to confirm that it still
+    leads. Once *confirmed*, the read waits until the state machine has applied everything up to the read index. Thesis
+    §6.4.
 
-    A confirmation counts for all reads with this id or a lower one. So after a change of the leader, it's enough to ask
-    the new one for the last id.
+    A confirmation covers all reads with the same or a lower id. So after a leader change, it is enough to ask the new
+    leader to confirm the last id.
 
-    :ivar count: the number of requests in all reads.
-    :ivar new: the reads that no leader was asked for yet.
-    :ivar confirmed: the reads that wait for the state machine, with their indexes.
+    :ivar count: the total number of queries in all reads.
+    :ivar new: the reads that no leader has been asked to confirm yet.
+    :ivar confirmed: the reads that are waiting for the state machine, with their read indexes.
     :ivar last_id: the newest read id; 0 before the first one.
-    :ivar round_id: the newest read id that no lease may confirm; 0 once that is confirmed, or if there is none.
+    :ivar round_id: the newest read id that needs a quorum round rather than the read lease; 0 once it is confirmed, or
+        if there is none.
     :ivar finish: takes over a read with a slow query; see `SlowQueries.finish`.
     """
 
@@ -158,7 +161,7 @@ class Reads:
         self.round_id = 0
         self.new: list[_Read] = []
         self._asked: dict[int, _ReadBatch] = {}
-        """By read id, in ascending order."""
+        """The batches that are awaiting the leader's confirmation, by read id, in ascending order."""
         self.confirmed: deque[tuple[int, _ReadBatch]] = deque()
 
     def __bool__(self) -> bool:
@@ -177,7 +180,7 @@ class Reads:
         """
         Make the new reads wait for a quorum to confirm the leader, even if it has a read lease.
 
-        Meanwhile the lease confirms no later reads either, because that would confirm these, too.
+        Until then, the lease confirms no later reads either, because that would also confirm these reads.
         """
         self.round_id = self.last_id + 1
 
@@ -193,7 +196,7 @@ class Reads:
 
     @property
     def are_asked(self) -> bool:
-        """Whether reads wait for a leader's confirmation."""
+        """Whether any reads are awaiting the leader's confirmation."""
         return bool(self._asked)
 
     def confirm(self, read_id: int, index: int) -> None:
@@ -213,16 +216,16 @@ class Reads:
             self._refuse(_ReadBatch(deque(refused)), refusal())
 
     def refuse_asked(self, error: Exception) -> None:
-        """Fail the reads that aren't confirmed."""
+        """Fail the reads that are awaiting the leader's confirmation."""
         asked, self._asked = self._asked, {}
         for batch in asked.values():
             self._refuse(batch, error)
 
     def leadership_ended(self, kept_index: int, error: Exception) -> None:
         """
-        Fail the reads that must not be forwarded, because this server has lost the leadership.
+        Fail the reads that must not be forwarded, because this server has lost leadership.
 
-        A read stays if it is confirmed, and waits for no entry after `kept_index`.
+        Such a read is kept if it is already confirmed, and its read index is at most `kept_index`.
         """
         batches = [*self._asked.values(), *(batch for index, batch in self.confirmed if index > kept_index)]
         for batch in batches:
@@ -254,13 +257,13 @@ class Reads:
         reads = [read for batch in batches for read in batch.reads]
         self.count -= sum(len(read.requests) for read in reads)
         for batch in batches:
-            # In place, as in `_refuse`.
+            # Clear in place, because `answer` may be iterating over this deque.
             batch.reads.clear()
         return reads
 
     def _refuse(self, batch: _ReadBatch, error: Exception) -> None:
         reads = list(batch.reads)
-        # In place, because `answer` may be going through this very deque.
+        # Clear in place, because `answer` may be iterating over this deque.
         batch.reads.clear()
         for read in reads:
             self.count -= len(read.requests)
@@ -280,9 +283,9 @@ class Reads:
         self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool], began: float
     ) -> None:
         """
-        Answer the reads whose index is applied. Stop once `is_over` returns true, after at least one query.
+        Answer the reads whose read index has been applied. Stop once `is_over` returns true, after at least one query.
 
-        :param began: the present time, which the caller has just read.
+        :param began: the current time, which the caller has just read.
         """
         meters = self._meters
         is_late = False
@@ -294,7 +297,8 @@ class Reads:
             while reads and not is_late and reads[0].queued_s == queued_s:
                 read = reads[0]
                 port = read.waiter if isinstance(read.waiter, PortWaiter) else _PLAIN
-                # A single query skips the question, since its port reads no more from a client that is behind.
+                # Postpone the read if its client is behind in reading replies. A lone query skips this check, since its
+                # port stops reading from such a client.
                 if (read.is_many or self.count > 1) and port.txraft_presence() is Presence.BEHIND:
                     self.count -= len(reads.popleft().requests)
                     tell(read.waiter.errback, POSTPONED)
@@ -330,8 +334,8 @@ class Reads:
         """
         Run several queries from the head of the queue before sending their replies, for speed. Return their count.
 
-        A system call after each query would push the query's code out of the processor's caches. This is for
-        waiters with `txraft_only_replies`.
+        A system call after each query would evict the query's code from the CPU caches. This only applies to waiters
+        with `txraft_only_replies`.
         """
         done: list[tuple[_Read, object]] = []
         while reads and len(done) < READS_TOGETHER:
@@ -351,7 +355,7 @@ class Reads:
 
     def _answer_partly(self, reads: deque[_Read], answers: list[Any], applied_index: int) -> int:
         """
-        Handle the read at the head of the queue, after its time has run out or one of its queries was too slow.
+        Handle the read at the head of the queue, after the time slice has ended or one of its queries was too slow.
 
         Return how many of its queries have left the queue.
         """

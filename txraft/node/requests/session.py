@@ -19,13 +19,13 @@ from txraft.node.requests.waiters import Waiter
 from txraft.sessions.idempotency import TooManyKeys
 
 ProposeInSession = Callable[[str, int, bytes, int], Deferred[Any]]
-"""See `RaftNode.propose_in_session`."""
+"""The signature of `RaftNode.propose_in_session`: session id, sequence, command, and lowest pending sequence."""
 
 
 @attrs.define
 class _Unanswered:
     """
-    A command without an answer.
+    A session command that has no result yet.
 
     :ivar attempts: how many attempts are pending.
     :ivar is_unknown: whether an earlier attempt may be in a log, so that the command may still be applied.
@@ -38,11 +38,12 @@ class _Unanswered:
 
 class Session:
     """
-    A session in which each command is applied once, however often it is proposed. Open one with
-    `RaftNode.open_session`.
+    A session in which each command is applied once, however often it is proposed.
 
-    :ivar id: the session's id on every server.
-    :ivar last_sequence: the number of the newest command; 0 before the first one.
+    Open one with `RaftNode.open_session`.
+
+    :ivar id: the session's id, which is valid on every server.
+    :ivar last_sequence: the sequence number of the newest command; 0 before the first one.
     """
 
     def __init__(self, propose: ProposeInSession, session_id: str) -> None:
@@ -50,11 +51,11 @@ class Session:
         self.last_sequence = 0
         self._propose = propose
         self._unanswered: dict[int, _Unanswered] = {}
-        """By sequence, in ascending order."""
+        """The commands without a result, by sequence number, in ascending order."""
 
     @property
     def lowest(self) -> int:
-        """The lowest sequence whose answer this client still wants. Servers drop the answers before it."""
+        """The lowest sequence number whose result this client still needs. Servers discard earlier results."""
         return next(iter(self._unanswered), self.last_sequence + 1)
 
     def propose(self, command: bytes, sequence: int | None = None) -> Deferred[Any]:
@@ -62,11 +63,11 @@ class Session:
         Replicate a command. Fires with the state machine's result, and fails like `RaftNode.propose_in_session`.
 
         After `OutcomeUnknown`, a timeout or a cancellation, either propose the command again with its `sequence`, or
-        call `give_up`. Until then, servers keep the answers of all later commands.
+        call `give_up`. Until then, servers keep the results of all later commands.
 
-        :param sequence: to repeat a command, its number. Read that from `last_sequence` right after the first attempt.
-            None: a new command.
-        :raises ValueError: the command with this sequence already has an answer, or is another command.
+        :param sequence: None for a new command. To retry a command, pass its sequence number, which you can read from
+            `last_sequence` right after the first attempt.
+        :raises ValueError: the command with this sequence number already has a result, or is a different command.
         """
         if sequence is not None:
             earlier = self._unanswered.get(sequence)
@@ -81,7 +82,9 @@ class Session:
         return outcome.addCallbacks(self._answered, self._failed, callbackArgs=(number,), errbackArgs=(number,))
 
     def give_up(self, sequence: int) -> None:
-        """Say that no answer to this command is wanted any more. It may have been applied, or may still be."""
+        """
+        Declare that this command's result is no longer needed. The command may have been applied, or may still be.
+        """
         self._unanswered.pop(sequence, None)
 
     def _answered(self, result: Any, sequence: int) -> Any:
@@ -93,7 +96,7 @@ class Session:
         if command is not None:
             command.attempts -= 1
             command.is_unknown |= failure.check(*NOTHING_DONE, AnswerNotKept) is None
-            # Either no server has the answer any more, or no attempt has done anything.
+            # Either no server has the result any more, or no attempt has had any effect.
             if failure.check(AnswerNotKept) or not (command.attempts or command.is_unknown):
                 self.give_up(sequence)
         return failure
@@ -102,7 +105,9 @@ class Session:
 def repeat_if_unknown(
     failure: Failure, propose: Callable[[], Deferred[Any]], clock: IReactorTime, deadline: float
 ) -> Any:
-    """Propose entries of a session again while their outcome is unknown. The session makes that idempotent."""
+    """
+    An errback that retries session entries until `deadline` while their outcome is unknown. Retries are idempotent.
+    """
     if not isinstance(failure.value, OutcomeUnknown):
         return failure
 
@@ -125,9 +130,9 @@ def repeat_if_unknown(
 @attrs.define
 class Repeating:
     """
-    A waiter that proposes a session's entry again while its outcome is unknown.
+    A waiter that retries a session entry while its outcome is unknown, and passes the final outcome to `waiter`.
 
-    `again` is the errback that retries: `repeat_if_unknown`, bound to propose a list of only that entry.
+    `again` is the errback that retries: `repeat_if_unknown`, bound to propose a list with only that entry.
     """
 
     waiter: Waiter

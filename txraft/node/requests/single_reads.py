@@ -1,9 +1,10 @@
 """
-With `read_lease`, a port's single query is answered as it arrives, since a flush would cost more than the query.
+A fast path for `read_lease`: a lone query is answered on arrival, since a flush would cost more than the query.
 
-This is only for a waiter whose `txraft_is_alone` is true. Its next request comes from the network, so it can't loop.
-And no crowd of connections has requests in this turn, since many queries are quicker together. Any other read waits
-for the flush, and so does each read that finds anything else to do first.
+This only applies to a client port's waiter whose `txraft_is_alone` is true. Such a caller's next request comes from the
+network, so an immediate answer can't cause an endless loop. The flag also means that few connections have requests in
+this reactor turn; many queries are faster as a batch. All other reads wait for the flush, as does any read that finds
+other work pending.
 """
 
 from __future__ import annotations
@@ -33,7 +34,9 @@ class SingleReads:
     _query: Callable[[bytes], object]
 
     def answer(self, raft: Raft, request: bytes, waiter: Waiter) -> bool:
-        """Try to answer an accepted read at once by the leader's lease. Return False if it must wait for the flush."""
+        """
+        Try to answer an accepted read immediately under the read lease. Return False if it must wait for the flush.
+        """
         server = self._server
         leader = raft.role
         meters = self._meters
@@ -42,7 +45,8 @@ class SingleReads:
         if not raft.is_restored or self._taker.holds_state or server.extension.holds_state():
             return False
         began = meters.seconds()
-        # Many connections may each have a query. Once the core has had no input for so long, a heartbeat may be due.
+        # Many connections may each have a query. If the core has had no input for this long, it may need to send a
+        # heartbeat first.
         if 1000 * began - raft.monotonic_ms > raft.settings.tick_ms + server.settings.apply_slice_ms:
             return False
         if not leader.confirm_read_now(1000 * server.lease_clock()):

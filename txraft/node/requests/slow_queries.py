@@ -1,12 +1,12 @@
 """
-Slow queries: a query that the machine has interrupted runs again in a forked child, while the server goes on.
+Slow queries: a query that the machine has interrupted runs again in a forked child, while the server continues.
 
-The child sees the state as it was at its fork. That is the state of the first attempt, or a later one if the query had
-to wait for a child. Either was this server's state between the call and its answer, so a linearizable read stays
-linearizable, and a stale one keeps its bound.
+The child sees the state at the time of its fork. That is the state of the first attempt, or a later one if the query
+had to wait for a child. Either was this server's state between the call and its answer, so a linearizable read stays
+linearizable, and a stale read keeps its age bound.
 
 If the server stops serving, `end` kills the children and fails all waiting queries. So no such query gets a result,
-even if the server serves again by then. Snapshots and digests have their own children, and never wait for these.
+even if the server is serving again by then. Snapshots and digests have their own children, and never wait for these.
 """
 
 from __future__ import annotations
@@ -34,30 +34,31 @@ MAX_WAITING = 100
 """At most `MAX_CHILDREN` different queries run at a time, and at most `MAX_WAITING` more wait for a child."""
 
 PRESENCE_S = 0.1
-"""How often the server checks whether the callers of slow queries still wait."""
+"""How often the server checks whether the callers of slow queries are still connected."""
 
 STAYED_CHECKS = 10
 """
-A client that closes its side of the connection after this many checks has given up its query.
+A client that half-closes its connection after this many presence checks is assumed to have abandoned its query.
 
-Some clients close their side at once, and still read. A tunnel or a lost packet delays that news, but by fewer checks.
+Some clients half-close right after sending, and still read the reply. A tunnel or a lost packet delays that signal, but
+by fewer checks.
 """
 
 MAX_BYTES = 1 << 30
-"""The memory that a child may need beyond what it shares with the server."""
+"""The memory limit of a slow query's child process, on top of what it shares with the server."""
 
 Work = Callable[[float], bytes]
-"""Computes a result from the state. Its argument is the time limit in seconds."""
+"""A function that computes a slow query's result in the child. Its argument is the time limit in seconds."""
 
 
 @attrs.define(eq=False)
 class Run:
     """
-    One run of a slow query, shared by all callers that have asked for it.
+    One run of a slow query, shared by all callers that have requested it.
 
-    :ivar index: the last entry in the state that its child sees.
-    :ivar seconds: how long that child has run.
-    :ivar stayed: for each waiter, how many of the periodic checks for departed clients found it still connected.
+    :ivar index: the applied index of the state that the child process sees.
+    :ivar seconds: how long the child has run.
+    :ivar stayed: for each waiter, how many of the periodic presence checks found its client still connected.
     """
 
     key: Hashable
@@ -77,7 +78,8 @@ class SlowQueries:
     """
     Runs queries that would block the reactor for too long in forked children, a few at a time.
 
-    :ivar delivering: the run whose result a callback is getting; else None. The server's state may be newer by now.
+    :ivar delivering: the run whose result is being passed to a callback; else None. The server's state may be newer
+        than that result.
     """
 
     def __init__(
@@ -136,9 +138,9 @@ class SlowQueries:
         """
         Run a slow query's `work` in a forked child, and fire with its result.
 
-        Fails with `DatabaseError` at a limit, or with a `Refusal`. The Deferred can be cancelled.
+        Fails with `DatabaseError` if a limit is exceeded, or with a `Refusal`. The Deferred can be cancelled.
 
-        :param key: calls with the same key share a child, unless that has an older state. None: share none.
+        :param key: calls with the same key share a child, unless that child has an older state. None disables sharing.
         :param min_limit_s: allow this much time, even if `query_timeout` is lower.
         """
         if self._forker is None:
@@ -199,11 +201,11 @@ class SlowQueries:
         self._end(run, _error(why, run.statement))
 
     def _drop_absent(self) -> None:
-        """Fail the waiters whose callers have left. A run ends with its last waiter."""
+        """Fail the waiters whose clients have disconnected. A run is cancelled when it has no waiters left."""
         self._check = self._clock.callLater(PRESENCE_S, self._drop_absent)
         for run in [*self._waiting, *self._running]:
             for waiter in [*run.waiters]:
-                # An earlier callback may have ended it.
+                # An earlier callback may have ended this waiter.
                 if not waiter.called and self._has_left(run, waiter):
                     self._cancel(run, waiter)
                     waiter.errback(_error("was ended, since its client has closed the connection,", run.statement))
@@ -213,7 +215,8 @@ class SlowQueries:
         if presence in (Presence.WAITING, Presence.BEHIND):
             run.stayed[waiter] += 1
             return False
-        # A client that has closed its side from the beginning may still read. It only must not delay others.
+        # A client that half-closed its connection from the start may still read the reply. Keep it unless it delays
+        # others.
         delays = run.child is not None and len(self._running) + len(self._waiting) > MAX_CHILDREN
         return presence is Presence.GONE or run.stayed[waiter] >= STAYED_CHECKS or delays
 
@@ -241,7 +244,8 @@ class SlowQueries:
             waiter.errback(result) if isinstance(result, Exception) else waiter.callback(result)
         self.delivering = outer
         if self._waiting:
-            # Not now: the caller may be in the middle of a change, and the waiters' answers go out first.
+            # Defer the next fork: the caller may be in the middle of a change, and the waiters' answers should go out
+            # first.
             self._clock.callLater(0, self._begin_next)
 
 
@@ -253,7 +257,7 @@ def _problem_of(error: BaseException | None, statement: str) -> Exception:
     """Return the error for the client of a slow query whose child process has failed."""
     raised = error.raised if isinstance(error, ChildFailed) else ""
     if raised == DatabaseFailed.__name__:
-        # This server stops, and the client asks another one.
+        # This server is about to stop, so the client should try another one.
         return Stopped(str(error))
     if raised == MemoryError.__name__:
         why = f"needs more than {MAX_BYTES >> 20} MiB of memory, or than this host has left"

@@ -1,14 +1,14 @@
 """
-Stale reads: a server answers a query from its own state, and sends no message for it.
+Stale reads: a server answers a query from its own state, without contacting other servers.
 
 The answer may be old, but it is never wrong: it comes from a state that the cluster has had. So a server refuses while
-its state may be wrong, and until it has caught up once since its start. Before that, the state may be the empty one.
+its state may be wrong, and until it has caught up once since it started. Before that, the state may still be empty.
 
-The age of the state is the time since the server has heard from a leader, or as a leader from a majority. A message
-counts only when the server has applied what was committed at its arrival. Otherwise a server that returns after an hour
-would look fresh at the first heartbeat.
+The age of the state is the time since the server last heard from a leader, or, on a leader, from a majority. A message
+counts only once the server has applied what was committed when it arrived. Otherwise a server that returns after an
+hour would look fresh at the first heartbeat.
 
-The age is only an estimate, because a message may have been delayed on its way. No rule of Raft depends on it.
+The age is only an estimate, because a message may have been delayed in transit. No rule of Raft depends on it.
 """
 
 from __future__ import annotations
@@ -40,12 +40,14 @@ _log = Logger()
 
 class _Age:
     """
-    Estimates how old this server's state is. It inspects the core after each tick, so it adds no cost to a message.
+    Estimates how old this server's state is. It inspects the core after each tick, so it adds no cost per message.
 
-    The core counts silence in ticks, but a process that was paused for an hour makes up only a few ticks. So this class
-    uses the clock. It dates a message to the previous tick, which is the earliest time at which it can have arrived.
+    The core counts silence in ticks, but a process that was paused for an hour catches up on only a few ticks. So this
+    class uses the clock. It dates a message to the previous tick, which is the earliest time at which it can have
+    arrived.
 
-    :ivar current_at_ms: when this server has last known its state to be current; `_NEVER` if it hasn't since its start.
+    :ivar current_at_ms: the last time at which this server's state was known to be current; `_NEVER` if there was no
+        such time since the start.
     :ivar ticked_at_ms: the time of the last tick.
     """
 
@@ -74,7 +76,7 @@ class _Age:
             self.current_at_ms = max(self.current_at_ms, reached.since)
 
     def _contact(self, raft: Raft, now_ms: int) -> Target | None:
-        """Return what the leader had committed when it was last known to lead, or None if there is no news of it."""
+        """Return the leader's commit index and when it was last known to lead, or None if it wasn't just heard from."""
         role = raft.role
         if isinstance(role, Leader):
             heard = {raft.server_id: now_ms}
@@ -158,7 +160,8 @@ class StaleReads:
         """
         Queue a stale read. `waiter` gets what `answer` returns, at the end of this reactor turn or later.
 
-        A client can send thousands of slow queries at once. They are answered in slices, so that no heartbeat is late.
+        A client can send thousands of slow queries at once. They are answered in time slices, so that they don't delay
+        heartbeats.
         """
         limit = self._server.settings.max_pending_reads
         if len(self._waiting) >= limit:
@@ -189,7 +192,7 @@ class StaleReads:
         if presence_of(waiter) is Presence.BEHIND:
             waiter.errback(POSTPONED)
         elif is_too_strict or is_passed_on:
-            # An ordinary read meets any bound.
+            # Fall back to a linearizable read, which satisfies any age bound.
             try:
                 self._submit_read(request, waiter)
             except Refusal as refusal:

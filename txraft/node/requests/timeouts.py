@@ -1,5 +1,5 @@
 """
-The requests of a plugin that have a `timeout`. They wait in the admission queue, where they all form one line.
+Handles a plugin's requests that have a `timeout`. In the admission queue, they all count as one caller (one `Line`).
 
     queued ──(admitted)──▶ submitted ──(the node answers)──▶ finished
        │                       │
@@ -36,29 +36,30 @@ from txraft.node.requests.proposals import Many
 from txraft.node.requests.waiters import OnlyHere, Waiter
 
 UNMEASURED_US = 5000
-"""The estimated time of a command or query until one has run."""
+"""The estimated run time of a command or query before any has been measured."""
 RECENT_S, RECENT_COUNT = 0.1, 10
-"""An estimate follows the last calls that took this long together, or this many calls if they were quicker."""
+"""The run time estimate is a moving average over this many seconds of calls, or this many calls if that is fewer."""
 
 SHORT_S = 0.6
 """
-A request with a shorter timeout counts for proportionally more of the budget, so that fewer are admitted at a time.
+A request whose timeout is shorter than this is charged proportionally more of the admission budget.
 
-Every server fills its own budget, and a command waits for all of that work. With a short timeout, each would be late.
+That way, fewer such requests are admitted at a time. Every server fills its own budget, and a command waits for all of
+that work, so with a short timeout every request would otherwise be late.
 """
 
 MARGIN_SHARE, MARGIN_S = 0.1, 0.4
-"""A request leaves the queue when this share of its timeout is left, but at most this long before its deadline."""
+"""A queued request is refused when only this fraction of its timeout remains. That margin is capped at `MARGIN_S`."""
 SLOW_MARGIN_SHARE = 0.5
-"""If the admitted work needs a longer margin than that, the margin can grow to this share of the timeout."""
+"""If the admitted work needs a longer margin than `MARGIN_SHARE`, it can grow to this fraction of the timeout."""
 
 _STOPPING = "this server is stopping"
 _SPARE_ALARMS = 256
-"""Finished requests stay in the heap of alarms until they outnumber the pending ones by this many."""
+"""Finished requests stay in the timeout heap until they outnumber the pending ones by this many."""
 
 
 class Late(Busy):
-    """A request has had no effect by its deadline, although the queue may not be to blame."""
+    """A request timed out without any effect, for a reason that may be unrelated to the admission queue."""
 
     def __init__(self, why: str) -> None:
         Refusal.__init__(self, f"{why}; try another server, or allow more time. `raftctl why` has the details")
@@ -66,7 +67,7 @@ class Late(Busy):
 
 def seconds_of(timeout: object) -> float:
     """
-    Return the argument `timeout` as a float.
+    Validate a `timeout` argument, and return it as a float.
 
     :raises TypeError: it isn't a number.
     :raises ValueError: it isn't positive.
@@ -80,12 +81,12 @@ def seconds_of(timeout: object) -> float:
 
 class _Request(msgspec.Struct, eq=False):
     """
-    One call of `propose`, `read` or their plural forms. It is also the node's waiter for it.
+    One call of `propose`, `propose_many`, `read` or `read_many` with a timeout. It also serves as the node's waiter.
 
     :ivar kind: `COMMANDS` or `QUERIES`.
-    :ivar admit_by: a queued request is no longer admitted from this time on.
+    :ivar admit_by: the time after which a queued request is no longer admitted.
     :ivar outcome: the caller's Deferred; None once it has fired or was cancelled.
-    :ivar charge: None until the request is admitted.
+    :ivar charge: the request's share of the admission budget; None until it is admitted.
     """
 
     owner: Timeouts
@@ -101,7 +102,7 @@ class _Request(msgspec.Struct, eq=False):
 
     @property
     def size(self) -> int:
-        """What the request counts towards its kind's limit: the bytes of commands, or the number of queries."""
+        """The amount that counts toward the queue's limit: bytes for commands, or the number of queries."""
         count = len(self.items)
         return sum(map(len, self.items)) + count * ENTRY_OVERHEAD_BYTES if self.kind == COMMANDS else count
 
@@ -131,7 +132,7 @@ class _Request(msgspec.Struct, eq=False):
 
 
 class _RecentTimes:
-    """Estimates a request's time from totals that the node measures anyway, so that other requests pay nothing."""
+    """Estimates a request's run time from totals that the node measures anyway, at no cost to other requests."""
 
     def __init__(self, meters: Meters) -> None:
         self._meters = meters
@@ -156,7 +157,9 @@ class _RecentTimes:
 
 
 class Timeouts:
-    """Takes one server's requests with a `timeout` through the admission queue, and fails those that are late."""
+    """
+    Passes this server's requests that have a `timeout` through the admission queue, and fails them when it expires.
+    """
 
     def __init__(
         self,
@@ -208,7 +211,11 @@ class Timeouts:
         return request.outcome
 
     def _pass_to_node(self, request: _Request) -> None:
-        """:raises Refusal: nothing was done."""
+        """
+        Submit an admitted request to the node's `Intake`.
+
+        :raises Refusal: nothing was done.
+        """
         waiter: Waiter = request
         if not request.forward:
             waiter = OnlyHere().addCallbacks(request.callback, request.errback)
@@ -226,7 +233,11 @@ class Timeouts:
     # -- the queue
 
     def _enqueue(self, request: _Request) -> None:
-        """:raises Refusal: waiting wouldn't help, or the queue is full."""
+        """
+        Add a request to the admission queue.
+
+        :raises Refusal: waiting wouldn't help, or the queue is full.
+        """
         server, size = self._server, request.size
         raft = server.running_raft(max(map(len, request.items)))
         if not isinstance(raft.role, Leader):
@@ -275,7 +286,7 @@ class Timeouts:
         self._admission.give_up(self._line, [request])
 
     def stop_queueing(self) -> None:
-        """Refuse the queued requests, and all that would have to wait from now on, so that none prolongs the stop."""
+        """Refuse the queued requests, and any later ones that would have to wait, so that they don't delay shutdown."""
         self._is_stopping = True
         if self._line.tickets:
             # Requests that only waited for this server's successor to be elected can still be answered.

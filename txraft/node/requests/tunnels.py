@@ -1,16 +1,16 @@
 """
-Tunnels: connections between two members, inside of Raft's links. A server can pass clients' requests through one.
+Tunnels: connections between two members, multiplexed over Raft's links, through which client requests are relayed.
 
-A server's port for clients may be unreachable, for example if it listens on 127.0.0.1. The links between members always
-work and are authenticated. They have two drawbacks, which a tunnel hides:
+A server's client port may be unreachable, for example if it listens on 127.0.0.1. The links between members are always
+reachable and authenticated. They have two drawbacks, which a tunnel hides:
 
-- Heartbeats wait behind whatever was sent before them. So a tunnel cuts long messages into pieces, and keeps only a few
-  pieces in flight.
-- A link may lose a frame. Then the tunnel closes, as a TCP connection would. So each message arrives at most once, and
-  in order. Each end has a random number, and the two exchange them before the first message. So a delayed frame can't
-  be taken for one of a later tunnel.
+- Heartbeats wait behind whatever was sent before them. So a tunnel splits long messages into pieces, and keeps only a
+  few pieces in flight.
+- A link may lose a frame. The tunnel then closes, as a TCP connection would. So each message arrives at most once, and
+  in order. Each end has a random id, and the two ends exchange them before the first message. So a delayed frame can't
+  be mistaken for a frame of a later tunnel.
 
-Frames are the payloads of `Report`s. They go only to servers whose release has that kind of tunnel.
+Frames are the payloads of `Report`s. They are only sent to servers whose release supports that kind of tunnel.
 """
 
 from __future__ import annotations
@@ -28,16 +28,16 @@ from txraft.node.report_kinds import ReportKind
 
 PIECE_BYTES = 64 << 10
 WINDOW = 4
-"""The most frames with messages that may be in flight. Each has at most `PIECE_BYTES` and `max_append_bytes`."""
+"""The maximum number of unacknowledged data frames. Each holds at most `PIECE_BYTES` and `max_append_bytes`."""
 
 FULL_BYTES = 16 << 20
-"""A tunnel is full when this many bytes wait to be sent. Its users then begin no new request."""
+"""A tunnel is full when this many bytes are waiting to be sent. Its users then start no new requests."""
 
 TICK_S = 0.25
 """At this interval, each end checks the link and sends a frame, even an empty one."""
 
 IDLE_TICKS = 40
-"""The server that has opened a tunnel closes it after so many of its ticks without a request."""
+"""The server that opened a tunnel closes it after this many `TICK_S` intervals without a request."""
 
 _OVERHEAD_BYTES = 8
 
@@ -68,13 +68,13 @@ _frames = msgspec.msgpack.Decoder(_Frame)
 
 class Tunnel:
     """
-    One end of an ordered channel to another member, inside of Raft's link. Its user sets the callbacks.
+    One end of an ordered channel to another member, multiplexed over Raft's link. Its user sets the callbacks.
 
-    :ivar outgoing_bytes: how much waits to be sent.
-    :ivar on_message: gets each message of the other end. If it raises an exception, the tunnel closes.
+    :ivar outgoing_bytes: how many bytes are waiting to be sent.
+    :ivar on_message: called with each message from the other end. If it raises an exception, the tunnel closes.
     :ivar on_tick: called every `TICK_S`.
-    :ivar on_drained: called when the last message that waited has been sent.
-    :ivar on_closed: called once. Any message that was sent may or may not have arrived.
+    :ivar on_drained: called when the send queue has become empty.
+    :ivar on_closed: called once, when the tunnel closes. Any message that was sent may or may not have arrived.
     """
 
     def __init__(self, server: LocalServer, send: Callable[[str, _Frame], None], peer_id: str, target: int = 0) -> None:
@@ -104,7 +104,9 @@ class Tunnel:
 
     @property
     def has_space(self) -> bool:
-        """Whether the other end has answered, and the tunnel is neither closed nor full."""
+        """
+        Whether the tunnel can accept a new request: the other end has responded, and it is neither closed nor full.
+        """
         return bool(self.target) and not self.is_closed and self.outgoing_bytes < FULL_BYTES
 
     def send(self, message: bytes) -> None:
@@ -115,7 +117,7 @@ class Tunnel:
             self._arm()
 
     def close(self) -> None:
-        """Close both ends. Messages that wait are lost."""
+        """Close both ends. Unsent messages are discarded."""
         if self.is_closed:
             return
         self.is_closed = True
@@ -127,7 +129,7 @@ class Tunnel:
         self.on_closed()
 
     def receive(self, frame: _Frame) -> None:
-        """Keep a frame for the end of this turn, since the node is handling Raft's messages now."""
+        """Queue a received frame until the end of this reactor turn, since the node is handling Raft's messages now."""
         self._incoming.append(frame)
         self._arm()
 
@@ -193,7 +195,8 @@ class Tunnel:
         server = self._server
         self._silent_ticks += 1
         is_silent = (self._silent_ticks - 2) * TICK_S >= server.settings.forward_timeout / 1000
-        # Stay open while received frames wait. A peer that stops closes its link, but its last frames still count.
+        # Stay open while received frames are unprocessed. A stopping peer closes its link, but its last frames are
+        # still valid.
         if is_silent or not (self._incoming or _is_linked(server, self.peer_id)):
             self.close()
             return
@@ -211,8 +214,9 @@ class Tunnels:
     """
     One server's tunnels of one kind: at most one to each member, and one from each.
 
-    :ivar accept: gets each tunnel that another member opens. None: this server takes none.
-    :ivar is_needed: returns whether a client's request needs a tunnel. A server that stops keeps its links for it.
+    :ivar accept: called with each tunnel that another member opens. With None, such tunnels are refused.
+    :ivar is_needed: returns whether a pending client request needs a tunnel. If so, a stopping server keeps its links
+        open.
     """
 
     def __init__(self, server: LocalServer, kind: ReportKind) -> None:
@@ -225,18 +229,20 @@ class Tunnels:
 
     @property
     def are_usable(self) -> bool:
-        """Whether this server's links to its peers are in use. During a stop they are, while requests are pending."""
+        """
+        Whether this server's links to its peers are still active. During shutdown, they are while requests are pending.
+        """
         return self._server.live is not None
 
     @property
     def other_leader_id(self) -> str | None:
-        """The leader, unless that is this server or unknown."""
+        """The leader's id; None if the leader is this server or is unknown."""
         raft = self._server.live
         return None if raft is None or raft.leader_id == raft.server_id else raft.leader_id
 
     @property
     def owes_replies(self) -> bool:
-        """Whether messages wait to be sent in a tunnel that another member has opened."""
+        """Whether any tunnel that another member has opened still has unsent messages."""
         return any(each.outgoing_bytes and not each.is_closed for each in self._accepted.values())
 
     def close(self) -> None:
@@ -255,17 +261,17 @@ class Tunnels:
             self._server.transport.flush()
 
     def open(self, peer_id: str) -> Tunnel:
-        """Return a new tunnel to a member. It replaces the last one."""
+        """Open and return a new tunnel to a member, closing the previous one."""
         return _replace(self._opened, Tunnel(self._server, self._send, peer_id))
 
     def receive(self, sender: str, payload: bytes) -> bool:
-        """Take the payload of a `Report` if it is a tunnel's frame, and return whether it is one."""
+        """Handle the payload of a `Report` if it is a tunnel frame of this kind, and return whether it is."""
         if not payload.startswith(self._kind.prefix):
             return False
         try:
             frame = _frames.decode(payload[1:])
         except (ValueError, RecursionError, msgspec.DecodeError):
-            # Ignore it. The next frame shows that one is missing, and closes the tunnel.
+            # Ignore the malformed frame. The next frame reveals the gap, which closes the tunnel.
             return True
         opened = self._opened.get(sender)
         accepted = self._accepted.get(sender)
@@ -279,7 +285,7 @@ class Tunnels:
         return True
 
     def _meet(self, sender: str, frame: _Frame) -> None:
-        """Accept a new tunnel, or tell the sender that this end doesn't exist."""
+        """Handle a frame for an unknown tunnel: accept it if it opens a new tunnel, or else reply that it is closed."""
         raft = self._server.raft
         if frame.target or self.accept is None or raft is None or sender not in raft.membership.members:
             self._send(sender, _Frame(frame.target, frame.source, is_closed=True))

@@ -1,11 +1,12 @@
 """
-Lets the watches of idle workers, and of a lock's waiters, sleep until they are needed.
+Suspends the watches of idle job workers and of clients waiting for a lock, until they are next in line.
 
-Each of these clients watches a query with its own name, so they can't share its runs. Instead, a server asks once for
-the whole queue whose turn it is, and evaluates only their watches. None of this is replicated, and no result changes.
+Each of these clients watches a query with its own name, so they can't share an evaluation. Instead, a server asks the
+state machine once per queue which clients are next, and evaluates only their watches. None of this is replicated, and
+it changes no result.
 
-A worker whose turn has come may be dead. So while it doesn't react, the server wakes the next worker, then two more,
-then four. In the end, each watch gets the last answer, as any other watch does.
+The next worker in line may be dead. So while it doesn't react, the server wakes one more worker, then two more, then
+four. Eventually each watch gets the latest answer, like any other watch.
 """
 
 from __future__ import annotations
@@ -19,17 +20,17 @@ from twisted.internet.interfaces import IDelayedCall, IReactorTime
 from txraft.machine_extras import Front
 
 REACTION_S = 0.1
-"""How long clients may take to use their turn, before the server wakes further ones."""
+"""How long a woken client has to claim its job or lock, before the server wakes further clients."""
 
 
 @attrs.define(eq=False)
 class WaitQueue:
     """
-    The watches of clients that wait for one job queue or lock. They sleep, unevaluated, until their turn comes.
+    The suspended watches of the clients that are waiting for one job queue or lock, until they are next in line.
 
-    :ivar wake: takes the key of a watch, and must remove it from `sleepers`.
+    :ivar wake: called with the key of a watch to resume. It must remove the watch from `sleepers`.
     :ivar index: the applied index at the last `check`.
-    :ivar sleepers: the keys of the watches, by the names of their clients.
+    :ivar sleepers: the keys of the suspended watches, by client name.
     """
 
     front: Front
@@ -37,7 +38,8 @@ class WaitQueue:
     wake: Callable[[Hashable], None]
     index: int
     sleepers: dict[str, Hashable] = attrs.Factory(dict)
-    _late: set[str] = attrs.Factory(set)  # The clients that have had their turn since the timer was first set.
+    # The clients that have been next in line since the timer was first set, but haven't reacted.
+    _late: set[str] = attrs.Factory(set)
     _timer: IDelayedCall | None = None
 
     def check(self, substitutes: int = 0) -> None:

@@ -1,4 +1,4 @@
-"""How the outcome of a request reaches its caller. Pending `proposals` and `reads` each have a waiter."""
+"""Waiters: callback objects that deliver a request's outcome to its caller. Each pending proposal and read has one."""
 
 from __future__ import annotations
 
@@ -14,7 +14,7 @@ _log = Logger()
 
 
 class Waiter(Protocol):
-    """Gets the outcome of one request, once. A Deferred is a waiter, but a front end's own object is quicker."""
+    """Receives the outcome of one request, once. A Deferred is a waiter, but a front end's own object is faster."""
 
     def callback(self, result: Any, /) -> None: ...
 
@@ -25,32 +25,39 @@ class PortWaiter:
     """
     The base class for the `Waiter` objects of txraft's own client ports. It declares a waiter's optional members.
 
-    For other waiters the node assumes these defaults. `with_presence` lets a Deferred tell whether its caller waits.
+    For other waiters, the node assumes these defaults. `with_presence` lets a Deferred report whether its caller is
+    still waiting.
     """
 
     __slots__ = ()
 
     txraft_only_replies = False
-    """Whether it has one query, and a quick `callback` that takes errors, too. Such queries run in groups."""
+    """Whether this waiter has a single query, and a fast `callback` that also accepts errors, allowing batching."""
 
     txraft_query: Callable[[bytes], object] | None = None
-    """Evaluates its queries in place of the state machine's `query`. See `Watches.shared_query`."""
+    """If set, this evaluates the waiter's queries instead of the machine's `query`. See `Watches.shared_query`."""
 
     @property
     def txraft_is_alone(self) -> bool:
-        """Whether no other connection has a request in this turn, so that a lease may answer this query at once."""
+        """
+        Whether no other connection has a request in this reactor turn, so a lease read may be answered immediately.
+        """
         return False
 
     def txraft_release(self) -> None:
-        """Let the port admit other requests, since this one needs no more time of this process."""
+        """Release this request's admission budget, since it needs no more CPU time in this process."""
 
     def txraft_presence(self) -> Presence:
-        """Return whether the caller still waits, so that a slow query can end early. Ask through `presence_of`."""
+        """
+        Return whether the caller is still waiting, so that a slow query can be cancelled. Call it via `presence_of`.
+        """
         return Presence.WAITING
 
 
 class SharedRead(Deferred[Any], PortWaiter):
-    """The Deferred of the read with which a watch begins. It shares the run of its query with other watches."""
+    """
+    The Deferred for a watch's initial read. Its query's evaluation is shared with other watches of the same query.
+    """
 
     def __init__(self, query: Callable[[bytes], object]) -> None:
         super().__init__()
@@ -59,7 +66,9 @@ class SharedRead(Deferred[Any], PortWaiter):
 
 def tell(method: Callable[[Any], None], outcome: object) -> None:
     """
-    Call a method of a waiter, and log any exception. It must not stop the server or the delivery of other answers.
+    Pass `outcome` to a waiter's callback or errback, and log any exception that it raises.
+
+    Such an exception must not stop the server or the delivery of other answers.
     """
     try:
         method(outcome)
@@ -68,4 +77,4 @@ def tell(method: Callable[[Any], None], outcome: object) -> None:
 
 
 class OnlyHere(Deferred[Any]):
-    """The Deferred of a request that fails with `NotLeader` if another server leads."""
+    """The Deferred of a request that must not be forwarded. It fails with `NotLeader` if another server leads."""

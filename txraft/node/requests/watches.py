@@ -1,20 +1,21 @@
 """
 Watches: queries that get a new answer when the state has changed.
 
-After entries were applied, this server evaluates the queries again on its own state machine. It begins with those that
-it evaluated least recently, and pauses after each slice of time. So watches can't take all of its time, however many
-there are. Under load, a watch may skip intermediate answers, but never the last one.
+After entries were applied, this server re-evaluates the queries on its own state machine. It starts with the least
+recently evaluated ones, and pauses after each time slice. So watches can't use all of its CPU time, however many there
+are. Under load, a watch may skip intermediate answers, but never the latest one.
 
-A query runs once on each state, however many clients watch it or begin to: a query doesn't know its caller. Only an
-answer that a caller could change, such as a plugin's list, is computed for each one. Callers that have seen the same
-answer form one watch, so a write that doesn't concern them costs the same for one as for a thousand.
+A query runs once per state, however many clients are watching it or starting to, because a query doesn't know its
+caller. Only a mutable answer, such as a plugin's list, is computed separately for each caller. Callers that have seen
+the same answer form one watch, so a write that doesn't affect them costs the same for one caller as for a thousand.
 
-A slow query runs in a child, for all its watches at once; see `txraft.node.requests.slow_queries`. Then that query
-isn't run for a while, even if its clients ask again. So the number of forks doesn't grow with the number of writes.
-While the server has a `Diversion`, each query is treated like that, but goes there instead of to a child.
+A slow query runs in a forked child, once for all its watches; see `txraft.node.requests.slow_queries`. After that, the
+query isn't run for a while, even if its clients ask again. So the number of forks doesn't grow with the number of
+writes. While the server has a `Diversion`, every query is treated as slow, but goes to the diversion instead of a
+child.
 
-A server that has lost the leader would watch an old state. So it regularly asks the leader for the read index, as for
-any read. If it gets no answer, it ends all watches, and the clients go to another server.
+A server that has lost contact with the leader would watch an outdated state. So it regularly asks the leader for the
+read index, as for any read. If it gets no response, it fails all watches, and the clients move to another server.
 """
 
 from __future__ import annotations
@@ -41,9 +42,9 @@ from txraft.util.presence import Presence, with_presence
 from txraft.util.slices import in_slices
 
 SLICE_S = 0.002
-"""About how long this server evaluates queries in one turn."""
+"""The approximate time that this server spends on evaluating watches in one reactor turn."""
 REST = 4
-"""The pause after a slice, or after the run of a slow query, is this many times as long as that work took."""
+"""The pause after a time slice, or after a slow query, is this many times as long as that work took."""
 MIN_SLOW_REST_S = 1.0
 DIVERTED_REST_S = 0.02
 
@@ -52,7 +53,11 @@ CONFIRM_S = 2.0
 
 SHARED_BYTES = 16 << 20
 SHARED_S = 2.0
-"""The limits for keeping answers. The time matters to a plugin whose query also reads something besides its state."""
+"""
+The size and age limits of the cache of query answers.
+
+The age limit matters for a plugin whose query also reads something besides its state.
+"""
 
 _IMMUTABLE = frozenset([bytes, str, int, float, bool, type(None)])
 
@@ -60,12 +65,14 @@ _IMMUTABLE = frozenset([bytes, str, int, float, bool, type(None)])
 @attrs.define(eq=False)
 class _Watch:
     """
-    A watched query, with the clients that know the same answer and wait for a different one.
+    A watched query, with the clients that have seen the same answer and are waiting for a different one.
 
-    :ivar key: equal for watches that want the same answers.
+    :ivar key: identifies the query together with the answer that its clients have seen. Equal watches are merged.
     :ivar index: the applied index at which the query was last evaluated.
-    :ivar waiters: the applied index at which each waiter began. It must get no answer from an earlier state.
-    :ivar place: for a job or a lock, the `WaitQueue` in which the watch last slept, and its client's name there.
+    :ivar waiters: the applied index at which each waiter started. A waiter must not get an answer from an earlier
+        state.
+    :ivar place: for a job or a lock, the `WaitQueue` in which the watch was last suspended, and its client's name
+        there.
     """
 
     key: Hashable
@@ -79,9 +86,9 @@ class _Watch:
 @attrs.define(eq=False)
 class _Slow:
     """
-    A slow query whose child is running, or that pauses after a run. Its watches wait here meanwhile.
+    A watched slow query that is running in a forked child, or pausing after a run. It holds the query's watches.
 
-    :ivar rest: the timer that ends the pause; None while the child runs.
+    :ivar rest: the timer that ends the pause; None while the child is running.
     :ivar answer: the newest answer, from the state at `index`. `index` is 0 until there is an answer.
     """
 
@@ -112,7 +119,7 @@ class Watches:
         self._clock = server.clock
         self._query = query
         self._read = read
-        # The query that was evaluated least recently comes first. A `WaitQueue` stands for its sleeping watches.
+        # The least recently evaluated watch comes first. A `WaitQueue` represents all its suspended watches.
         self.waiting: OrderedDict[Hashable, Any] = OrderedDict()
         self._asleep: dict[Hashable, _Watch] = {}
         self._slow_queries = slow_queries
@@ -132,7 +139,7 @@ class Watches:
         return sum(len(watch.waiters) for place in places for watch in place.values() if type(watch) is _Watch)
 
     def shared_query(self, request: bytes) -> object:
-        """Query the state machine, unless it has just answered this request on the same state."""
+        """Query the state machine, or return the cached answer if this request just ran on the same state."""
         raft = self._server.raft
         now = self._clock.seconds()
         assert raft is not None
@@ -163,9 +170,9 @@ class Watches:
 
     def record_answer(self, request: bytes, answer: object) -> int | None:
         """
-        Keep the answer of a slow query for other watches. Return its index for `wait`; None if it wasn't slow.
+        Cache a slow query's answer for other watches. Return its applied index for `wait`, or None if it wasn't slow.
 
-        Call this in the callback of the read with which a watch begins.
+        Call this in the callback of a watch's initial read.
         """
         run = self._slow_queries.delivering
         if run is None:
@@ -178,16 +185,16 @@ class Watches:
 
     def wait(self, request: bytes, is_news: Callable[[object], bool], index: int | None = None) -> Deferred[Any]:
         """
-        Wait for an answer that the caller doesn't know yet. Cancel the Deferred to end the watch.
+        Wait until a query has an answer that the caller hasn't seen yet. Cancel the Deferred to end the watch.
 
         Call this in the callback of `RaftNode.read` for the same request. The state must not change in between, unless
-        `index` says which state the caller knows.
+        `index` is the applied index of the caller's answer.
 
-        Fails with `NotLeader` if this server has lost the leader, with `Stopped`, or with the exception of the query
-        or of `is_news`.
+        Fails with `NotLeader` if this server has lost contact with the leader, with `Stopped`, or with the exception of
+        the query or of `is_news`.
 
-        :param is_news: whether the caller wants this answer. Functions with an equal attribute `txraft_seen` must
-            agree, since only one of them is asked.
+        :param is_news: returns whether an answer is new to the caller. Functions with an equal `txraft_seen` attribute
+            must behave the same, since only one of them is called.
         """
         raft = self._server.live
         assert raft is not None
@@ -250,9 +257,9 @@ class Watches:
 
     def _evaluate_first(self, applied_index: int) -> None:
         """
-        Evaluate the watch that has waited longest.
+        Evaluate the least recently evaluated watch.
 
-        A new answer goes to only one of its waiters in each call, so that the time slice can end before the next one.
+        Each call delivers a new answer to only one of the watch's waiters, so that the time slice can end in between.
         """
         watch = next(iter(self.waiting.values()))
         if type(watch) is WaitQueue:
@@ -281,7 +288,7 @@ class Watches:
         try:
             is_news = isinstance(answer, Exception) or watch.is_news(answer)
         except Exception as error:
-            # Otherwise this watch would stay the first, and no other one would be evaluated again.
+            # Deliver the error. Otherwise this watch would stay first, and no other watch would be evaluated again.
             answer = error
             is_news = True
         if is_news:
@@ -343,10 +350,10 @@ class Watches:
     def _deliver(self, slow: _Slow, answer: object, index: int) -> Iterator[None]:
         is_mutable = type(answer) not in _IMMUTABLE and not isinstance(answer, Exception)
         if is_mutable and self._server.diversion is None:
-            return  # Only a diverted answer can surely be copied. After the pause, each waiter gets its own answer.
+            return  # Only a diverted answer is known to be copyable. After the pause, each waiter gets its own answer.
         waiters = [(watch, waiter) for watch in slow.watches.values() for waiter in watch.waiters]
         for watch, waiter in waiters:
-            # Meanwhile, the waiter may have left, or the pause may have ended.
+            # Since the last step, the waiter may have been cancelled, or the pause may have ended.
             if self._slow.get(watch.request) is slow and waiter in watch.waiters and index >= watch.waiters[waiter]:
                 if not self._has_ended(waiter, watch, deepcopy(answer) if is_mutable else answer):
                     watch.index = index
@@ -384,7 +391,7 @@ class Watches:
                 call.cancel()
         self._evaluation = None
         self._confirmation = None
-        # A snapshot may now replace the state with another one at the same index.
+        # Drop the cache, because a snapshot may now replace the state with a different one at the same index.
         self._shared.clear()
         ended = [self._leave_queue(key) for key in [*self._asleep]]
         ended += self.waiting.values()
@@ -399,4 +406,4 @@ class Watches:
         if self._server.phase is Phase.RUNNING:
             in_slices(self._clock, steps)
         else:
-            list(steps)  # There may be no further turn.
+            list(steps)  # There may be no further reactor turn.
