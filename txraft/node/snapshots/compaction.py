@@ -1,9 +1,9 @@
 """
-Drops the entries that a snapshot has replaced: from memory, and after a regular snapshot from the disk, too.
+Drops the log entries that a snapshot covers: from memory, and after a regular snapshot also from disk.
 
-After a timed snapshot that a check has agreed on, the log in memory reaches back only to the snapshot before: a server
-that lacks more is quicker with a transfer. That doesn't apply without a history, since a transfer deletes the
-receiver's log.
+After a timed snapshot that a replica check has confirmed, the in-memory log reaches back only to the previous snapshot,
+because a server that is further behind catches up faster with a snapshot transfer. That doesn't apply if no history is
+kept, since a transfer deletes the receiver's log.
 """
 
 from __future__ import annotations
@@ -18,20 +18,20 @@ from txraft.seams import ILogStore
 
 
 class Compaction:
-    """Compacts one server's log, in steps that don't block it. `wake` asks for another call of `update`."""
+    """Compacts one server's log in small steps that don't block it. The `wake` callback requests another `update`."""
 
     def __init__(self, server: LocalServer, log_store: ILogStore, wake: Callable[[], None]) -> None:
         self._server = server
         self._log_store = log_store
         self._wake = wake
         self._previous_index: int | None = None
-        """The log in memory need only reach back to this snapshot. None: it goes by the regular snapshots alone."""
+        """The in-memory log only has to reach back to this index. With None, only regular snapshots compact it."""
         self._released_for = 0, 0
         self._compacted: tuple[object, ...] = ()
 
     @property
     def has_news(self) -> bool:
-        """Whether there is a new snapshot, so that the log can be compacted."""
+        """Whether there is a new snapshot for which the log hasn't been compacted yet."""
         kept = self._log_store.snapshots.kept()
         return bool(kept) and self._compacted[:1] != (kept[0].meta.last_index,)
 
@@ -49,7 +49,7 @@ class Compaction:
             self._compact(raft, regular_index)
 
     def keep_nothing_before(self, raft: Raft, index: int) -> None:
-        """Drop the entries up to `index` as soon as a snapshot includes them, whatever `log_keep_entries` says."""
+        """Drop the entries up to `index` as soon as a snapshot includes them, regardless of `log_keep_entries`."""
         raft.request_purge(index)
         self._compacted = ()
         self._wake()
@@ -70,15 +70,15 @@ class Compaction:
 
     def _release_files(self, raft: Raft, regular_index: int) -> None:
         """
-        Delete the log files that a regular snapshot covers, if compaction dropped their entries only from memory.
+        Delete the log files that a regular snapshot covers, if compaction has dropped their entries only from memory.
 
-        This keeps about as many entries on disk as a usual compaction would.
+        This keeps about as many entries on disk as a normal compaction would.
         """
         log = raft.log
         if (regular_index, raft.unkept_index) == self._released_for:
             return
         self._released_for = regular_index, raft.unkept_index
-        # The sizes of those entries are forgotten, so the later ones stand in for them.
+        # The sizes of the dropped entries are no longer known, so estimate them from the later entries.
         later_bytes = max(1, log.bytes_between(log.first_index, log.last_index + 1))
         fitting = raft.settings.max_kept_bytes * (log.last_index - log.base_index) // later_bytes
         last_index = max(regular_index - min(raft.settings.log_keep_entries, fitting), raft.unkept_index)

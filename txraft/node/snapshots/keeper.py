@@ -1,4 +1,4 @@
-"""Everything that a node does with snapshots: it restores, takes, sends and receives them."""
+"""Coordinates all snapshot work of a node: restoring, taking, sending and receiving snapshots."""
 
 from __future__ import annotations
 
@@ -35,10 +35,10 @@ from txraft.seams import ILogStore, ISnapshotReader, ISnapshotStore, Snapshot
 _log = Logger()
 
 NOTABLE_STALL_S = 0.1
-"""A restore that blocks the server for this many seconds is logged, because a longer one causes an election."""
+"""A restore that blocks the server for at least this long is logged, because a longer stall can cause an election."""
 
 APPLIED_WITHIN_S = 30.0
-"""How long `SnapshotKeeper.hold` waits for an entry that this server lacks, in seconds."""
+"""How long `SnapshotKeeper.hold` waits for this server to apply the requested entry, in seconds."""
 
 FETCHED_WITHIN_S = 300.0
 """How long `SnapshotKeeper.obtain` waits for the leader to take a snapshot and begin to send it, in seconds."""
@@ -47,21 +47,21 @@ FETCHED_WITHIN_S = 300.0
 @attrs.frozen
 class SnapshotsStatus:
     """
-    The snapshots of a server, and the log that isn't in a snapshot yet.
+    The status of a server's snapshots, and of the log that isn't in a snapshot yet.
 
-    :ivar index: of the newest snapshot's last entry; 0 if there is no snapshot.
-    :ivar size: of the newest snapshot, in bytes.
-    :ivar time_ms: when that last entry was appended, in ms since 1970.
+    :ivar index: the index of the newest snapshot's last entry; 0 if there is no snapshot.
+    :ivar size: the size of the newest snapshot, in bytes.
+    :ivar time_ms: when that snapshot's last entry was appended, in ms since 1970.
     :ivar age_s: how many seconds ago that was, by this server's clock; None if there is no snapshot.
-    :ivar log_bytes: the log after the newest snapshot, as far as it is committed and on this disk.
-    :ivar log_limit_bytes: from this many `log_bytes` on, a leader refuses commands.
-    :ivar taking: how this server takes its own snapshots.
-    :ivar sent: how many snapshots have arrived at other servers.
-    :ivar received: how many snapshots have arrived from other servers.
+    :ivar log_bytes: the size of the log after the newest snapshot, as far as it is committed and on this server's disk.
+    :ivar log_limit_bytes: the value of `log_bytes` at which a leader starts refusing commands.
+    :ivar taking: the status of the snapshots that this server takes itself.
+    :ivar sent: how many snapshots this server has delivered to other servers.
+    :ivar received: how many snapshots this server has received from other servers.
     :ivar failure: why the last snapshot that was offered to this server couldn't be received; empty if it could.
-    :ivar problem: what is wrong with a newer snapshot that was on disk at the start; empty if there was none.
-    :ivar restore_stall_s: for how many seconds the server did nothing else when a snapshot last became its state; None
-        if that hasn't happened since the start.
+    :ivar problem: what is wrong with a newer snapshot that was on disk at startup; empty if there was none.
+    :ivar restore_stall_s: for how many seconds the last restore from a snapshot blocked the server; None if there was
+        no restore since the start.
     :ivar replay_s: how many seconds the entries after the newest snapshot took to apply. A replay takes about as long.
     """
 
@@ -91,7 +91,7 @@ class HeldSnapshot:
 
 @attrs.frozen
 class _Waiter:
-    """Waits until the entry at `index` is applied. `limit` is its timeout."""
+    """A caller that is waiting for the entry at `index` to be applied. `limit` is the timer for its timeout."""
 
     index: int
     reached: Deferred[None]
@@ -100,11 +100,12 @@ class _Waiter:
 
 class SnapshotKeeper:
     """
-    Takes one server's snapshots as the `policy` says, sends and restores them, and has its log compacted.
+    Takes one server's snapshots according to `policy`, sends and restores them, and triggers log compaction.
 
-    :ivar look_at_bytes: once `Log.added_bytes` reaches this, call `update` in each flush. Before, once a tick is
-        enough.
-    :ivar conditions: for each obstacle, a function that returns whether it applies. It must change nothing.
+    :ivar look_at_bytes: once `Log.added_bytes` reaches this, `update` must be called in each flush. Until then, once
+        per tick is enough.
+    :ivar conditions: for each `Obstacle`, a function that returns whether it currently applies. These functions must
+        have no side effects.
     """
 
     def __init__(
@@ -141,10 +142,10 @@ class SnapshotKeeper:
         self._drop_partial: Callable[[int], None] = getattr(store, "drop_partial", lambda last_index: None)
         self._waiters: list[_Waiter] = []
 
-    # -- start, flush and stop
+    # -- startup, flush and shutdown
 
     def start(self, snapshot: Snapshot | None) -> None:
-        """Begin to restore the state machine from the newest snapshot on disk. None: there is nothing to restore."""
+        """Start restoring the state machine from `snapshot`, the newest one on disk. With None, do nothing."""
         if snapshot is None:
             return
         assert self._server.raft is not None
@@ -157,7 +158,7 @@ class SnapshotKeeper:
 
     def _start_from(self, restore: Restore | None) -> None:
         raft = self._server.live
-        # A leader may have sent a newer snapshot meanwhile. Then the machine has that one's state.
+        # A leader may have sent a newer snapshot in the meantime, which has already restored the machine.
         if raft is not None and not raft.is_restored:
             if restore is not None:
                 self.become(restore)
@@ -170,7 +171,7 @@ class SnapshotKeeper:
 
     @property
     def newest_index(self) -> int:
-        """The last entry of the newest snapshot; 0 if there is none."""
+        """The last log index in the newest snapshot; 0 if there is none."""
         kept = self._store.kept()
         return kept[0].meta.last_index if kept else 0
 
@@ -191,17 +192,17 @@ class SnapshotKeeper:
 
     @property
     def is_due(self) -> bool:
-        """Whether the log after the newest snapshot is large enough for the next one."""
+        """Whether the log after the newest snapshot has grown enough to trigger the next snapshot."""
         return self.limit.bytes >= self.taker.due_bytes()
 
     def update(self, raft: Raft, wanted: tuple[str, ...]) -> None:
         """
-        Do the work that is due at a flush: send and take snapshots, and compact the log.
+        Do the snapshot work of a flush: send and take snapshots as needed, and compact the log.
 
-        :param wanted: see `Ready.snapshots`.
+        :param wanted: the peers that need a snapshot, from `Ready.snapshots`.
         """
         leader = raft.role if isinstance(raft.role, Leader) else None
-        # A quarantined leader sends no snapshot. Its wrong state could become the majority's.
+        # A quarantined leader sends no snapshots, because its wrong state could otherwise spread to a majority.
         self._sender.update(leader, wanted if self._server.may_share_state else ())
         kept = self._store.kept()
         newest_index = kept[0].meta.last_index if kept else 0
@@ -218,7 +219,8 @@ class SnapshotKeeper:
         elif not self._has_tried_full_disk and 0 < self.timed.regular_index < raft.commit_index <= raft.applied_index:
             self._has_tried_full_disk = True
             self.begin(policy.DISK_FULL)
-        # A server that may not serve can need the leader's snapshot although it has all of its entries.
+        # Keep a partial transfer on a server that must not serve, since it may need the leader's snapshot even if it
+        # has all of its entries.
         passed_index = min(raft.applied_index, raft.log.durable_index) if self._server.may_answer else 0
         self._drop_partial(max(newest_index, passed_index))
         self.limit.update(raft, newest_index, self.taker.limit_bytes())
@@ -228,13 +230,13 @@ class SnapshotKeeper:
     def _measure(self, raft: Raft, newest_index: int) -> int:
         """Return the size of the applied log after the newest regular snapshot, and set `look_at_bytes`."""
         counted_index, counted_bytes = self.timed.counted()
-        # Entries may overtake a received snapshot. The log can be compacted as soon as they do.
+        # A received snapshot may be ahead of the applied index. Compact the log as soon as applying has caught up.
         is_busy = self._waiters or self._sender.is_sending or newest_index > raft.applied_index
         self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, counted_index) - counted_bytes
         return counted_bytes + self._applied.measure(raft.log, counted_index, raft.applied_index)
 
     def _due_at(self, log: Log, newest_index: int, counted_index: int) -> int:
-        """Return how far `Log.added_bytes` can grow before a snapshot may be due, or the log may reach its limit."""
+        """Return the value of `Log.added_bytes` below which no snapshot is needed and the log limit isn't reached."""
         if counted_index != self._due_for[1]:
             first_index = min(max(counted_index, log.base_index), log.last_index) + 1
             self._bytes_before = log.added_bytes - log.bytes_between(first_index, log.last_index + 1)
@@ -244,7 +246,7 @@ class SnapshotKeeper:
         return self._due_at_bytes
 
     def stop(self) -> Deferred[None]:
-        """Stop taking, sending and receiving. Fires with None when that is done. Never fails."""
+        """Stop taking, sending and receiving snapshots. Fires with None when that is done. Never fails."""
         self._sender.stop()
         self.receiver.stop()
         self._end_waiters(lambda waiter: True, SnapshotRefused("this server is stopping"))
@@ -266,19 +268,20 @@ class SnapshotKeeper:
         return next((each for each in obstacles if self.conditions[each](raft)), None)
 
     def begin(self, cause: Cause) -> None:
-        """Like `take`, for a caller that needs no outcome. It does nothing if an obstacle applies."""
+        """Start a snapshot in the background, like `take`, ignoring its outcome. Do nothing if an obstacle applies."""
         raft = self._server.live
-        # `take` would refuse, too, but each flush calls this while a snapshot is written.
+        # `take` would refuse, too, but this check is cheaper, and each flush calls this method while a snapshot is
+        # being written.
         if raft is not None and not self.first_of(cause.obstacles_to_begin, raft):
             self.take(cause).addErrback(lambda _: None)
 
     def take(self, cause: Cause = policy.REQUEST, anew: bool = False, tap: Tap | None = None) -> Deferred[Snapshot]:
         """
-        Take a snapshot of the state as it is now. Fires when the snapshot is durable.
+        Take a snapshot of the current state. Fires when the snapshot is durable.
 
-        For a regular snapshot and `anew`, see `SnapshotTaker.take`. A `tap` observes a timed one.
+        For regular snapshots and `anew`, see `SnapshotTaker.take`. A `tap` observes the chunks of a timed snapshot.
 
-        Fails with `SnapshotRefused`, or with the error that ended the attempt. The server goes on in both cases.
+        Fails with `SnapshotRefused`, or with the error that ended the attempt. The server keeps running in both cases.
         """
         raft = self._server.live
         if raft is None:
@@ -294,20 +297,24 @@ class SnapshotKeeper:
         return self.taker.begin(attempt).addCallback(self.timed.taken, cause)
 
     def _taken(self, snapshot: Snapshot) -> Snapshot:
-        # The snapshot may be a timed one, if nothing was applied since.
+        # If nothing was applied since the last timed snapshot, this may be that snapshot. It now counts as regular.
         self.timed.promote_unmarked()
         self._wake()
         return snapshot
 
     def settle(self, raft: Raft, attempt: Attempt) -> None:
-        """Keep or abort the snapshot that awaits a check, if that can be decided. Call this in each tick meanwhile."""
+        """
+        Keep or abort a timed snapshot that is awaiting a replica check, if that can be decided yet.
+
+        Call this on each tick while the snapshot is waiting.
+        """
         if self.first_of(attempt.cause.obstacles, raft):
             attempt.abort()
         elif self._server.extension.request_verification(raft, attempt.unchecked_index) and not is_sending(raft):
             attempt.release()
 
     def abort_timed(self) -> None:
-        """Abort the current snapshot if it is a timed one. A waiting `take` then begins its own."""
+        """Abort the snapshot in progress if it is a timed one. A `take` that is waiting for it then starts its own."""
         if self.taker.attempt and self.taker.attempt.cause.kind is Kind.TIMED:
             self.taker.attempt.abort()
 
@@ -319,9 +326,9 @@ class SnapshotKeeper:
 
     def require_savable(self) -> None:
         """
-        Check that the present state may be saved in a snapshot.
+        Check that the current state may be saved in a snapshot.
 
-        :raises SnapshotRefused: this server's state must not get into a snapshot.
+        :raises SnapshotRefused: this server's state must not be saved.
         """
         assert self._server.raft is not None
         if obstacle := self.first_of(self._server.extension.unsavable, self._server.raft):
@@ -332,13 +339,13 @@ class SnapshotKeeper:
         raft = self._server.live
         if raft is None:
             raise SnapshotRefused("this server is not running")
-        # For the key-value store, only its own version shows the level.
+        # The key-value store's feature level is only visible in its own version, so include that.
         level = Level(max(self._server.found_level, self._state.extras.txraft_level))
         return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
 
     def restore_files(self) -> Deferred[None]:
         """
-        Rewrite files that somebody has deleted, and take a snapshot if entries were lost with them. Never fails.
+        Recreate data files that were deleted externally, and take a snapshot if log entries were lost. Never fails.
 
         If a directory was replaced instead, stop the server.
         """
@@ -348,7 +355,7 @@ class SnapshotKeeper:
                 self.begin(policy.LOST_FILE)
 
         def stop_if_replaced(failure: Failure) -> None:
-            # If the directory of the snapshots merely can't be used, the next snapshot says so.
+            # If the snapshot directory is merely unusable, the next snapshot reports that.
             if failure.check(OutdatedData):
                 self._server.on_failure(failure)
 
@@ -360,9 +367,9 @@ class SnapshotKeeper:
 
     def _install(self, snapshot: Snapshot, restore: Restore | None) -> None:
         """
-        Tell the core of a leader's snapshot, which is durable here. If it replaces the log, make it the state, too.
+        Install a durably received snapshot in the core. If it replaces the log, also restore the state from it.
 
-        :param restore: makes the snapshot the state; None if this server has all entries of the snapshot.
+        :param restore: replaces the state with the snapshot; None if this server has all entries of the snapshot.
         """
         raft = self._server.live
         if raft is None:
@@ -379,7 +386,7 @@ class SnapshotKeeper:
         self._wake()
 
     def become(self, restore: Restore) -> None:
-        """Replace the state by the one of a snapshot."""
+        """Replace the state with a prepared snapshot by calling `restore`. Log a warning if that blocks for long."""
         began = self._clock.seconds()
         restore()
         self.taker.restored()
@@ -397,17 +404,19 @@ class SnapshotKeeper:
 
     def obtain(self, at_least: int | None = None, anew: bool = False) -> Deferred[Snapshot]:
         """
-        Fire with a current snapshot for an operator, usually a new one from `take`.
+        Get an up-to-date snapshot for an operator. Usually this takes a new one, with `take`.
 
-        A server that may write no snapshot, as during a deployment, uses the one that it has, or the leader's.
+        A server that must not write snapshots, as during a deployment, uses its existing snapshot or fetches the
+        leader's.
 
-        :param at_least: the entry that such a snapshot must include. None: the last one that changed the state.
+        :param at_least: the entry that such an existing or fetched snapshot must include. None means the last entry
+            that changed the state.
         """
         return Deferred.fromCoroutine(self._obtain(self._state_index if at_least is None else at_least, anew))
 
     @property
     def _state_index(self) -> int:
-        """The index since which the state is unchanged, so that a snapshot from there on has the present state."""
+        """The last index that may have changed the state. Any snapshot at or after it contains the current state."""
         return max(self._state.changed_index, self._state.origin, 1)
 
     async def _obtain(self, at_least: int, anew: bool) -> Snapshot:
@@ -454,12 +463,12 @@ class SnapshotKeeper:
         before = self._store.kept()
         snapshot: Snapshot = yield self.obtain(at_least)
         if snapshot in before and not (yield self._store.check(snapshot)):
-            # The check has dropped the damaged one, so this is a new one.
+            # The check has dropped the damaged snapshot, so this obtains a new one.
             snapshot = yield self.obtain(at_least)
         return snapshot
 
     def when_applied(self, index: int) -> Deferred[None]:
-        """Fire when this entry is applied. Fails with `SnapshotRefused` after `APPLIED_WITHIN_S`."""
+        """Fire when entry `index` is applied. Fails with `SnapshotRefused` after `APPLIED_WITHIN_S`."""
         raft = self._server.live
         if raft is None:
             return fail(SnapshotRefused("this server is not running"))
@@ -491,7 +500,7 @@ class SnapshotKeeper:
     # -- status
 
     def status(self) -> SnapshotsStatus:
-        """Return what snapshots there are, and which are on their way."""
+        """Return the status of the newest snapshot, and of any snapshots that are being taken or transferred."""
         raft = self._server.live
         kept = self._store.kept()
         newest = kept[0] if kept else None
@@ -515,5 +524,7 @@ class SnapshotKeeper:
 
 
 def is_sending(raft: Raft) -> bool:
-    """Return whether this leader is sending a snapshot. A newer one would keep a broken transfer from resuming."""
+    """
+    Return whether this leader is sending a snapshot. A newer one would keep an interrupted transfer from resuming.
+    """
     return isinstance(raft.role, Leader) and bool(raft.role.snapshots.transfers)

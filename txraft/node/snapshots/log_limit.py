@@ -1,18 +1,19 @@
-"""Measures the log that is in no snapshot yet, and limits it: `snapshot_log_limit`."""
+"""Enforces `snapshot_log_limit`: measures and limits the part of the log that isn't in a snapshot yet."""
 
 from twisted.logger import Logger
 
 from txraft.core.log import Log
 from txraft.core.raft import Raft
 
-_log = Logger("txraft.node.snapshots.keeper.LogLimit")  # Users may filter by this name of earlier releases.
+# Users may filter their logs by this name, which earlier releases used.
+_log = Logger("txraft.node.snapshots.keeper.LogLimit")
 
 _FOLLOWERS_SHARE = 2
-"""A follower's limit for its log is this many times a leader's. Usually the leader's limit stops the growth first."""
+"""A follower's log size limit is this many times a leader's. Usually the leader's limit stops the growth first."""
 
 
 class LogGrowth:
-    """The size of the log between the newest snapshot and an index that only grows. Each entry is measured once."""
+    """Incrementally measures the log size from the newest snapshot to a growing index. Each entry is measured once."""
 
     def __init__(self) -> None:
         self.bytes = 0
@@ -25,7 +26,7 @@ class LogGrowth:
 
         Entries that are no longer in memory aren't counted.
         """
-        if newest_index != self._first_index:  # It may also be a lower one, if the newest snapshot was damaged.
+        if newest_index != self._first_index:  # It can also decrease, if the newest snapshot was damaged.
             self._first_index = self._last_index = newest_index
             self.bytes = 0
         first_index = max(self._last_index, log.base_index) + 1
@@ -37,18 +38,20 @@ class LogGrowth:
 
 class LogLimit:
     """
-    Keeps the log from growing without end while a snapshot takes long, or can't be taken.
+    Keeps the log from growing without bound while a snapshot is slow, or can't be taken.
 
-    At the limit, a leader refuses commands, and transfers the leadership if that lasts. A follower can't refuse
-    entries. At twice the limit it keeps new ones in memory, unwritten and unacknowledged. Then the leader's window for
-    this follower closes, as it does for a follower with a slow disk. If such a follower is elected, it does write them.
+    At the limit, a leader refuses commands, and transfers leadership if that persists. A follower can't refuse entries.
+    At twice the limit, it keeps new entries in memory, unwritten and unacknowledged. The leader's flow control window
+    for this follower then closes, as it does for a follower with a slow disk. If such a follower is elected, it does
+    write the entries.
 
-    Only entries that are committed and on this disk count, because the next snapshot can hold those in any case. Others
-    have bounds of their own: `max_uncommitted_bytes` at a leader, and the leader's window at a follower.
+    Only entries that are committed and on this server's disk count, because the next snapshot can certainly include
+    those. Other entries have their own bounds: `max_uncommitted_bytes` on a leader, and the leader's window on a
+    follower.
 
-    :ivar is_reached: whether a leader refuses commands.
-    :ivar is_held: whether a follower keeps entries in memory.
-    :ivar bytes: the size of the log that counts.
+    :ivar is_reached: whether the limit is reached, so that this server refuses commands when it leads.
+    :ivar is_held: whether twice the limit is reached, so that as a follower it keeps new entries only in memory.
+    :ivar bytes: the log size that counts toward the limit.
     """
 
     def __init__(self) -> None:
@@ -60,9 +63,9 @@ class LogLimit:
 
     def update(self, raft: Raft, newest_index: int, limit_bytes: int) -> None:
         """
-        Measure the log after the newest snapshot, and decide whether this server must stop its growth.
+        Measure the log after the newest snapshot, and decide whether this server must stop it from growing.
 
-        :param newest_index: of the newest snapshot's last entry.
+        :param newest_index: the index of the newest snapshot's last entry.
         """
         self.limit_bytes = limit_bytes
         lasting_index = min(raft.commit_index, raft.log.durable_index)

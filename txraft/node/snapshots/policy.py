@@ -1,10 +1,11 @@
 """
-Why a server takes a snapshot, and when it mustn't: a table with a row for each `Cause`.
+The snapshot policy: why a server takes a snapshot, and when it must not. Each `Cause` is one row of this table.
 
-A caller decides that its snapshot is due, and names its cause to `SnapshotKeeper.take` or `begin`. The row decides the
-rest. This file has the rows of plain Raft. `txraft.deploy.rules.snapshots` has those for standbys, stops and checks.
+A caller decides that a snapshot is needed, and passes the cause to `SnapshotKeeper.take` or `begin`. The cause's rules
+decide the rest. This file has the causes of plain Raft. `txraft.deploy.rules.snapshots` has those for standbys,
+shutdowns and replica checks.
 
-Whatever the cause, a server takes a snapshot only after it has restored its state, and until it closes its files.
+Whatever the cause, a server takes snapshots only after it has restored its state, and only until it closes its files.
 """
 
 from __future__ import annotations
@@ -15,36 +16,44 @@ import attrs
 
 
 class Kind(Enum):
-    """What a snapshot is for, and so how long it stays."""
+    """The purpose of a snapshot, which determines how long it is kept."""
 
     REGULAR = auto()
-    """It replaces the log, and stays as long as `snapshot_keep` says. If its child dies, the server writes it."""
+    """
+    A snapshot that replaces the log, and is retained according to `snapshot_keep`.
+
+    If the forked child that writes it dies, the server process writes it instead.
+    """
     TIMED = auto()
-    """It only shortens a replay, and the next snapshot replaces it. An empty one is dropped, as from a stub."""
+    """
+    A snapshot that only shortens the replay after a crash, and is replaced by the next snapshot.
+
+    It is discarded if it is empty, as when the machine's `snapshot` is a stub.
+    """
 
 
 class OnFailure(Enum):
-    """What a failed attempt does. An obstacle that it sets holds back all rows that list it."""
+    """How a failed snapshot attempt is handled. An obstacle that it activates blocks every `Cause` that lists it."""
 
     REPORT = auto()
-    """Log an error, and show it in the server's health. Sets `FAILED_LATELY` and `FAILED_JUST_NOW`."""
+    """Log an error, show it in the server's health, and activate `FAILED_LATELY` and `FAILED_JUST_NOW`."""
     BACK_OFF = auto()
-    """Set `BACKING_OFF` for as long as a replay would take, so that a lasting failure costs few attempts."""
+    """Activate `BACKING_OFF` for as long as a replay would take, so that a persistent failure causes few retries."""
     GIVE_UP = auto()
-    """Set `GIVEN_UP` until the restart, unless the snapshot was only empty."""
+    """Activate `GIVEN_UP` until the server restarts, unless the failure was only an empty snapshot."""
     IGNORE = auto()
     """Do nothing. The caller limits its attempts."""
 
 
 @attrs.frozen(eq=False)
 class Obstacle:
-    """A reason to take no snapshot now. `SnapshotKeeper.conditions` finds out whether it applies."""
+    """A condition that prevents taking a snapshot. `SnapshotKeeper.conditions` tests whether it currently applies."""
 
     why: str
 
 
 BUSY = Obstacle("it was busy with another snapshot")
-"""A snapshot is being taken, or the newest one has the present state. This delays each timed snapshot."""
+"""A snapshot is being taken, or the newest one already has the current state. This delays every timed snapshot."""
 WRITING = Obstacle("a snapshot is being written that gives way to no other")
 ABORTING = Obstacle("the file of an aborted snapshot is being deleted")
 FAILED_LATELY = Obstacle("a snapshot has failed in the last 30 s, or just now if the log is at its limit")
@@ -52,7 +61,11 @@ FAILED_JUST_NOW = Obstacle("a snapshot has just failed")
 BACKING_OFF = Obstacle("a timed snapshot has failed lately")
 GIVEN_UP = Obstacle("a timed snapshot has failed since the start")
 CANNOT_FORK = Obstacle("this server can't fork")
-"""Writing would block the server. A small state is exempt, and so is a machine that writes its image in slices."""
+"""
+Without a fork, writing the snapshot would block the server.
+
+This doesn't apply to a small state, or to a machine that writes its image in time slices.
+"""
 HAS_CHILDREN = Obstacle("another child process may need the memory")
 STARTING_OR_STOPPING = Obstacle("this server is replaying its log, or has reached the last steps of its stop")
 OWES_REGULAR = Obstacle("a migration needs a regular snapshot first")
@@ -61,13 +74,14 @@ OWES_REGULAR = Obstacle("a migration needs a regular snapshot first")
 @attrs.frozen(eq=False)
 class Cause:
     """
-    One reason to take a snapshot, with its rules. The defaults give a regular snapshot that is taken at once.
+    A trigger for taking a snapshot, with its rules. The defaults give a regular snapshot that starts immediately.
 
-    :ivar awaits_check: whether a timed snapshot stays a temporary file until a later check has agreed on the state, and
-        no older snapshot is being sent. Meanwhile, it gives way to a regular snapshot. Only such a snapshot gets a
-        marker on disk, by which the next start knows its kind; see `timed`.
-    :ivar obstacles: each forbids the snapshot, and aborts one that awaits a check. Messages name the first.
-    :ivar delays: obstacles that only keep the snapshot from beginning.
+    :ivar awaits_check: whether a timed snapshot stays a temporary file until a later replica check has confirmed the
+        state, and no older snapshot is being sent. Until then, a regular snapshot aborts it. Only such a snapshot gets
+        a marker on disk, which identifies it as timed after a restart; see `timed`.
+    :ivar obstacles: conditions that prevent the snapshot from starting, and also abort it while it awaits a check.
+        Messages name the first one that applies.
+    :ivar delays: conditions that only prevent the snapshot from starting.
     """
 
     kind: Kind = Kind.REGULAR
@@ -86,16 +100,16 @@ class Cause:
 
 
 LOG_SIZE = Cause(delays=(WRITING, ABORTING, FAILED_LATELY))
-"""The log has grown enough, or no longer reaches back to an intact snapshot."""
+"""The cause for a snapshot when the log has grown enough, or no longer reaches back to an intact snapshot."""
 
 DISK_FULL = Cause(on_failure=OnFailure.IGNORE)
-"""The log has just filled the disk. If the state has shrunk since the last snapshot, a new one frees space."""
+"""The cause for a snapshot when the disk has just filled up. It frees space if the state has shrunk since the last."""
 
 REQUEST = Cause()
-"""An operator or a program asks for a snapshot, a backup or a purge."""
+"""The cause for a snapshot that an operator or a program requests, directly or for a backup or a purge."""
 
 LOST_FILE = Cause()
-"""Somebody has deleted files of the log, or a peer needs a snapshot that is damaged."""
+"""The cause for a snapshot when log files were deleted externally, or the snapshot that a peer needs is damaged."""
 
 REPLAY_TIME = Cause(
     Kind.TIMED,
@@ -104,4 +118,4 @@ REPLAY_TIME = Cause(
     obstacles=(CANNOT_FORK, OWES_REGULAR),
     delays=(STARTING_OR_STOPPING, BACKING_OFF, HAS_CHILDREN),
 )
-"""The replay after a crash would take longer than `max_replay_time`."""
+"""The cause for a timed snapshot when the replay after a crash would take longer than `max_replay_time`."""

@@ -1,14 +1,14 @@
 """
-Removes the past from a server, so that deleted data is in none of its files: `raftctl snapshot --purge`.
+Implements `raftctl snapshot --purge`: erases a server's old files, so that none of them contains deleted data.
 
 1. The server applies all writes that were acknowledged before the request. Then it continues the log in a new file.
-2. When all entries of the older files are applied, the server takes a new snapshot. A server that may write none
-   needs one of the leader's that includes these entries.
-3. It forgets these entries in memory, so that it can't send them to another server.
-4. It verifies the snapshot once more, and deletes the older snapshots, and then the older files of the log.
-5. It deletes its old source archives and its history, and ends the children that make a backup from it.
+2. When all entries of the older files are applied, the server takes a new snapshot. A server that must not write
+   snapshots needs one from the leader that includes these entries.
+3. It drops these entries from memory, so that it can't send them to another server.
+4. It verifies the snapshot again, and deletes the older snapshots, and then the older log files.
+5. It deletes its old source archives and its history, and ends the child processes that are making a backup from them.
 
-So entries that arrive meanwhile are never moved, and a crash in the middle is as harmless as one in a compaction.
+So entries that arrive during the purge are never moved, and a crash is as harmless as one during a compaction.
 """
 
 from __future__ import annotations
@@ -28,7 +28,7 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ILogStore, IPurgeableStore, Snapshot
 
 FORGOTTEN_WITHIN_S = 30.0
-"""How long a leader waits for a peer that still needs the old entries."""
+"""How long a purge on the leader waits for a peer that still needs the old entries."""
 
 
 @attrs.frozen
@@ -36,7 +36,7 @@ class Purged:
     """
     The result of a purge: the snapshot that replaces the deleted files, and the old data that remains.
 
-    :ivar set_aside: the directories with a state from before a rebuild or a replay. Only operators delete them.
+    :ivar set_aside: the directories that hold a state from before a rebuild or a replay. Only operators delete them.
     """
 
     snapshot: Snapshot
@@ -64,9 +64,12 @@ class Purger:
 
     def purge(self) -> Deferred[Purged]:
         """
-        Keep only a new snapshot with all writes that were acknowledged before this call, and the later entries.
+        Delete all old snapshots and log files, keeping only a new snapshot and the later entries.
 
-        Fails with `SnapshotRefused` if nothing was deleted, with `StorageError`, or like `SnapshotKeeper.take`.
+        The new snapshot includes all writes that were acknowledged before this call.
+
+        Fails with `SnapshotRefused` if the purge was refused before it deleted anything, with `StorageError`, or like
+        `SnapshotKeeper.take`.
         """
         return self._lock.run(self._purge)
 
@@ -86,7 +89,7 @@ class Purger:
         await self._forget(old_index)
         self._trusted_raft()
         set_aside = await self._store.purge(snapshot)
-        # Erase the history last, or another child could still begin with the old files.
+        # Erase the history last. Otherwise a new backup child could still start from the old files.
         await self.erase_history()
         return Purged(snapshot, set_aside)
 
@@ -94,7 +97,7 @@ class Purger:
         """
         Check that this server's state is trusted enough to delete its history, and return the core.
 
-        :raises SnapshotRefused: this server's state may be wrong, so its past may be needed.
+        :raises SnapshotRefused: this server's state may be wrong, so its old files may still be needed.
         """
         raft = self._server.live
         if raft is None:
@@ -107,10 +110,10 @@ class Purger:
 
     async def _new_snapshot(self, old_index: int) -> Snapshot:
         """
-        Write a new snapshot, even if one exists for this entry: release 0.4 has left deleted rows in its snapshots.
+        Write a new snapshot, even if one exists at this index, because release 0.4 left deleted rows in snapshots.
         """
         if self._keeper.taker.status().way:
-            # Wait for the running snapshot. It has begun too early, so its outcome doesn't matter.
+            # Wait for the snapshot in progress. It started too early, so its outcome doesn't matter.
             with contextlib.suppress(Exception):
                 await self._keeper.take()
         if self._keeper.newest_index > self._trusted_raft().applied_index:

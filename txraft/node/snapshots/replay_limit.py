@@ -1,11 +1,11 @@
 """
-Keeps the replay after a crash short: `max_replay_time`.
+Implements `max_replay_time`, which keeps the replay after a crash short.
 
-Regular snapshots go by the bytes of the log, but a replay costs time. So a server adds up how long it has applied
-entries since its newest snapshot, and takes a timed snapshot when that is too long.
+Regular snapshots are triggered by the log's size, but what matters for a replay is time. So a server adds up the time
+that it has spent applying entries since its newest snapshot, and takes a timed snapshot when that is too long.
 
-Such a snapshot stays a temporary file until a later check has vouched for the state. So no server keeps or sends a
-state that differs, and each replay from such a snapshot meets a digest.
+Such a snapshot stays a temporary file until a later replica check has confirmed the state. So no server keeps or sends
+a diverged state, and each replay from such a snapshot reaches an entry with a digest.
 """
 
 from __future__ import annotations
@@ -23,11 +23,11 @@ from txraft.node.reason import Reason, private_in_failure
 from txraft.node.snapshots.keeper import SnapshotKeeper, is_sending
 
 LONG_REPLAY_S = 60.0
-"""From this duration on, `raftctl why` has a note on the replay."""
+"""`raftctl why` shows a note if the replay after a crash would take at least this long."""
 
 
 class ReplayLimit:
-    """Asks for a timed snapshot when a replay would take too long, and tells operators if none comes."""
+    """Triggers a timed snapshot when a replay would take too long, and notifies operators if none can be taken."""
 
     def __init__(self, server: LocalServer, keeper: SnapshotKeeper) -> None:
         self._server = server
@@ -37,7 +37,7 @@ class ReplayLimit:
         self._private_failure = ""
 
     def tick(self, raft: Raft) -> None:
-        """Begin a snapshot if one is due. Call this while the replay would take longer than `max_replay_time`."""
+        """Start a timed snapshot if it is worth its cost. Call this while the replay would exceed `max_replay_time`."""
         cause = self._server.extension.replay_time
         if self._taker.replay_s > self._taker.due_s() and not self._keeper.first_of(cause.obstacles_to_begin, raft):
             self._keeper.take(cause).addBoth(self._ended)
@@ -49,7 +49,9 @@ class ReplayLimit:
             self._private_failure = private_in_failure(outcome.value)
 
     def reasons(self) -> Iterator[Reason]:
-        """Tell operators if the replay after a crash would take long, unless their `max_replay_time` allows that."""
+        """
+        Yield a note for operators if the replay after a crash would be long, unless `max_replay_time` allows that.
+        """
         raft = self._server.live
         is_set = self._server.settings.max_replay_time is not None
         if raft is None or self._taker.replay_s < max(LONG_REPLAY_S, 2 * self._taker.limit_s if is_set else 0):

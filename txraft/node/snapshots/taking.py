@@ -1,8 +1,8 @@
 """
-Taking a snapshot of this server's state: when one is due, and how it gets to disk while the server goes on.
+Takes snapshots of this server's state: decides when one is needed, and writes it while the server keeps running.
 
-There are three ways; see `txraft.interfaces.SnapshotWay`. In each of them the state and its index are taken in the same
-turn of the reactor, so that nothing is applied between the two.
+There are three ways to write one; see `txraft.interfaces.SnapshotWay`. Each captures the state and its index in the
+same reactor turn, so that nothing is applied in between.
 """
 
 from __future__ import annotations
@@ -34,28 +34,30 @@ from txraft.node.snapshots.policy import Cause, Kind, Obstacle, OnFailure
 from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot, SnapshotTooLarge
 
 _Write = tuple[Callable[[bytes], Deferred[None]], bytes]
-"""A method of the writer, and the chunk for it."""
+"""A pending snapshot write: the writer method to call, and the chunk to pass to it."""
 
 _FROM_CHILD = struct.Struct("?d")
-"""What a child answers: whether the machine has returned any bytes, and the seconds since the fork."""
+"""The format of a snapshot child's result: whether the machine returned any bytes, and the seconds since the fork."""
 
 SLICE_BYTES = 1 << 20
 """
-A slice ends when it has made this many bytes of chunks, even if it has time left. Large values are copied at several GB
-a second. With only a limit of time, one slice could copy half of a state of 20 MB, and the C library would keep that
-memory afterwards.
+One step of an incremental snapshot ends after this many bytes of chunks, even if its time slice isn't over.
 
-The limit rises by as many bytes as the log has grown since the snapshot began. Otherwise, under heavy load, the log
-would reach its limit before the snapshot is done.
+Large values are copied at several GB per second. With only a time limit, one step could copy half of a 20 MB state, and
+the C library would keep that memory afterwards.
+
+The limit rises by as many bytes as the log has grown since the snapshot started. Otherwise, under heavy load, the log
+would reach its size limit before the snapshot is done.
 """
 
 RETRY_S = 30.0
-"""How long after a failed attempt the next one is due, in seconds."""
+"""The delay before a failed snapshot is retried, in seconds."""
 
 URGENT_RETRY_S = 1.0
 """
-Like `RETRY_S`, while the log is at its limit and commands are refused. If the failed attempt took longer than this, the
-pause is as long as that attempt, up to `RETRY_S`.
+The shorter retry delay that replaces `RETRY_S` while the log is at its limit and commands are refused.
+
+If the failed attempt took longer than this, the delay is as long as that attempt, up to `RETRY_S`.
 """
 
 TOO_LARGE_RETRY_S = 600
@@ -63,31 +65,34 @@ TOO_LARGE_RETRY_S = 600
 
 REPAIR_SHARE = 64
 """
-If the machine refuses a snapshot, only a command can repair its state. So after each refusal, the log may grow beyond
-its limit by `snapshot_log_bytes` divided by this.
+After the machine refuses a snapshot, the log may grow beyond its limit by `snapshot_log_bytes` divided by this.
+
+That leaves space for a command, which is the only way to repair the machine's state.
 """
 
 SMALL_BYTES = 256 << 10
-"""A server that can't fork takes a timed snapshot only of a state up to this size, since that blocks the server."""
+"""A server that can't fork takes timed snapshots only of states up to this size, since writing blocks the server."""
 
 DISK_BYTES_PER_S = 5_000_000
-"""A timed snapshot costs at least its size divided by this, so that a quick disk isn't worn out."""
+"""The write rate assumed for a timed snapshot's minimum cost, so that frequent snapshots don't wear out a fast disk."""
 
 DATABASE_BYTES_PER_S = 100_000_000
-"""The same for a `Database`, whose size would otherwise allow replays of many minutes."""
+"""Replaces `DISK_BYTES_PER_S` for a `Database`, whose size would otherwise allow replays of many minutes."""
 
 COST_FACTOR = 10
-"""A timed snapshot must save this many times its cost, so that a large state isn't written again and again."""
+"""
+A timed snapshot must save this many times its cost in replay time, so that a large state isn't written constantly.
+"""
 
 
 class Tap(Protocol):
     """Observes a snapshot's chunks in the forked child that writes them, for example to compute a digest."""
 
     received: bytes | None
-    """In the parent, the child's `summary`. It stays None if no child wrote the snapshot."""
+    """In the parent, the result of the child's `summary`. It stays None if no child wrote the snapshot."""
 
     def read(self, make_chunks: Callable[[], Iterable[bytes]], alive: Callable[[], None]) -> Iterable[bytes]:
-        """Call `make_chunks` once, and pass on its chunks."""
+        """Call `make_chunks` once, and return its chunks unchanged, observing them on the way."""
 
     def summary(self) -> bytes:
         """Return a result for the parent, after the last chunk."""
@@ -100,13 +105,14 @@ class EmptySnapshot(Exception):
 @attrs.frozen
 class TakingStatus:
     """
-    How this server takes snapshots. The facts are about the last one that was taken since the start.
+    The status of the snapshots that this server takes. Most fields describe the last one since the server started.
 
-    :ivar way: how a snapshot is being taken now, such as "fork"; empty if none is, or one for `max_replay_time`.
-    :ivar index: the index of its last entry; 0 if none was taken.
-    :ivar seconds: how long it took; None if none was taken.
-    :ivar stall_s: the longest time in which the server did nothing else for it; None if none was taken.
-    :ivar taken: how many were taken.
+    :ivar way: how a snapshot is being taken now, such as "fork"; empty if none is in progress, or only one for
+        `max_replay_time`.
+    :ivar index: the index of the last snapshot's last entry; 0 if none was taken.
+    :ivar seconds: how long the last snapshot took; None if none was taken.
+    :ivar stall_s: the longest time for which the last snapshot blocked the server; None if none was taken.
+    :ivar taken: how many snapshots were taken.
     :ivar failure: why the last attempt failed; empty if it succeeded.
     """
 
@@ -123,10 +129,10 @@ class Attempt:
     """
     One snapshot in progress.
 
-    :ivar unchecked_index: the snapshot's last entry while it awaits a check; else 0.
+    :ivar unchecked_index: the snapshot's last index while it is awaiting a replica check; else 0.
     :ivar has_bytes: whether the machine has returned any bytes.
-    :ivar saved_s: the part of `SnapshotTaker.replay_s` that this snapshot saves.
-    :ivar changed_index: `State.changed_index` when it began.
+    :ivar saved_s: the replay time that this snapshot saves, which is then subtracted from `SnapshotTaker.replay_s`.
+    :ivar changed_index: `State.changed_index` when the snapshot started.
     """
 
     cause: Cause
@@ -156,14 +162,15 @@ class Attempt:
             yield chunk
 
     def release(self) -> None:
-        """End the wait for a check, so that the snapshot is kept once it is written."""
+        """End the wait for a replica check, so that the snapshot is kept once it is written."""
         self.unchecked_index = 0
         if not self.released.called:
             self.released.callback(None)
 
     def abort(self) -> None:
         """End the attempt, and delete its file."""
-        # A second cancellation would end the wait for the file's deletion, which could then hit the next snapshot.
+        # A second cancellation would stop waiting for the file's deletion, which could then delete the next snapshot's
+        # file.
         if not self.is_aborted:
             self.is_aborted = True
             self.running.cancel()
@@ -174,11 +181,12 @@ class SnapshotTaker:
     Takes snapshots of one server's state, one at a time.
 
     :ivar attempt: the snapshot in progress; None if there is none.
-    :ivar holds_state: whether a snapshot is being read from the live state. Nothing may be applied then.
+    :ivar holds_state: whether a snapshot is being read from the live state, so that no entries may be applied.
     :ivar replay_s: how long the entries after the newest snapshot took to apply. The node adds to it.
     :ivar limit_s: `max_replay_time`; infinite if that is off.
-    :ivar cost_s: how long the last snapshot took to write, without the time that it waited for commands.
-    :ivar private_failure: the `failure` in the status, if the machine has raised it. See `Reason.private`.
+    :ivar cost_s: how long the last snapshot took to write, excluding the time spent applying commands.
+    :ivar private_failure: the status's `failure`, if it may contain user data because the machine raised it. See
+        `Reason.private`.
     """
 
     _log = Logger()
@@ -193,8 +201,8 @@ class SnapshotTaker:
         settings: NodeSettings,
     ) -> None:
         """
-        :param describe: returns the index, term and membership of the state as it is now.
-        :param forker: None if this process can't or mustn't fork.
+        :param describe: returns the index, term and membership of the current state.
+        :param forker: None if this process can't or must not fork.
         """
         self._machine = state.machine
         # Any: mypy can't see that `providedBy` has checked the type.
@@ -225,20 +233,20 @@ class SnapshotTaker:
         self._last = TakingStatus("", 0, None, None, 0, "")
         self.private_failure = ""
 
-    # -- when
+    # -- when to take a snapshot
 
     def is_due(self, log_bytes: int) -> bool:
         """
-        Record the size of the log after the newest regular snapshot, and return whether it calls for the next one.
+        Record the log size since the newest regular snapshot, and return whether the next snapshot is needed.
 
-        The log may grow to a multiple of the last snapshot. So the bytes written to disk are a bounded multiple of the
-        bytes proposed, however large the state is. Source: thesis §5.1.2, and LogCabin.
+        The log may grow to a multiple of the last snapshot's size. So the bytes written to disk are a bounded multiple
+        of the bytes proposed, however large the state is. Source: thesis §5.1.2, and LogCabin.
         """
         self._log_bytes = log_bytes
         return log_bytes >= self._settings.snapshot_log_bytes and log_bytes >= self.due_bytes()
 
     def conditions(self) -> dict[Obstacle, Callable[[Any], object]]:
-        """Return the conditions of the obstacles that this class knows about. See `SnapshotKeeper.conditions`."""
+        """Return a predicate for each snapshot obstacle that this class tracks. See `SnapshotKeeper.conditions`."""
         return {
             policy.WRITING: lambda _: self.attempt and not self.attempt.cause.awaits_check,
             policy.ABORTING: lambda _: self.attempt and self.attempt.is_aborted,
@@ -267,11 +275,11 @@ class SnapshotTaker:
                 return
 
     def limit_bytes(self) -> int:
-        """Return how large the log after the newest snapshot may become. At that size commands are refused."""
+        """Return the size limit for the log after the newest snapshot. At that size, commands are refused."""
         return max(self._settings.snapshot_log_limit * self.due_bytes(), self._repair_bytes)
 
     def due_bytes(self) -> int:
-        """Return by how many bytes the log must grow after the newest regular snapshot until the next one is due."""
+        """Return the log size, counted from the newest regular snapshot, that triggers the next regular snapshot."""
         kept = self._store.kept()
         if kept and kept[0].meta.extra:
             kept = kept[1:]
@@ -279,7 +287,7 @@ class SnapshotTaker:
         return max(self._settings.snapshot_log_bytes, of_last)
 
     def due_s(self) -> float:
-        """Return how long a replay may become until a timed snapshot is worth its cost."""
+        """Return the replay time, in seconds, above which a timed snapshot is worth its cost."""
         size = next((each.size for each in self._store.kept()), 0)
         cost_s = max(self.cost_s, size / (DATABASE_BYTES_PER_S if self._is_state_on_disk else DISK_BYTES_PER_S))
         return max(self.limit_s, COST_FACTOR * cost_s)
@@ -288,12 +296,12 @@ class SnapshotTaker:
         """
         Take a regular snapshot now. Fires with the snapshot when it is durable and verified.
 
-        If a regular snapshot is being taken, this fires with it. A timed one ends first, and is aborted if it awaits a
-        check. If nothing was applied since the newest snapshot, and that has no marker, this fires with that snapshot,
-        unless `anew` is set.
+        If a regular snapshot is already in progress, this fires with that one. If a timed snapshot is in progress, this
+        first waits for it, or aborts it if it awaits a replica check. If nothing was applied since the newest snapshot,
+        and that snapshot has no marker, this fires with it, unless `anew` is set.
 
         Fails with `SnapshotRefused` if nothing was applied yet or the server is stopping, with `StorageError`, or with
-        the exception of the machine.
+        the machine's exception.
         """
         if self._is_stopped:
             return fail(SnapshotRefused("this server is stopping"))
@@ -343,10 +351,14 @@ class SnapshotTaker:
         self.attempt.running.cancel()
         return stopped
 
-    # -- how
+    # -- writing a snapshot
 
     def begin(self, attempt: Attempt) -> Deferred[Snapshot]:
-        """Begin a snapshot while no other is being taken. An aborted timed one fails with `CancelledError`."""
+        """
+        Start `attempt`, and fire with its snapshot. No other snapshot may be in progress.
+
+        An aborted timed snapshot fails with `CancelledError`.
+        """
         assert self.attempt is None
         done = attempt.outcome()
         attempt.started = self._clock.seconds()
@@ -365,18 +377,20 @@ class SnapshotTaker:
                 if error.raised == SnapshotTooLarge.__name__:
                     raise SnapshotTooLarge(str(error)) from error
                 if error.raised in (StorageError.__name__, NoSpace.__name__):
-                    # For example, the disk is full. Another way would fail, too, and the log needs the space that is
-                    # left.
+                    # For example, the disk is full. Retrying without a fork would fail, too, and the log needs the
+                    # remaining space.
                     raise StorageError(str(error)) from error
                 if error.raised not in ("", MemoryError.__name__) or attempt.cause.kind is Kind.TIMED:
                     # Don't retry in this process. The machine would raise the same error, and a large state would block
-                    # the server meanwhile.
+                    # the server until then.
                     raise SnapshotRefused(str(error)) from error
                 self._log.warn("a snapshot by fork failed: {error}; taking it {way}", error=error, way=instead.value)
         return await self._take(attempt, instead if way is SnapshotWay.FORK else way)
 
     async def _take(self, attempt: Attempt, way: SnapshotWay) -> Snapshot:
-        """Write the snapshot in one way. Its metadata is new, since entries may be applied while another way fails."""
+        """
+        Write the snapshot using `way`. The metadata is recomputed, since entries may be applied during a failed way.
+        """
         attempt.way = way
         attempt.saved_s = self.replay_s
         attempt.changed_index = self._state.changed_index
@@ -430,11 +444,12 @@ class SnapshotTaker:
         """
         Write a snapshot from this process, in short steps between which the reactor runs.
 
-        Make chunks for one slice of time, wait until they are written, and repeat. So memory holds only one slice.
+        Produce chunks for one time slice, wait until they are written, and repeat. So only one slice is in memory.
         """
         started, log_bytes, origin = self._clock.seconds(), self._log_bytes, self._state.origin
         sessions, is_inline = self._sessions.image(), attempt.way is SnapshotWay.INLINE
-        # The disk's thread gets a chunk later, when the machine may have reused a buffer. `bytes` aren't copied.
+        # Copy each chunk, because the disk thread gets it later, when the machine may have reused its buffer. `bytes`
+        # objects aren't copied.
         chunks = snapshot_of(self._machine) if is_inline else map(bytes, chunks_of(self._machine))
         writes = _writes(writer, sessions, attempt.noted(chunks))
         while made := list(self._slice(writes, SLICE_BYTES + max(0, self._log_bytes - log_bytes))):
@@ -517,7 +532,8 @@ class SnapshotTaker:
 
 def _writes(writer: ISnapshotWriter, sessions: Iterable[bytes], chunks: Iterator[bytes]) -> Iterator[_Write]:
     """Yield the writes of a snapshot in the order of its file."""
-    # The sessions may take several slices, and an `image` that is a generator copies the state only at its first step.
+    # Fetch the first chunk now. Writing the sessions may take several slices, and an `image` that is a generator
+    # captures the state only at its first step.
     first = [*islice(chunks, 1)]
     yield from zip(repeat(writer.write_sessions), sessions)
     yield from zip(repeat(writer.write), chain(first, chunks))

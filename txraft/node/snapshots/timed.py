@@ -1,11 +1,11 @@
 """
-Tells a server's timed snapshot from its regular ones, so that the next snapshot replaces it.
+Distinguishes a server's timed snapshot from its regular ones, so that the next snapshot replaces the timed one.
 
-The log's files stay as if a timed snapshot didn't exist. So the history loses nothing, however often one is taken.
+The log files are kept as if a timed snapshot didn't exist. So the history loses nothing, however often one is taken.
 
-One that has awaited a check has a *marker* on disk, `SnapshotMeta.extra`, and is replaced after a restart, too. Any
-other is *unmarked*, and only the process that took it replaces it: a later one may compute another state from the same
-entries.
+A timed snapshot that has awaited a replica check has a *marker* on disk, `SnapshotMeta.extra`, and so is replaced even
+after a restart. Any other timed snapshot is *unmarked*, and only the process that took it replaces it, because a later
+process may compute a different state from the same entries.
 """
 
 from __future__ import annotations
@@ -18,10 +18,10 @@ from txraft.seams import ISnapshotStore, Snapshot
 
 class TimedSnapshots:
     """
-    Knows which snapshots are timed ones, with a marker or without.
+    Tracks which snapshots are timed rather than regular, whether or not they have a marker on disk.
 
-    :ivar unmarked: the entries after the newest regular snapshot, up to the last unmarked one.
-    :ivar replaced_index: the last entry of the unmarked snapshot that the next snapshot replaces; 0 if there is none.
+    :ivar unmarked: the indexes after the newest regular snapshot, up to the last timed snapshot without a marker.
+    :ivar replaced_index: the last index of the unmarked snapshot that the next snapshot replaces; 0 if there is none.
     """
 
     def __init__(self, store: ISnapshotStore) -> None:
@@ -31,15 +31,16 @@ class TimedSnapshots:
 
     @property
     def regular_index(self) -> int:
-        """The last entry of the newest regular snapshot; 0 if there is none."""
+        """The last log index in the newest regular snapshot; 0 if there is none."""
         index = next((each.meta.last_index for each in self._store.kept() if not each.meta.extra), 0)
         return self.unmarked.start - 1 if index in self.unmarked else index
 
     def counted(self) -> tuple[int, int]:
         """
-        Return the entry after which to measure the log for the next regular snapshot, and the bytes to add.
+        Return where to start measuring the log's growth toward the next regular snapshot, as (index, extra bytes).
 
-        The entries in a timed snapshot count, too. They may have left the memory, so a marker has their size.
+        The growth is the size of the entries after the index, plus the extra bytes. Those are the size of the entries
+        that a timed snapshot covers, which its marker records because they may no longer be in memory.
         """
         kept = self._store.kept()
         if kept and kept[0].meta.extra:
@@ -47,7 +48,7 @@ class TimedSnapshots:
         return self.regular_index, 0
 
     def register(self, raft: Raft, cause: Cause, newest_index: int) -> Extra | None:
-        """Record that a timed snapshot of the present state begins, and return its marker, if it gets one."""
+        """Record that a timed snapshot of the current state is starting. Return its on-disk marker, or None."""
         if not cause.awaits_check:
             self.unmarked = range(self.regular_index + 1, raft.applied_index + 1)
             return None
@@ -62,17 +63,19 @@ class TimedSnapshots:
         return snapshot
 
     def found_unmarked(self) -> None:
-        """At the start, record that the newest snapshot is a timed one, although it has no marker."""
+        """At startup, record that the newest snapshot is a timed one, although it has no marker on disk."""
         newest_index, *older = (each.meta.last_index for each in self._store.kept())
         self.unmarked = range(max(older, default=0) + 1, newest_index + 1)
 
     def promote_unmarked(self) -> None:
-        """Count the unmarked snapshots as regular ones from now on."""
+        """Treat the timed snapshots that have no marker as regular ones from now on, so that they aren't replaced."""
         self.unmarked = range(0)
         self.replaced_index = 0
 
     async def promote_marked(self) -> None:
-        """If the newest snapshot has a marker, make it a regular one, so that no other replaces it."""
-        # A program's own store may lack this method.
+        """
+        If the newest snapshot is marked as timed, turn it into a regular one, so that the next doesn't replace it.
+        """
+        # A custom snapshot store may not have this method.
         if promote := getattr(self._store, "promote_extra", None):
             await promote()

@@ -1,9 +1,9 @@
 """
-Sends snapshots to servers that lack old entries, and receives snapshots from the leader.
+Sends snapshots to servers that are far behind, and receives snapshots from the leader.
 
-A leader sends its newest snapshot to a server that lacks entries which the log no longer has. The core says which
-server needs one, the transport moves the bytes, and `SnapshotReceiver.accept` decides whether an offered snapshot is
-taken.
+A leader sends its newest snapshot to a server that needs entries which are no longer in the log. The core decides which
+server needs one, the transport moves the bytes, and `SnapshotReceiver.accept` decides whether to accept an offered
+snapshot.
 """
 
 from __future__ import annotations
@@ -30,19 +30,19 @@ from txraft.seams import IPartialSnapshot, ISnapshotReader, ISnapshotStore, ISna
 _log = Logger()
 
 SAID_AGAIN_S = 60.0
-"""While transfers of a snapshot keep failing, sender and receiver log that at most this often, in seconds."""
+"""The minimum seconds between log messages about failing snapshot transfers, on both sender and receiver."""
 
 
 @attrs.frozen
 class TransferStatus:
     """
-    A snapshot on its way from or to another server.
+    The progress of a snapshot transfer from or to another server.
 
     :ivar direction: "from" or "to".
     :ivar index: the index of the snapshot's last entry.
     :ivar bytes: how many of `size` bytes have arrived.
-    :ivar bytes_per_s: the mean since the transfer began here.
-    :ivar remaining_s: an estimate from `bytes_per_s`; None while nothing has arrived.
+    :ivar bytes_per_s: the average rate since the transfer started on this server.
+    :ivar remaining_s: the remaining time, estimated from `bytes_per_s`; None while nothing has arrived.
     """
 
     server_id: str
@@ -67,10 +67,10 @@ class TransferStatus:
 @attrs.define(eq=False)
 class _Outgoing:
     """
-    A snapshot that is being sent. The store opens `reader` first, and then the transport begins `transfer`.
+    A snapshot that is being sent. The store opens `reader` first, and then the transport starts `transfer`.
 
-    :ivar began: in seconds of the clock.
-    :ivar offset: what the transfer's offset was at the last flush.
+    :ivar began: the start time, in seconds of the node's clock.
+    :ivar offset: the transfer's offset at the last flush.
     """
 
     leader: Leader
@@ -90,9 +90,9 @@ class _Outgoing:
 @attrs.define(eq=False)
 class SnapshotSender:
     """
-    Sends the newest snapshot to the servers that need it, one at a time to each. Transfers end with the leadership.
+    Sends the newest snapshot to the servers that need it, one transfer per server. Transfers end with leadership.
 
-    :ivar sent_count: how many snapshots have arrived at other servers.
+    :ivar sent_count: how many snapshots were delivered to other servers.
     :ivar _renew: called to take a new snapshot when the newest turns out to be damaged.
     """
 
@@ -104,13 +104,13 @@ class SnapshotSender:
     _checked: tuple[Leader, Snapshot] | None = None
     _outgoing: dict[str, _Outgoing] = attrs.field(factory=dict)
     _failing: dict[str, float] = attrs.field(factory=dict)
-    """By server id: when a failed transfer was last logged, in seconds of the clock."""
+    """The time at which a failed transfer was last logged, by server id."""
 
     def update(self, leader: Leader | None, wanted: tuple[str, ...]) -> None:
         """
-        Send the newest snapshot to the servers in `wanted`, and stop sending to any other.
+        Send the newest snapshot to the servers in `wanted`, and cancel the transfers to all other servers.
 
-        :param leader: this server's leadership; None if it has none.
+        :param leader: this server's `Leader` role; None if it doesn't lead.
         """
         if not wanted and not self._outgoing:
             return
@@ -131,13 +131,13 @@ class SnapshotSender:
 
     @property
     def is_sending(self) -> bool:
-        """Whether any snapshot is on its way."""
+        """Whether any snapshot is being sent."""
         return bool(self._outgoing)
 
     def _not_wanted(self, outgoing: _Outgoing) -> None:
         progress = outgoing.leader.progress.get(outgoing.server_id)
         if progress is not None and progress.match_index >= outgoing.snapshot.meta.last_index:
-            # The snapshot has arrived. The receiver's answer to the core was faster than that to the transport.
+            # The snapshot has arrived: the receiver's Raft response overtook its response on the transfer connection.
             self._arrived(outgoing)
         self._end(outgoing)
 
@@ -193,7 +193,9 @@ class SnapshotSender:
             self._check(outgoing)
 
     def _log_failure(self, outgoing: _Outgoing, why: str) -> None:
-        """Log a failure, but not each one: a transfer is tried several times a second, and a disk may stay full."""
+        """
+        Log a failed transfer, rate-limited, because it is retried several times a second and a disk may stay full.
+        """
         now = self._clock.seconds()
         self._failing = {server_id: said for server_id, said in self._failing.items() if now - said < SAID_AGAIN_S}
         if outgoing.server_id in self._failing:
@@ -208,9 +210,9 @@ class SnapshotSender:
 
     def _check(self, outgoing: _Outgoing) -> None:
         """
-        After a failed transfer, verify the snapshot, and take a new one if our disk has damaged it.
+        After a failed transfer, verify the snapshot, and take a new one if the local copy is damaged.
 
-        One check of each snapshot in a leadership is enough.
+        Each snapshot is checked at most once per term of leadership.
         """
         if self._checked != (outgoing.leader, outgoing.snapshot):
             self._checked = outgoing.leader, outgoing.snapshot
@@ -233,7 +235,7 @@ class SnapshotSender:
         self.update(None, ())
 
     def status(self) -> list[TransferStatus]:
-        """Return how far each transfer has come, by server id."""
+        """Return the progress of each outgoing transfer, sorted by server id."""
         return [outgoing.status(self._clock.seconds()) for _, outgoing in sorted(self._outgoing.items())]
 
 
@@ -245,14 +247,14 @@ class SnapshotReceiver:
     """
     Receives snapshots from a leader, one at a time.
 
-    :ivar received_count: how many snapshots have arrived whole.
-    :ivar failure: why this server's disk couldn't take the last snapshot that was offered; empty if it could.
-    :ivar is_wanted: whether to receive a snapshot although this server has its entries. See
+    :ivar received_count: how many snapshots were received completely.
+    :ivar failure: why this server couldn't store the last snapshot that was offered; empty if it could.
+    :ivar is_wanted: returns whether to receive a snapshot although this server has all its entries. See
         `txraft.deploy.replicas.rebuilding`.
     :ivar offered: called when the leader offers a snapshot that this server needs.
-    :ivar before_receiving: fires when a snapshot may be written to the disk.
-    :ivar _install: called with a durable snapshot, and with the function that makes it the state. That function is None
-        if this server has all entries of the snapshot.
+    :ivar before_receiving: returns a Deferred that fires when the snapshot may be written to disk.
+    :ivar _install: called with a durable snapshot, and with the function that restores the state from it. That function
+        is None if this server has all entries of the snapshot.
     """
 
     _store: ISnapshotStore
@@ -267,21 +269,21 @@ class SnapshotReceiver:
     offered: Callable[[], None] = lambda: None
     before_receiving: Callable[[Raft, Snapshot], Deferred[None]] = lambda raft, offer: succeed(None)
     _incoming: Incoming | None = None
-    _said_at: float = -SAID_AGAIN_S  # When the log last said that our disk can't take a snapshot.
+    _said_at: float = -SAID_AGAIN_S  # When this server last logged that it can't store a snapshot.
     _restoring: DeferredLock = attrs.field(factory=DeferredLock)
 
     @property
     def is_restoring(self) -> bool:
-        """Whether a snapshot that has arrived is being read, to become the state."""
+        """Whether a received snapshot is being read from disk, to replace the state."""
         return self._restoring.locked
 
     def accept(self, sender: str, offer: Snapshot) -> Deferred[Any]:
         """
-        Answer the offer of a snapshot; see `ITransport.start`. Fires with the `IPartialSnapshot` to fill.
+        Handle the leader's offer of a snapshot; see `ITransport.start`. Fires with the `IPartialSnapshot` to write to.
 
-        Fails with `StorageError` if the disk can't take the snapshot.
+        Fails with `StorageError` if the snapshot can't be stored.
 
-        :raises ProtocolError: `sender` doesn't lead this server, or no correct leader would offer this snapshot.
+        :raises ProtocolError: `sender` isn't this server's leader, or no correct leader would offer this snapshot.
         """
         raft = self._live_raft()
         if raft is None or sender != raft.leader_id:
@@ -294,7 +296,7 @@ class SnapshotReceiver:
         try:
             offer.meta.members()
         except ValueError as error:
-            # Refused now, because a snapshot that the core can't install would stop this server.
+            # Refuse it now, because a snapshot that the core can't install would stop this server.
             raise ProtocolError(f"an impossible snapshot: {error}") from error
         try:
             # Compare the histories before the snapshot is on disk. After that, even a restart would replace the log
@@ -310,8 +312,8 @@ class SnapshotReceiver:
         self.offered()
         newest = next(iter(self._store.kept()), None)
         if newest is not None and newest.meta.last_index >= offer.meta.last_index:
-            # An earlier transfer was complete, perhaps from another leader. Either the snapshot is still becoming the
-            # state, or it couldn't be read then.
+            # An earlier transfer has completed, perhaps from another leader. Either that snapshot is still being
+            # restored, or it couldn't be read at the time.
             return succeed(NotNeeded(offer, lambda: self._become(newest).addErrback(self.failed)))
         place: Deferred[Any] = self.before_receiving(raft, offer).addCallback(lambda _: self._place_for(offer))
         return place.addCallbacks(lambda partial: self._begin(sender, offer, partial), self.failed)
@@ -337,13 +339,15 @@ class SnapshotReceiver:
         return self._incoming
 
     def completed(self, snapshot: Snapshot) -> Deferred[Snapshot]:
-        """Restore the state from a received snapshot, now durable, unless this server has passed it meanwhile."""
+        """
+        Restore the state from a durably received snapshot, unless this server has since committed all its entries.
+        """
         self.received_count += 1
         self._said_at = -SAID_AGAIN_S
         return self._become(snapshot).addCallback(lambda _: snapshot)
 
     def _become(self, snapshot: Snapshot) -> Deferred[None]:
-        """Restore the state from a snapshot once earlier restores have ended, unless one of them was as new."""
+        """Restore the state from a snapshot after earlier restores have finished, unless it is obsolete by then."""
         return self._restoring.run(self._restore, snapshot)
 
     @inlineCallbacks
@@ -362,7 +366,9 @@ class SnapshotReceiver:
 
     def failed(self, failure: Failure) -> Failure:
         """
-        Record that our disk can't take a snapshot. The sender is told and soon tries again, so this is logged once.
+        An errback that records why a snapshot can't be stored, and passes the failure on.
+
+        The sender is notified and soon retries, so the error is logged only once.
         """
         if failure.check(StorageError):
             why = failure.getErrorMessage()
@@ -374,7 +380,7 @@ class SnapshotReceiver:
 
     @property
     def _has_said(self) -> bool:
-        """Whether this server has recently logged that its disk can't take a snapshot."""
+        """Whether this server has recently logged that it can't store a snapshot."""
         return self._clock.seconds() - self._said_at < SAID_AGAIN_S
 
     def closed(self, incoming: Incoming) -> None:
@@ -383,12 +389,12 @@ class SnapshotReceiver:
             self._incoming = None
 
     def stop(self) -> None:
-        """End the transfer, if there is one. What has arrived stays on disk, so that the next transfer can go on."""
+        """Close the current transfer, if any. The received data stays on disk, so that the next transfer can resume."""
         if self._incoming is not None:
             self._incoming.close()
 
     def status(self) -> list[TransferStatus]:
-        """Return how far the transfer has come, or nothing if there is none."""
+        """Return a list with the progress of the incoming transfer; empty if there is none."""
         return [self._incoming.status(self._clock.seconds())] if self._incoming is not None else []
 
 
@@ -443,10 +449,10 @@ class Incoming:
 @implementer(IPartialSnapshot)
 class NotNeeded:
     """
-    The answer to an offer of a snapshot that this server has, or doesn't need.
+    A stand-in `IPartialSnapshot` for an offered snapshot that this server already has, or doesn't need.
 
-    It says that all bytes are here, so that the sender commits at once. A refusal would make it send the snapshot
-    again.
+    It reports that all bytes have arrived, so that the sender commits immediately. A refusal would make the sender
+    offer the snapshot again.
     """
 
     def __init__(self, offer: Snapshot, commit: Callable[[], object]) -> None:
