@@ -1,1 +1,1 @@
-"""What a server says about itself: its status, what blocks it, and its memory and disk space."""
+"""A server's self-diagnosis: its status, the problems that block it, and its memory and disk space."""

@@ -1,4 +1,4 @@
-"""What a server does while its disk is full: it refuses commands, and goes on when there is space again."""
+"""Handles a full disk: the server refuses commands, and accepts them again once space is available."""
 
 from __future__ import annotations
 
@@ -16,8 +16,8 @@ class DiskSpace:
     """
     Tracks whether this server's disk has space for the log to grow.
 
-    The next file of the log is allocated ahead of time. If that fails, the current file still has some space. That
-    space is reserved for the cluster's own entries, such as those of a new leader. So clients can still read.
+    The next log file is preallocated. If that fails, the current file still has some space, which is reserved for the
+    cluster's internal entries, such as a new leader's. So clients can still read.
 
     :ivar problem: why there is no space; empty if there is.
     """
@@ -35,11 +35,13 @@ class DiskSpace:
         return raft.is_disk_full and self._clock.seconds() >= self._retry_at
 
     def update(self, raft: Raft) -> None:
-        """While the disk is full, check for free space now and then. Tell the core when there is some."""
+        """
+        Log when the disk fills up or recovers, poll for free space while it is full, and notify the core of space.
+        """
         problem: str = self._store.full
         if raft.is_disk_full and not problem:
-            # The writer may have found space before the core heard of the refused write, so `self.problem` can't decide
-            # this.
+            # The log writer may have found space before the core was told of the refused write, so this check can't
+            # rely on `self.problem`.
             raft.disk_has_space()
         if not problem and not self.problem:
             return

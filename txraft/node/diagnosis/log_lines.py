@@ -1,4 +1,4 @@
-"""What a server logs of its role, its membership and its peers' timeouts. Nothing else depends on this."""
+"""Log messages about a server's role, its membership and its peers' timeouts. No behaviour depends on them."""
 
 from __future__ import annotations
 
@@ -36,15 +36,19 @@ class LogLines:
         if leader != self._leader:
             self._leader = leader
             self._roles = set()
-        # Log each role once for a term and leader. A server that others refuse to elect campaigns several times a
-        # second.
+        # Log each role only once per term and leader, because a server that the others refuse to elect campaigns
+        # several times a second.
         if role not in self._roles:
             self._roles.add(role)
             leader_id = raft.leader_id or "none"
             self._log.info("{role} in term {term}, leader {leader}", role=role, term=raft.term, leader=leader_id)
 
     def check_timing(self, raft: Raft) -> None:
-        """Warn once of each voter whose heartbeats are too rare for a peer's timeout. Call this after a handshake."""
+        """
+        Log one warning per voter whose heartbeat interval is too long for a peer's election timeout.
+
+        Call this after each handshake.
+        """
         before, self._late = self._late, late_heartbeats(raft, self._server)
         for server_id, text in self._late.items():
             if server_id not in before:

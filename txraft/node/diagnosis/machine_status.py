@@ -14,25 +14,25 @@ NOT_CHECKED = "not checked"
 @attrs.frozen(kw_only=True)
 class ComparisonStatus:
     """
-    The last comparison of the members' states. It is replicated, so each server that has caught up says the same.
+    The result of the last comparison of the members' states. It is replicated, so all up-to-date servers agree on it.
 
     :ivar result: "equal": all members had the same state at `index`. "differs": at least two states differ. This result
-        stays until they are found equal or are rebuilt. "not checked": no difference is known, but not all were
-        compared, or their snapshots can't show that they are equal.
+        remains until the states are found equal or are rebuilt. "not checked": no difference is known, but not all
+        members were compared, or their snapshots can't prove that they are equal.
     :ivar index: the entry at which the states were last compared; 0: never.
     :ivar age_s: how many seconds ago that was; None: never. An idle cluster isn't compared again.
-    :ivar agreed_index: the last entry at which the states agreed; 0: none. With a difference, this is about the
-        differing servers. Otherwise it is about all members. Timed snapshots "agree" even if their order differs.
+    :ivar agreed_index: the last entry at which the states agreed; 0: none. If there is a difference, this refers to the
+        differing servers, and otherwise to all members. Timed snapshots "agree" even if their order differs.
     :ivar agreed_time_ms: the time of that entry, in ms since 1970.
     :ivar equal: the members that had the same state at `index`.
-    :ivar differing: the members whose state differs from another's.
-    :ivar quarantined: the differing members that give clients no results, since a majority or the operator chose
-        another state. If this is empty although states differ, no majority agrees, and all servers go on serving.
-    :ivar rebuilding: the differing members that wait for a snapshot, after `raftctl rebuild`.
-    :ivar with_changed_code: the members whose state differs because their code isn't the active one. No client sees
-        that state, so they count as unchecked.
+    :ivar differing: the members whose state differs from another member's.
+    :ivar quarantined: the differing members that serve no results to clients, because a majority or the operator chose
+        a different state. If this is empty although states differ, no majority agrees, and all servers keep serving.
+    :ivar rebuilding: the differing members that are waiting for a snapshot after `raftctl rebuild`.
+    :ivar with_changed_code: the members whose state differs because they don't run the active code. No client sees that
+        state, so they count as unchecked.
     :ivar unchecked: the members that are known neither to be equal nor to differ.
-    :ivar parts: the parts of the state that differ, such as attributes of a typed machine.
+    :ivar parts: the parts of the state that differ, such as attributes of a typed class.
     :ivar why_unchecked: why not all members were compared; empty if all were.
     """
 
@@ -64,12 +64,12 @@ class MemberCode(NamedTuple):
 @attrs.frozen
 class MachineStatus:
     """
-    The state machine, and what is active in the cluster as far as this server has applied the log.
+    The state machine's name, and the cluster's active version and code according to this server's applied log.
 
-    :ivar name: the name of a typed machine's class, such as "Bank", or of the plugin, such as "kv".
-    :ivar version: the active version, followed by those of the parts: "2", or "2,mails=1". Empty if there is none yet,
-        and for a plugin that is no `IVersionedMachine`.
-    :ivar fingerprint: that of the active code; empty if there is none.
+    :ivar name: the name of the typed class, such as "Bank", or of the plugin, such as "kv".
+    :ivar version: the active version, followed by the parts' versions: "2", or "2,mails=1". Empty if there is none yet,
+        or if the plugin doesn't provide `IVersionedMachine`.
+    :ivar fingerprint: the fingerprint of the active code; empty if there is none.
     """
 
     name: str = ""

@@ -1,4 +1,8 @@
-"""How much memory this process uses and may use. At the limit, a server dies, and probably again after its restart."""
+"""
+Measures this process's memory usage, and warns near a limit.
+
+A server that reaches the limit dies, and will probably die again after a restart.
+"""
 
 from __future__ import annotations
 
@@ -16,7 +20,7 @@ from txraft.util.system import resource
 WARNING_PERCENT = 80
 
 LOOK_S = 2
-"""How often the memory is checked. A check reads several files, and the monitor asks many times a second."""
+"""Seconds between memory checks. A check reads several files, and the monitor polls many times a second."""
 
 # Columns of /proc/self/statm.
 _SIZE = 0
@@ -25,13 +29,13 @@ _DATA = 5
 
 
 def resident_bytes() -> int:
-    """Return how much memory this process uses now, or has used at most if this isn't Linux."""
+    """Return this process's resident memory size. Outside of Linux, return the peak size instead."""
     usage = _usage(Path("/"))
     return usage[_RESIDENT] if usage else peak_bytes()
 
 
 def peak_bytes() -> int:
-    """Return how much memory this process has used at most."""
+    """Return this process's peak resident memory size."""
     return resource.getrusage(resource.RUSAGE_SELF).ru_maxrss * (1 if sys.platform == "darwin" else 1024)
 
 
@@ -75,7 +79,7 @@ def _limits(root: Path) -> Iterator[tuple[int, int, str]]:
         if controllers and "memory" not in controllers.split(","):
             continue
         name = "memory.limit_in_bytes" if controllers else "memory.max"
-        # The limit of a parent counts, too. In a container, only the top directory may exist.
+        # The limits of parent cgroups apply, too. In a container, only the top directory may exist.
         for directory in (Path(group), *Path(group).parents):
             text = _read(root / "sys/fs/cgroup" / controllers / str(directory).lstrip("/") / name).strip()
             yield usage[_RESIDENT], int(text) if text.isdecimal() else 0, "its container or cgroup"
@@ -89,7 +93,7 @@ def _read(path: Path) -> str:
     """
     Return the text of a small file, or an empty string if it can't be read.
 
-    This makes few system calls. After each, an embedded server waits 5 ms for the GIL if another thread computes.
+    This minimizes system calls: after each one, an embedded server waits 5 ms for the GIL if another thread is busy.
     """
     try:
         descriptor = os.open(path, os.O_RDONLY)

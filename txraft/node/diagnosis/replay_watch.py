@@ -1,10 +1,10 @@
 """
-Finds the entry at which a server dies again and again.
+Identifies the log entry at which a server crashes repeatedly.
 
-A process that is killed, or crashes in C code, can't log why. But after its restart it applies the same entries again.
+A process that is killed, or crashes in C code, can't log why. But after a restart it applies the same entries again.
 During that replay, a small file records which entries the state machine is applying. If the process dies again, the
-next start reads the file and names the entries. After the replay the file is removed, so it costs a running server
-nothing. A process that hangs can still log: see `txraft.server.process.hangs`.
+next start reads the file and logs those entries' indexes. The file is removed after the replay, so it costs a running
+server nothing. A process that hangs can still log: see `txraft.server.process.hangs`.
 """
 
 from __future__ import annotations
@@ -23,28 +23,25 @@ SKIP_ADVICE = (
     "If every server stops there, correct the state machine, or leave the entry out with "
     "`raftctl recover --skip-failing`"
 )
-"""What to do about an entry that stops the server. docs/troubleshoot.md has the details."""
+"""Advice for the operator about an entry that stops the server. docs/troubleshoot.md has the details."""
 
 LAST_ENTRIES = 1000
-"""
-This many entries at the end of the log are replayed one by one. An entry that has killed all servers is among them.
-"""
+"""This many entries at the end of the log are replayed one by one. An entry that killed all servers is among them."""
 
-_MARK = Struct(">QQQ")  # first index, last index, how many starts will have ended there
+_MARK = Struct(">QQQ")  # First index, last index, and the number of starts that died there if this one does.
 
 
 class ReplayWatch:
     """
-    Records in a file which entries are being replayed, so that the start after a crash can name the fatal one.
+    Records in a file which entries are being replayed, so that the start after a crash can report the fatal entry.
 
-    This record is the *mark*. It is kept for entries up to `last_index`. Errors of the disk are ignored.
-
-    The file isn't synced, as it only has to outlive the process.
+    This record is called the *mark*. It is maintained for entries up to `last_index`. Disk errors are ignored. The file
+    isn't synced, because it only has to outlive the process.
 
     :param directory: the data directory, which this process has locked.
-    :param last_index: the end of the log at the start.
+    :param last_index: the last log index at startup.
     :param last_term: the term of that entry.
-    :ivar marked_index: the last of the entries whose mark `end` will remove; 0 if there are none.
+    :ivar marked_index: the last index in the mark that `end` will clear; 0 if there is no such mark.
     """
 
     _log = Logger()
@@ -110,7 +107,11 @@ class ReplayWatch:
             self._write(0, 0, 0)
 
     def blame(self, first_index: int, last_index: int) -> None:
-        """Record the entries at which the state machine has raised, for the next start. `end` keeps this record."""
+        """
+        Record the entries at which the state machine raised an exception, so that the next start reports them.
+
+        Unlike the record of `begin`, this one isn't cleared by `end`.
+        """
         self.begin(first_index, last_index)
         self.marked_index = 0
 

@@ -1,4 +1,4 @@
-"""The status of a server and its members, as plain values. The admin port passes on every field."""
+"""The status of a server and its members, as plain values. The admin port exposes every field."""
 
 from __future__ import annotations
 
@@ -46,27 +46,30 @@ VOTING = ("voter", _OUTGOING)
 @attrs.frozen
 class MemberStatus:
     """
-    One server of the membership.
+    The status of one cluster member, as seen from this server.
 
-    Only a leader knows `match_index`, `lag` and `silent_s` of its peers. Elsewhere they are None.
+    Only a leader knows its peers' `match_index`, `lag` and `silent_s`. On other servers they are None.
 
-    :ivar address: where the other servers reach it.
+    :ivar address: where the other servers reach the member.
     :ivar role: "voter", "learner", "catching up", or "voter until the change is committed".
     :ivar link: "this server", "connected", or why there is no connection.
-    :ivar match_index: everything up to this index is on that server's disk.
-    :ivar lag: how many entries it lacks.
-    :ivar silent_s: seconds since it was last heard from.
-    :ivar version: its release of txraft, such as "0.3.0"; empty if this server hasn't met it. Earlier releases don't
-        state their last number, and are "0.1" or "0.2".
-    :ivar machine_version: the version of its state machine, written like `MachineStatus.version`; empty if the machine
-        has none, or if this server hasn't met it.
-    :ivar fingerprint: of the code with which the member applies entries. Empty if it is down or runs an earlier
-        release, and for txraft's own machines. Until a migration has switched the class, this is the old class's code.
-    :ivar has_active_code: None if its fingerprint or the active one isn't known.
-    :ivar code_differs: its changed code has computed another state than the active code. No client sees that state.
-    :ivar round_trip_s: from this server to the member and back, without load. None if it has not been measured.
-    :ivar code_failed: its changed code has raised an exception on standby, so it can't take over.
-    :ivar changed_keys: the names of the plugin's keys that keep it on standby; empty if its code differs in more.
+    :ivar match_index: all entries up to this index are on the member's disk.
+    :ivar lag: how many entries the member is missing.
+    :ivar silent_s: seconds since the member was last heard from.
+    :ivar version: the member's txraft release, such as "0.3.0"; empty if this server hasn't had a handshake with it.
+        Earlier releases don't report their patch number, and appear as "0.1" or "0.2".
+    :ivar machine_version: the version of the member's state machine, formatted like `MachineStatus.version`; empty if
+        the machine has no version, or if this server hasn't had a handshake with the member.
+    :ivar fingerprint: the fingerprint of the code with which the member applies entries. Empty if the member is down or
+        runs an earlier release, and for txraft's built-in machines. Until a migration has switched the class, this is
+        the old class's code.
+    :ivar has_active_code: whether the member runs the active code; None if either fingerprint is unknown.
+    :ivar code_differs: whether the member's changed code produced a different state from the active code. No client
+        sees that state.
+    :ivar round_trip_s: the round-trip time to the member, without load. None if it hasn't been measured.
+    :ivar code_failed: whether the member's changed code raised an exception on standby, so that it can't take over.
+    :ivar changed_keys: the names of the plugin's configuration keys whose changed values keep the member on standby;
+        empty if its code also differs in other ways.
     """
 
     server_id: str
@@ -110,22 +113,22 @@ class CatchingUp:
 @attrs.frozen
 class NodeStatus:
     """
-    One moment of one server. Before the start, all indexes are 0 and there are no members.
+    The status of one server at one moment. Before the server starts, all indexes are 0 and there are no members.
 
     :ivar role: follower, pre-candidate, candidate, leader, passive, removed, stopped or failed.
-    :ivar first_index: the first index of the log in memory. Earlier entries are in a snapshot.
-    :ivar log_entries: how many entries the log in memory has.
+    :ivar first_index: the first index of the in-memory log. Earlier entries are in a snapshot.
+    :ivar log_entries: how many entries the in-memory log has.
     :ivar sessions: how many client sessions are open.
-    :ivar catching_up: new servers that this leader brings up to date; empty at other servers.
-    :ivar transfer_to: the server that this leader transfers the leadership to; None if there is none.
-    :ivar waiting_for: a sentence for each thing that blocks this server; empty if it is healthy.
+    :ivar catching_up: the new servers that this leader is bringing up to date; empty on other servers.
+    :ivar transfer_to: the server to which this leader is transferring leadership; None if there is none.
+    :ivar waiting_for: a sentence for each problem that blocks this server; empty if it is healthy.
     :ivar failure: why this server has stopped by itself; empty if it hasn't.
     :ivar comparison: the last comparison of the members' states.
     :ivar machine: the state machine, with its active version and code.
     :ivar read_lease_ms: the cluster's `read_lease`; 0 if it is off.
-    :ivar busy_share: the share of the last 10 s, from 0 to 1, in which this server ran commands and queries.
-    :ivar queued: how many requests of this server's clients wait before the log. None if none of them can wait, as for
-        a plugin that has passed no `timeout` yet.
+    :ivar busy_share: the fraction of the last 10 s, from 0 to 1, that this server spent running commands and queries.
+    :ivar queued: how many client requests are waiting in this server's admission queue. None if the queue is unused, as
+        with a plugin that hasn't passed a `timeout` yet.
     """
 
     server_id: str
@@ -155,16 +158,16 @@ class NodeStatus:
 
     @property
     def hand_over_to(self) -> str | None:
-        """The name of `transfer_to` in release 0.1."""
+        """An alias of `transfer_to`, which had this name in release 0.1."""
         return self.transfer_to
 
 
 @attrs.define
 class Inspector:
     """
-    What monitoring, operators and ports may ask about a server.
+    Provides information about a server to monitoring, operators and the client ports.
 
-    It also works before the server's start and after its stop.
+    It also works before the server has started and after it has stopped.
     """
 
     _server: LocalServer
@@ -180,7 +183,7 @@ class Inspector:
     checks: list[Check] = attrs.field(factory=list)
 
     def inspect(self) -> tuple[NodeStatus, list[Reason]]:
-        """Return the status, and each thing that blocks this server."""
+        """Return the server's status, and its current problems and advice as `Reason` objects."""
         server = self._server
         storage = self._store.status()
         snapshots = self._snapshots.status()
@@ -227,20 +230,20 @@ class Inspector:
 
     @property
     def regular_index(self) -> int:
-        """The last entry of the newest regular snapshot; 0 if there is none."""
+        """The last log index in the newest regular snapshot; 0 if there is none."""
         return self._snapshots.timed.regular_index
 
     def first_kept_index(self, raft: Raft) -> int:
-        """Return where the log begins, including the entries that timed snapshots have dropped only from memory."""
+        """Return the first retained log index, counting entries that timed snapshots dropped only from memory."""
         dropped_index = max(self._snapshots.timed.regular_index - raft.settings.log_keep_entries, raft.unkept_index)
         return min(raft.log.first_index, max(dropped_index + 1, getattr(self._store, "first_index", 0)))
 
     def busy_s(self) -> float:
-        """Return how long this server has run commands and queries since its start."""
+        """Return the total seconds that this server has spent running commands and queries since it started."""
         return self.meters.applying.sum_s + self._server.query_s
 
     def public_status(self) -> NodeStatus:
-        """Return the status without the texts that may contain users' data. See `Reason.private`."""
+        """Return the status, with all texts that may contain user data redacted. See `Reason.private`."""
         status, reasons = self.inspect()
         blocking = [each for each in reasons if status.waiting_for and not _is_note(each)]
         taking = status.snapshots.taking
@@ -255,12 +258,16 @@ class Inspector:
         )
 
     def notes(self, is_public: bool) -> list[str]:
-        """Return advice for operators that doesn't affect health. With `is_public`, users' data is hidden in it."""
+        """Return advice for operators that doesn't affect health. With `is_public`, user data is redacted."""
         notes = filter(_is_note, self.inspect()[1])
         return [hide(each.sentence, each.private) if is_public else each.sentence for each in notes]
 
     def client_addresses(self) -> tuple[str, tuple[str, ...], str]:
-        """Return the cluster's id, the members' addresses for clients, and the leader's if another server leads."""
+        """
+        Return (cluster id, the members' client addresses, the leader's client address).
+
+        The leader's address is empty unless another server leads.
+        """
         server = self._server
         raft = self._server.raft
         if raft is None:
@@ -280,7 +287,7 @@ class Inspector:
         return MachineStatus(self._upgrades.title, self._upgrades.active_version, code.fingerprint if code else "")
 
     def link(self, server_id: str) -> LinkDiagnosis:
-        """Return the state of the connection to a member: `MemberStatus.link` in a form for programs."""
+        """Return the state of the connection to a member, as a structured form of `MemberStatus.link`."""
         if server_id == self._server.settings.server_id:
             return LinkDiagnosis(LinkState.CONNECTED)
         return diagnose_link(self._server.transport, server_id)
@@ -294,7 +301,7 @@ class Inspector:
         return self._server.transport.addresses(peer_id)
 
     def old_members(self, level: Level) -> list[str]:
-        """Return the members whose release of txraft may lack the formats of `level`."""
+        """Return the members whose txraft release isn't known to support the feature level `level`."""
         return [] if self._upgrades.all_know(level) else self._upgrades.behind(level)
 
     def running_membership(self) -> Membership:
@@ -302,19 +309,19 @@ class Inspector:
         return self._server.running_raft(0).membership
 
     def notices(self, kind: NoticeKind[_T]) -> Notices[_T]:
-        """Return a new channel on which this server and its peers report on themselves, such as on their health."""
+        """Return a new channel on which this server and its peers exchange one kind of status, such as their health."""
         return Notices(self._server, kind)
 
     def notes_on_transfer(self, server_id: str) -> list[str]:
-        """Return a warning for the operator if `server_id` wouldn't keep the leadership for long after a transfer."""
+        """Return a warning for the operator if `server_id` wouldn't stay the leader for long after a transfer."""
         return self._succession.notes_on_transfer(server_id)
 
     def for_new_clients(self, stall_s: float) -> tuple[int, str, bool, bool]:
         """
-        Return the facts that help a newly connected client to choose a server.
+        Return the information that helps a newly connected client to choose a server.
 
-        They are: the leader's term or 0, this server's address, whether peers may still be busy with a slow command,
-        and whether such a command has stalled this server in the last `stall_s`.
+        The tuple holds the leader's term (0 without a leader), this server's client address, whether peers may still be
+        busy with a slow command, and whether such a command has stalled this server in the last `stall_s` seconds.
         """
         server = self._server
         term = 0 if (raft := server.live) is None or raft.role.leader_id is None else raft.term
@@ -322,11 +329,11 @@ class Inspector:
         return term, server.addresses.client, now < server.peers_busy_until, now < server.stalled_at + stall_s
 
     def requests_given_up(self) -> int:
-        """Return how many requests their callers have given up while they waited in this server's queue."""
+        """Return how many requests were abandoned by their callers while waiting in this server's admission queue."""
         return self._admission.given_up
 
     def idempotency_usage(self) -> tuple[int, int]:
-        """Return the most idempotency keys that one user has, and the most bytes that one user's keys take."""
+        """Return the highest per-user number of idempotency keys, and the highest per-user size of them in bytes."""
         return self._sessions.idempotency.usage()
 
     @property
@@ -351,9 +358,9 @@ class Inspector:
 
     def glance(self) -> object:
         """
-        Return a cheap value to compare with an earlier one, to notice that this server's health may have changed.
+        Return a cheap summary value that callers compare with an earlier one, to detect a possible change in health.
 
-        It changes with the leader, the members, the links, the disk and the results of `checks`.
+        It changes with the leader, the members, the links, the disk state and the results of `checks`.
         """
         server = self._server
         raft = self._server.live

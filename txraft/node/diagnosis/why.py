@@ -1,8 +1,8 @@
 """
-What blocks a server: a `Reason` for each thing, for `raftctl why` and for the cluster's verdict.
+Diagnoses what is blocking a server, as one `Reason` per problem, for `raftctl why` and the cluster's verdict.
 
-The reasons follow from this server's own state. No other server is asked. Other components add their reasons to
-`RaftNode.checks`.
+The reasons are derived from this server's own state, without asking other servers. Other components add their reasons
+through `RaftNode.checks`.
 """
 
 from __future__ import annotations
@@ -29,15 +29,16 @@ from txraft.node.upgrades import Upgrades
 from txraft.seams import ITransport, StorageStatus, Timing
 
 NOTABLE_S = 0.1
-"""A disk write or an answer is reported if it takes longer than this. Shorter waits are normal on a busy server."""
+"""A disk write or a peer's response is reported if it takes longer than this. Shorter waits are normal under load."""
 
 STALLED_S = 2.0
 """A server whose disk write takes this long counts as failed."""
 
 GIVING_UP_S = 2.0
 """
-A server is overloaded for this long after a caller has given up in its queue. That is well below `USUAL_WAIT_S`, so one
-cancelled call or batch never reaches the verdict.
+A server is reported as overloaded for this long after a caller has abandoned a request in its admission queue.
+
+This is well below `USUAL_WAIT_S`, so a single cancelled call or batch never affects the cluster's verdict.
 """
 
 
@@ -45,7 +46,7 @@ def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsSta
     """Yield what is wrong with this server's disk, log and snapshots."""
     if storage.write_seconds is not None and storage.write_seconds >= NOTABLE_S:
         sentence = f"A disk write is taking long: {storage.write_seconds:.2f} s so far."
-        # The leader may miss this server's answers sooner, and that must not look like a fault of the network.
+        # The leader may consider this server silent before `STALLED_S`, and that must not look like a network fault.
         is_stalled = storage.write_seconds >= STALLED_S or raft.server_id in silent_voters(raft)
         yield Reason(reason_codes.SLOW_DISK, sentence, is_out=is_stalled, grace_s=0 if is_stalled else USUAL_WAIT_S)
     if storage.full:
@@ -74,16 +75,16 @@ def cluster_problems(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Ite
 
 
 def delays(server: LocalServer, raft: Raft) -> Iterator[Reason]:
-    """Yield a problem for each voter whose heartbeats are too rare for another voter's election timeout."""
+    """Yield a problem for each voter whose heartbeat interval is too long for another voter's election timeout."""
     for server_id, sentence in late_heartbeats(raft, server).items():
         yield Reason(reason_codes.LATE_HEARTBEATS, sentence, server_id)
 
 
 def overload(server: LocalServer, admission: Admission, busy_share: float) -> Iterator[Reason]:
-    """Report an overload if a caller has recently given up while its request waited in this server's queue."""
+    """Yield an overload problem if a caller has recently abandoned a request in this server's admission queue."""
     if server.clock.seconds() - admission.given_up_at < GIVING_UP_S:
         mostly = f", mostly with `{method}`" if (method := admission.busiest()) else ""
-        # The advice is in the sentence, because a peer of release 0.8 has none for this code.
+        # The sentence includes the advice, because a peer running release 0.8 has no advice for this code.
         sentence = (
             f"There is too much work, and callers give up in the queue. The state machine is busy "
             f"{100 * busy_share:.0f} % of the time{mostly}. Make fewer calls, or make them quicker."
@@ -92,7 +93,7 @@ def overload(server: LocalServer, admission: Admission, busy_share: float) -> It
 
 
 def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[Reason]:
-    """Say why this server's `read_lease` has less effect than an operator expects. The cluster is still healthy."""
+    """Yield a note if this server's `read_lease` is inactive, overridden or too short. It doesn't affect health."""
     own_ms = raft.settings.read_lease_ms
     active_ms = raft.membership.read_lease_ms
     sentence = ""
@@ -115,7 +116,7 @@ def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[
 
 
 def _is_current_follower(raft: Raft) -> bool:
-    """Return whether this is a follower with all that its leader had committed, and an entry of the current term."""
+    """Return whether this is a follower that has all of its leader's committed entries, and one of the current term."""
     role = raft.role
     return (
         isinstance(role, Follower) and 0 < role.leader_commit <= raft.commit_index and raft.log.last_term == raft.term
@@ -123,7 +124,7 @@ def _is_current_follower(raft: Raft) -> bool:
 
 
 def late_heartbeats(raft: Raft, server: LocalServer) -> dict[str, str]:
-    """Return a warning for each voter whose heartbeats are too rare for a peer's election timeout, by server id."""
+    """Return warnings, by server id, for voters whose heartbeat interval is too long for a peer's election timeout."""
     known = {**server.transport.timings(), raft.server_id: timing_of(server.settings)}
     voters = [(server_id, known[server_id]) for server_id in raft.membership.members if server_id in known]
     voters = [(server_id, timing) for server_id, timing in voters if raft.membership.is_voter(server_id)]
@@ -144,12 +145,12 @@ def late_heartbeats(raft: Raft, server: LocalServer) -> dict[str, str]:
 
 
 def timing_of(settings: NodeSettings) -> Timing:
-    """Return what this server tells its peers of its timeouts."""
+    """Return the heartbeat interval and the election timeout that this server announces to its peers."""
     return Timing(settings.heartbeat_rate, settings.min_election_timeout)
 
 
 def _waits(code: str, sentence: str, server_id: str = "") -> Reason:
-    """Return a `Reason` that affects health only if it lasts, since a healthy server also has it for a moment."""
+    """Return a `Reason` that affects health only if it persists, because it also occurs briefly on healthy servers."""
     return Reason(code, sentence, server_id, grace_s=USUAL_WAIT_S)
 
 
@@ -160,7 +161,8 @@ def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus, private: str) -> 
             if transfer.index > min(raft.commit_index, raft.log.durable_index):
                 yield Reason(reason_codes.FAR_BEHIND, f"This server is far behind and {what}", is_out=True)
             else:
-                # Only its state is replaced. It still counts for the majority, and passes calls to the leader.
+                # Only this server's state is being replaced. It still counts toward the majority, and forwards calls to
+                # the leader.
                 yield _waits(reason_codes.FAR_BEHIND, f"This server {what}")
     if snapshots.taking.failure:
         sentence = f"The log grows until a snapshot succeeds. The last one failed: {snapshots.taking.failure}."
@@ -239,7 +241,7 @@ def _no_leader(raft: Raft, transport: ITransport) -> str:
             f"If {leaders[0]} stays the leader, this server may have been removed: see `raftctl members` there."
         )
     if any(transport.link_status(server_id) == "connected" for server_id in unanswered):
-        # A silent peer with a connection may be answering to this server's old address.
+        # A peer that is connected but silent may be sending its responses to this server's old address.
         parts.append(
             f"Other servers send their answers to {raft.membership.address(raft.server_id)}. If this server has moved, "
             "run `raftctl move`."
@@ -250,7 +252,7 @@ def _no_leader(raft: Raft, transport: ITransport) -> str:
 
 
 def _majority(membership: Membership) -> str:
-    """Say how many votes a leader needs. While the voters change, these are also votes of the previous ones."""
+    """Describe how many votes a leader needs, including those of the previous voters during a membership change."""
     now, *before = (f"{majority_size(len(half))} of {len(half)} votes" for half in membership.halves)
     return f"{now}, and {before[0]} of the previous voters" if before else now
 
@@ -264,7 +266,7 @@ def _why_no_campaign(raft: Raft) -> str:
 
 
 def _asked(raft: Raft, transport: ITransport) -> str:
-    """Name the servers that a server without a vote asks for the leader, each with its refusal or its broken link."""
+    """List the servers that a server unable to campaign asks for the leader, each with its refusal or link error."""
     refusals = raft.role.refusals
     asked = [
         f"{server_id}{_refusal(server_id, refusals.get(server_id), raft) or _link(transport, server_id)}"
@@ -275,14 +277,14 @@ def _asked(raft: Raft, transport: ITransport) -> str:
 
 def _answers(raft: Raft) -> tuple[dict[str, bool], dict[str, Refusal]]:
     """
-    Return the votes of the current election, or of the last one, and the reasons of those that were refused.
+    Return the votes and the refusal reasons of the current election, or else of the last one, by voter.
 
-    If a voter has yet to answer in this election, and refused its vote in the last one, that refusal is returned.
+    If a voter hasn't responded in this election, but refused its vote in the last one, that refusal is returned.
     """
     now = raft.role
     before = raft.last_election
     if isinstance(before, Candidate) and vote_result(raft.membership, before.votes) is VoteResult.WON:
-        before = None  # This server has led since. Those answers explain nothing.
+        before = None  # This server won that election, so its responses explain nothing.
     votes: dict[str, bool] = dict(before.votes) if before is not None else {}
     refusals = dict(before.refusals) if before is not None else {}
     if isinstance(now, PreCandidate | Candidate):
@@ -292,7 +294,7 @@ def _answers(raft: Raft) -> tuple[dict[str, bool], dict[str, Refusal]]:
 
 
 def _refusal(voter: str, refusal: Refusal | None, raft: Raft) -> str:
-    """Say in brackets why a voter refused its vote; empty if it gave no reason."""
+    """Return a voter's reason for refusing its vote, as a parenthesized suffix; empty if it gave no reason."""
     if refusal is None:
         return ""
     match refusal.reason:
@@ -316,7 +318,7 @@ def _refusal(voter: str, refusal: Refusal | None, raft: Raft) -> str:
 
 
 def _link(transport: ITransport, server_id: str) -> str:
-    """Say in brackets why there is no connection; empty if there is one."""
+    """Return why there is no connection to a server, as a parenthesized suffix; empty if it is connected."""
     status = transport.link_status(server_id)
     return "" if status == "connected" else f" ({status})"
 
@@ -346,7 +348,7 @@ def _leading(server: LocalServer, raft: Raft, leader: Leader, upgrades: Upgrades
     if raft.membership.is_changing:
         yield from (_waits(reason_codes.MEMBERSHIP_CHANGE, sentence) for sentence in _change(raft, leader, transport))
     if old_machines := upgrades.missing(raft):
-        # The verdict ignores this. A rolling upgrade waits for "healthy" after each server.
+        # This must not affect the verdict, because a rolling upgrade waits for "healthy" after each server.
         subject = "txraft's built-in parts" if upgrades.is_only_revision_pending else "the state machine"
         sentence = f"A new version of {subject} waits for {', '.join(old_machines)}."
         yield Reason(reason_codes.MACHINE_UPGRADE, sentence, grace_s=math.inf)
@@ -377,18 +379,18 @@ def outlook(spare: int) -> str:
 
 
 def count_down(membership: Membership, down: int) -> str:
-    """Say that `down` voters are down: "1 of 3 voters is down"."""
+    """Return a phrase such as "1 of 3 voters is down"."""
     return f"{down} of {len({*membership.voters, *membership.outgoing})} voters {'is' if down == 1 else 'are'} down"
 
 
 def silent_voters(raft: Raft) -> list[str]:
-    """Return the voters that the leader hasn't heard for an election timeout. Followers learn them from the leader."""
+    """Return the voters that the leader hasn't heard from for an election timeout. Followers get its list."""
     silent = raft.role.silent_voters if isinstance(raft.role, Leader | Follower) else ()
     return [server_id for server_id in silent if raft.membership.is_voter(server_id)]
 
 
 def _voters_down(raft: Raft, transport: ITransport) -> Iterator[Reason]:
-    """Say which voters the leader doesn't hear, and how many more failures the cluster survives."""
+    """Yield a problem that names the unresponsive voters, and says how many more failures the cluster survives."""
     if down := silent_voters(raft):
         names = ", ".join(
             f"{server_id}{' (this server)' if server_id == raft.server_id else _link(transport, server_id)}"
@@ -428,7 +430,7 @@ def _uncommitted(server: LocalServer, raft: Raft, leader: Leader, transport: ITr
 
 
 def _unconfirmed(server: LocalServer, raft: Raft, leader: Leader, transport: ITransport) -> Iterator[Reason]:
-    """Name the voters that haven't confirmed the leadership since the last read arrived."""
+    """Yield a problem for each voter that is late in confirming this leader for the pending reads."""
     for server_id, progress in sorted(leader.progress.items()):
         is_behind = raft.membership.is_voter(server_id) and progress.confirmed_round < leader.reads.round
         if is_behind and _is_late(server, progress.silent_ticks):

@@ -1,4 +1,4 @@
-"""Applies committed entries in slices of time, so that heartbeats are never late because of a slow state machine."""
+"""Applies committed entries in time slices, so that a slow state machine never delays heartbeats."""
 
 from __future__ import annotations
 
@@ -17,22 +17,22 @@ from txraft.node.requests.proposals import Proposals
 from txraft.util.replay import replay
 
 MAX_CHUNK = 4096
-"""The most commands that the state machine gets in one call. A slow machine gets fewer."""
+"""The maximum number of commands in one call to the state machine. A slow machine gets fewer."""
 
 FIRST_CHUNK = 16
-"""The size of the first call, when nothing is known of the machine's speed. A chunk grows by this factor at most."""
+"""The size of the first batch, while the machine's speed is unknown. Also the maximum growth factor between batches."""
 
 _CHECK = EntryKind.CHECK
 
 
 class Applier:
     """
-    Gives committed entries to the state, and the results to the proposals that wait for them.
+    Applies committed entries to the state, and delivers the results to the pending proposals.
 
-    It measures how fast entries are applied, to know how many fit into one slice of time.
+    It measures how fast entries are applied, to determine how many fit into one time slice.
 
-    :ivar is_paused: whether the slice of this turn is over.
-    :ivar watch: records which entries are being replayed after a start, in case one of them kills the process. None:
+    :ivar is_paused: whether the time slice of this reactor turn is used up.
+    :ivar watch: records which entries are being replayed after startup, in case one of them kills the process. None if
         there is no replay, or it is over.
     """
 
@@ -46,9 +46,10 @@ class Applier:
         restrictions: Sequence[Restriction] = (),
     ) -> None:
         """
-        :param slice_s: about how long a slice may take, in seconds.
-        :param on_applied: called after each run, before its results go out. Returns whether to stop at that run.
-        :param restrictions: `LocalServer.restrictions`. While there is one, no command gets its result.
+        :param slice_s: the approximate length of a time slice, in seconds.
+        :param on_applied: called after each run of entries, before its results are delivered. It returns True to pause
+            applying after that run.
+        :param restrictions: `LocalServer.restrictions`. While it isn't empty, no command's result is delivered.
         """
         self._on_applied = on_applied
         self._restrictions = restrictions
@@ -72,11 +73,12 @@ class Applier:
 
     def apply_until(self, raft: Raft, index: int, deadline: float, diversion: Diversion | None = None) -> None:
         """
-        Apply entries up to `index`, and stop at `deadline`, but apply at least one run.
+        Apply entries up to `index`. Stop at `deadline`, but apply at least one run of entries.
 
-        After a call that has reached its deadline, do nothing until the next turn. A turn may have several flushes.
+        Once a call has reached its deadline, further calls do nothing until the next reactor turn, because a turn may
+        have several flushes.
 
-        :param deadline: in seconds of the clock.
+        :param deadline: in seconds of the node's clock.
         :raises FatalError: see `State.apply`.
         """
         while raft.applied_index < index and not self.is_paused:
@@ -125,8 +127,8 @@ class Applier:
             if self._restrictions and run.kind is not _CHECK:
                 self._proposals.end(self._restrictions[0].why, kept_index=0)
             must_stop = self._on_applied(raft, run)
-            # Call this even without results: another leader's entry may have replaced one that a proposal waits
-            # for.
+            # Call this even without results, because another leader's entry may have replaced one that a proposal is
+            # waiting for.
             self._proposals.answer(run, results)
             if is_cut or must_stop or seconds_now() >= deadline:
                 self.is_paused = True
@@ -145,7 +147,7 @@ class Applier:
         try:
             results = self._state.apply(run, is_late)
         except (WrongVersion, DatabaseFailed):
-            # The class or the disk is to blame, and not the entry.
+            # The class or the disk is at fault, not the entry.
             watch.close()
             raise
         except BaseException:

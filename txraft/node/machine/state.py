@@ -1,7 +1,7 @@
 """
 Applies committed entries to the user's state machine and to the client sessions, and saves and restores both.
 
-A snapshot from disk becomes the state in small steps, so that heartbeats are never late because of a large state.
+A snapshot is loaded from disk in small steps, so that a large state never delays heartbeats.
 """
 
 from __future__ import annotations
@@ -33,30 +33,31 @@ from txraft.sessions.idempotency import KeyedCommand
 from txraft.sessions.table import EXECUTE, PENDING, Opening, SessionCommand, SessionPack, SessionTable, decode_entry
 from txraft.sessions.users import UserChange
 
-# Python finds a constant much faster than a member of an enum.
+# Looking up a module constant is much faster than looking up an enum member.
 _COMMAND = EntryKind.COMMAND
 _SESSION = EntryKind.SESSION
 _CALLS = (_COMMAND, _SESSION)
 
 _SEQUENCES = (list, Sequence)
-"""`list` comes first, since the test for an abstract class is slow."""
+"""The types that `apply` may return. `list` comes first, because `isinstance` is slow for an abstract class."""
 
 
 class State:
     """
-    The user's state machine and the table of client sessions and users, both at the same index of the log.
+    The user's state machine and the table of client sessions and users, both at the same log index.
 
-    The machine knows nothing of sessions: it gets each command once, however often a client repeats it.
+    The machine doesn't know about sessions: it gets each command once, however often a client retries it.
 
-    :ivar elapsed_ms: the cluster's elapsed time, as last given to the machine. Only a machine with timers gets it.
-    :ivar origin: the last entry of the snapshot that the state was restored from; 0 if there was none.
+    :ivar elapsed_ms: the cluster's elapsed time, as last passed to the machine. Only a machine with timers gets it.
+    :ivar origin: the last index of the snapshot that the state was restored from; 0 if there was none.
     :ivar pending_restores: how many snapshots are being read to replace this state.
     :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
     :ivar extras: see `MachineExtras`.
-    :ivar run: calls a method of the machine with its arguments. The method finds the same `contextvars` in each call.
-    :ivar changed_index: the last entry that may have changed the machine; 0: none since the snapshot.
+    :ivar run: calls a machine method with the given arguments, always in the same `contextvars` context.
+    :ivar changed_index: the last entry that may have changed the machine; 0 if there is none since the snapshot.
     :ivar stops: ascending log indexes at which a run of entries must end, so that a subclass sees the state there.
-    :ivar failure: what the machine has raised, if a subclass has survived that. The machine then gets no entries.
+    :ivar failure: the machine's error, if a subclass has kept the server running after it. The machine then gets no
+        more entries.
     """
 
     stops: Sequence[int] = ()
@@ -70,7 +71,8 @@ class State:
         self.changed_index = 0
         self.failure: MachineError | None = None
         self._comparisons = self.sessions.comparisons
-        # With asyncio, each task of a program may have another precision of `Decimal`, and any task may lead to a call.
+        # Use one fixed context. With asyncio, each task may have a different `Decimal` precision, and any task may
+        # trigger a call of the machine.
         context = copy_context()
         context.run(setcontext, getcontext().copy())
         self.run = context.run
@@ -92,20 +94,20 @@ class State:
         return None if self._timed is None else self._timed.next_timer_ms
 
     def is_due_by_day(self, time_ms: int) -> bool:
-        """Return whether a timer of an `ITimeOfDayMachine` is due at this time of day."""
+        """Return whether a wall-clock timer of an `ITimeOfDayMachine` has expired at the timestamp `time_ms`."""
         return self._by_day is not None and (due_ms := self._by_day.next_time_ms) is not None and due_ms <= time_ms
 
     def apply(self, run: EntryRun, is_late: Callable[[], bool] | None = None) -> Sequence[object]:
         """
-        Apply committed entries. Return one result for each, or nothing for entries that no client waits for.
+        Apply committed entries, and return one result for each. Entries that no client can wait for return no results.
 
-        The result for a client of a session may be a `Failure`.
+        The result of a session command may be a `Failure`.
 
         :param is_late: returns whether the time slice is over. An `ISlicedMachine` may then stop early, and a run may
             end after a pack (an entry with several calls). Only the applied entries have results.
-        :raises MachineError: the machine raised, or broke its contract, at the entries in the message.
+        :raises MachineError: the machine raised an exception or broke its contract. The message names the entries.
         :raises WrongVersion: see `IVersionedMachine`.
-        :raises FatalError: an entry of a session can't be decoded. A later version may have written it.
+        :raises FatalError: a session entry can't be decoded. A later version may have written it.
         """
         if self._timed is not None and run.elapsed_ms > self.elapsed_ms:
             self._advance(run)
@@ -128,16 +130,16 @@ class State:
         return results
 
     def _before_change(self, first_index: int) -> None:
-        """A hook for subclasses: a timer or the calls of sessions are about to change the machine."""
+        """A hook for subclasses, called before a timer or session commands change the machine."""
 
     def _after_commands(self, first_index: int) -> None:
-        """A hook for subclasses: the machine has applied entries of the kind COMMAND."""
+        """A hook for subclasses, called after the machine has applied COMMAND entries."""
 
     def _skip(self, first_index: int, error: MachineError) -> None:
         """
-        Raise the error of a state machine that has failed at this entry or before.
+        Handle a state machine that has failed at or before `first_index`, by raising its error.
 
-        A subclass may return instead, so that the server goes on without the machine.
+        A subclass may return instead, so that the server keeps running without the machine.
         """
         raise error
 
@@ -147,7 +149,7 @@ class State:
         self._skip(first_index, error)
 
     def _apply_check_entries(self, run: EntryRun) -> Sequence[object]:
-        """Apply entries for the comparison of replicas, which never reach the machine. Each result is the index."""
+        """Apply CHECK entries, which compare replicas and never reach the machine. Each entry's result is its index."""
         for index, data in enumerate(run.commands, run.first_index):
             self._apply_check(Point(index, run.time_ms), data)
         return range(run.first_index, run.last_index + 1)
@@ -156,20 +158,20 @@ class State:
         self._comparisons.apply(at, data)
 
     def _advance(self, run: EntryRun) -> None:
-        """Tell the machine the time of the entries that come next."""
+        """Advance the machine's clock to the time of `run`, which fires its expired timers, before `run` is applied."""
         self.elapsed_ms = run.elapsed_ms
         if self.failure is not None:
             self._skip(run.first_index, self.failure)
             return
         try:
-            # The passing of time makes the last check stale only if a timer fires. Otherwise, the entries of one check
-            # would cause the next check.
+            # Advancing the time makes the last replica check stale only if a timer fires. Otherwise, the entries of one
+            # check would trigger the next check.
             if run.kind not in _CALLS or not self._comparisons.is_stale:
                 is_due = (due_ms := self.next_timer_ms) is not None and due_ms <= run.elapsed_ms
                 is_due = is_due or self.is_due_by_day(run.time_ms)
                 self._comparisons.is_stale |= is_due
-                # The leader appends a no-op with a new time when a timer of its code is due. This server's code may
-                # lack that timer, so count the entry as a change.
+                # The leader appends a no-op with a new time when a timer expires in its code. This server's code may
+                # not have that timer, so count the entry as a change anyway.
                 if is_due or run.kind is EntryKind.NOOP:
                     self.changed_index = run.last_index
                     self._before_change(run.first_index)
@@ -195,7 +197,8 @@ class State:
         except (WrongVersion, DatabaseFailed):
             raise
         except BaseException as error:
-            # Also SystemExit, which argparse raises for a wrong command. The reactor would log it and go on.
+            # This includes SystemExit, which argparse raises for an invalid command. The reactor would just log it and
+            # continue.
             self._fail(first_index, f"raised {type(error).__name__} at {_entries(first_index, commands)}", error)
             return [None] * len(commands)
         least = len(commands) if is_late is None else 1
@@ -207,7 +210,9 @@ class State:
         return results
 
     def _apply_session_entries(self, run: EntryRun, is_late: Callable[[], bool] | None) -> Sequence[object]:
-        """Apply entries of client sessions, without repeating a command. Consecutive new commands go in one call."""
+        """
+        Apply session entries, skipping duplicate commands. Consecutive new commands go to the machine in one call.
+        """
         table = self.sessions
         has_space = table.has_space(len(run.commands))
         new = table.admit_all(run.commands) if has_space else None
@@ -223,7 +228,7 @@ class State:
                 if outcome is EXECUTE:
                     admitted.append(entry)
                     continue
-            # One call of the machine takes only consecutive entries, and this entry isn't among them. So apply the
+            # One call of the machine covers only consecutive new commands, and this entry isn't one. So first apply the
             # commands that were admitted so far.
             self._apply_admitted(run, admitted, results)
             results.append(self._apply_alone(entry, index, run) if outcome is PENDING else outcome)
@@ -239,7 +244,7 @@ class State:
     def _apply_alone(
         self, entry: Opening | SessionCommand | KeyedCommand | UserChange, index: int, run: EntryRun
     ) -> object:
-        """Apply one entry of the kind SESSION, and return its result. All earlier entries must have been applied."""
+        """Apply one SESSION entry, and return its result. All earlier entries must have been applied."""
         table = self.sessions
         if isinstance(entry, SessionCommand):
             outcome = table.admit(entry)
@@ -276,12 +281,12 @@ def _decode(index: int, data: bytes) -> Opening | SessionCommand | KeyedCommand 
 
 
 def _entries(first_index: int, commands: Sequence[bytes]) -> str:
-    """Return the name of these entries, for an error."""
+    """Return "entry 5" or "entries 5 to 7", for an error message."""
     count = len(commands)
     return f"entry {first_index}" if count == 1 else f"entries {first_index} to {first_index + count - 1}"
 
 
-# -- asking for a snapshot
+# -- getting the machine's snapshot
 
 
 def chunks_of(machine: Any) -> Iterator[bytes]:
@@ -299,14 +304,18 @@ def chunks_of(machine: Any) -> Iterator[bytes]:
 
 
 def snapshot_of(machine: Any) -> list[bytes]:
-    """Return a copy of what `snapshot` returns, which later commands can't change. Raises like `chunks_of`."""
+    """Return a copy of `machine.snapshot()`'s chunks, which later commands can't modify. Raises like `chunks_of`."""
     return [*map(bytes, _checked(machine.snapshot(), "snapshot"))]
 
 
 def _checked(chunks: Any, method: str) -> Iterator[bytes]:
-    """Yield the chunks that a method has returned. An error shows only types, because the values are users' data."""
+    """
+    Yield the chunks that a snapshot method returned, and raise `SnapshotRefused` unless they are bytes-like.
+
+    The error shows only types, because the values are user data.
+    """
     start, advice = f"{method}() returned {type(chunks).__name__}", "it must return a list of bytes, such as [data]"
-    # A Deferred is iterable, and would pass for an empty snapshot.
+    # A Deferred is iterable, and would be mistaken for an empty snapshot.
     if isinstance(chunks, Awaitable) or not (isinstance(chunks, Iterable) or hasattr(chunks, "__getitem__")):
         raise SnapshotRefused(f"{start}; {advice}")
     for chunk in chunks:
@@ -323,20 +332,22 @@ def _checked(chunks: Any, method: str) -> Iterator[bytes]:
 RESTORE_FAILED = "the state machine cannot be restored from the snapshot"
 
 Restore = Callable[[], None]
-"""Makes a prepared snapshot the state."""
+"""A function that replaces the state with a snapshot that has already been read."""
 
 HasState = Callable[[Sequence[bytes]], bool]
-"""Takes the chunks of a snapshot, and returns whether the machine has that state already, and so needs no `restore`."""
+"""
+A function that returns whether the machine already has the state in these snapshot chunks, and needs no `restore`.
+"""
 
 
 def prepare(
     store: ISnapshotStore, state: State, snapshot: Snapshot, has_state: HasState | None = None
 ) -> Deferred[Restore]:
     """
-    Read a snapshot, one chunk in each reactor turn. Fires with a function that makes the snapshot the state.
+    Read a snapshot, one chunk per reactor turn. Fires with a function that replaces the state with the snapshot.
 
-    Until that function is called, the state is unchanged and stays in use. Both are in memory meanwhile. The function
-    raises `MachineError` if the machine can't be restored, and `FatalError` if the sessions can't be read.
+    Until that function is called, the old state is unchanged and stays in use, so both states are in memory. The
+    function raises `MachineError` if the machine can't be restored, and `FatalError` if the sessions can't be read.
 
     Fails with `StorageError`.
     """
@@ -363,20 +374,20 @@ def read_snapshot(
         raise
     finally:
         state.pending_restores -= 1
-    # Not in the `finally`. When a simulated server crashes, this generator never goes on. The interpreter closes it at
-    # some later moment, and a `finally` would then act in the middle of the simulation.
+    # Don't close the reader in the `finally`. When a simulated server crashes, this generator is never resumed. The
+    # interpreter closes it at some later moment, and a `finally` would then act in the middle of the simulation.
     reader.close()
     return restoring
 
 
 class Restoring:
     """
-    A state that is being prepared from a snapshot.
+    A restore in progress: it collects a snapshot's chunks, and `finish` then replaces the state with them.
 
-    A machine with `IPreparedRestore` gets each chunk as it comes. For another machine the chunks are kept.
+    A machine with `IPreparedRestore` gets each chunk as it arrives. For other machines, the chunks are buffered.
 
-    :ivar is_empty: whether the snapshot has no bytes of the machine so far.
-    :ivar sessions: the snapshot's table of sessions.
+    :ivar is_empty: whether the snapshot has contained no machine data so far.
+    :ivar sessions: the snapshot's session table.
     :ivar restore: if set, `finish` calls it instead of the machine's `restore`.
     """
 

@@ -1,9 +1,9 @@
 """
-What a state machine does without a client: its timers, and the commands that it asks the leader to append.
+Drives what a state machine does without a client: its timers, and the commands that it asks the leader to append.
 
-A state machine learns the time from log entries only, so that it is the same on every server. If no client sends a
-command when a timer is due, the leader appends an entry without a command.
-It also does so once a minute while a timer by the elapsed time is set.
+A state machine learns the time only from log entries, so that it sees the same time on every server. If no client sends
+a command when a timer expires, the leader appends a no-op entry. It also appends one every minute while an elapsed-time
+timer is pending.
 """
 
 from __future__ import annotations
@@ -14,19 +14,19 @@ from txraft.core.raft import Raft
 from txraft.node.machine.state import State
 
 RETRY_MS = 1000
-"""If a machine's timer is still due after `advance`, which is a mistake, the next entry comes after this time."""
+"""The delay until the next no-op if a timer is still expired after `advance`, which is a bug in the machine."""
 
 MAX_SILENCE_MS = 60_000
 """
-While a timer is set, the leader appends an entry with the time at least this often.
+While a timer is pending, the leader appends a timestamped entry at least this often.
 
-After a restart of all servers, time goes on from the last entry. So such a restart loses at most this much time that
-had passed before the stop.
+After all servers restart, the elapsed time resumes from the last entry. So such a restart loses at most this much of
+the time that had passed before the stop.
 """
 
 
 def check_timer(raft: Raft, state: State) -> None:
-    """As the leader, append an entry if a timer is due or the machine has a command. Call this each tick."""
+    """On the leader, append an entry if a timer has expired or the machine requests a command. Call this each tick."""
     leader = raft.role
     if not isinstance(leader, Leader) or raft.holds.time:
         return
@@ -39,7 +39,7 @@ def check_timer(raft: Raft, state: State) -> None:
 
 
 def can_wait(raft: Raft, state: State, wait_ms: int) -> bool:
-    """Return whether an idle server may skip `check_timer` for `wait_ms`, if no entry is applied meanwhile."""
+    """Return whether an idle server may skip `check_timer` for `wait_ms`, provided that no entry is applied."""
     if not isinstance(raft.role, Leader):
         return True
     is_asked = state.proposing is not None and state.extras.may_propose_soon()
@@ -60,7 +60,7 @@ def _needs_entry(raft: Raft, state: State) -> bool:
     if state.is_due_by_day(log.last_time_ms):
         due_ms = last_ms
     elif state.is_due_by_day(raft.time_ms):
-        # The machine is told the time of day only with a later elapsed time.
+        # The machine only learns the wall-clock time from an entry with a later elapsed time.
         due_ms = last_ms + 1
     if due_ms is None:
         return False
@@ -72,6 +72,6 @@ def _needs_entry(raft: Raft, state: State) -> bool:
     if raft.applied_index < log.last_index:
         # An entry that fires the timer may be in the log already.
         return False
-    # The last command may have set a timer that was due at once.
+    # The last command may have set a timer that expired immediately.
     is_new = log.last_index > log.base_index and log.kind(log.last_index) is not EntryKind.NOOP
     return raft.elapsed_ms >= last_ms + (1 if is_new else RETRY_MS)

@@ -2,17 +2,17 @@
 Which cluster a server belongs to, and how a cluster is bootstrapped. `docs/identity.md` has the rule for users.
 
 `servers` in raft.conf is only the bootstrap list; the log defines the members. An empty server writes entry 1 only when
-every listed server has answered, is empty, and has the same list. That entry names their data directories, from which
-the cluster's id is computed. Any other empty server waits until a leader or a candidate asks for its data directory. An
-example is a server that has answered, and has crashed before it wrote entry 1. That entry names it, so it joins, and
-may vote at once.
+every listed server has responded, is empty, and has the same list. That entry records the ids of their data
+directories, from which the cluster id is computed. Any other empty server waits until a leader or a candidate contacts
+it and expects its data directory. An example is a server that responded, but crashed before it wrote entry 1. That
+entry lists the server, so it joins, and may vote immediately.
 
-A server that is added later is named with its data directory only by the entry that makes it a voter. Otherwise, empty
-servers could elect a member that doesn't know that it was removed.
+For a server that is added later, the data directory is recorded only by the entry that makes it a voter. Otherwise,
+empty servers could elect a member that doesn't know that it was removed.
 
-Releases before 0.3 named no data directories in their first entries. So the leader appends an entry with a server's
-data directory as soon as it has met that server. A server that has only such an old entry 1, and has never had a
-leader, counts as empty.
+Releases before 0.3 recorded no data directories in their first entries. So the leader appends an entry with a server's
+data directory as soon as it has had a handshake with that server. A server that has only such an old entry 1, and has
+never had a leader, counts as empty.
 
 Two parts of the rule are elsewhere: `Raft.may_vote` decides on votes, and `txraft.net.handshake` on connections.
 """
@@ -41,16 +41,16 @@ from txraft.seams import CONNECTING, REFUSED, Identity, ILogStore, ITransport
 
 REDIAL_S = 1.2
 """
-If a server belonged to a cluster earlier, the reachable members connect to it within this time after its start.
+If a server used to belong to a cluster, the reachable members reconnect to it within this time after it starts.
 
-So a server waits this long before it bootstraps alone, or by `raftctl bootstrap` without some listed servers.
+So a server waits this long before it bootstraps alone, or before `raftctl bootstrap` leaves listed servers out.
 """
 
 _log = Logger("txraft.node.belonging")
 
 
 def first_membership(servers: Iterable[Identity]) -> Membership:
-    """Return entry 1 of the cluster that these servers bootstrap. Each of them computes the same one."""
+    """Return the initial membership (entry 1) of the cluster that these servers bootstrap. All compute the same one."""
     incarnations = tuple(sorted((server.server_id, server.incarnation) for server in servers))
     voters = tuple(server_id for server_id, _ in incarnations)
     return Membership(ids.of_directories(incarnations), voters, incarnations=incarnations)
@@ -66,28 +66,29 @@ def bootstrap_list_digest(settings: NodeSettings) -> str:
 
 def known_cluster_id(identity: Identity, raft: Raft, transport: ITransport) -> str:
     """
-    Return the id of this server's cluster, as far as it is known now; empty if it isn't.
+    Return the id of this server's cluster, derived from `identity`, the log or the leader; empty if it is unknown.
 
-    :param identity: what was known before.
+    :param identity: this server's previously known identity.
     """
     known = identity.cluster_id
     newest = raft.membership.cluster_id
     if ids.has_epoch(known):
-        # A recovery may have been interrupted after its entry, and before it stored the id.
+        # A recovery may have been interrupted after it wrote its entry, but before it stored the new id.
         return newest if newest != known and ids.recoveries(newest) > ids.recoveries(known) else known
     if known:
-        # Before release 0.3, the first leader completed the id. Another leader may have drawn another one.
+        # Before release 0.3, the first leader completed the id with a random part. Another leader may have chosen a
+        # different one.
         committed = raft.memberships.at(raft.commit_index).cluster_id
         return newest if ids.recoveries(newest) else committed if ids.has_epoch(committed) else known
     if first := _cluster_of_entry_1(identity, raft):
         return first
-    # Take the leader's id. This server's log may begin with entries from before a recovery, which have an old id.
+    # Use the leader's id. This server's log may begin with entries from before a recovery, which have an old id.
     leader = transport.identities().get(raft.leader_id or "")
     return leader.cluster_id if leader is not None else ""
 
 
 def _cluster_of_entry_1(identity: Identity, raft: Raft) -> str:
-    """Return the cluster's id in the first entry, if that entry names this data directory. Else an empty string."""
+    """Return the cluster id from entry 1, if that entry lists this server's data directory; else an empty string."""
     first = raft.memberships.at(1)
     is_named = first.incarnation(identity.server_id) == identity.incarnation
     return first.cluster_id if is_named and ids.has_epoch(first.cluster_id) else ""
@@ -95,11 +96,11 @@ def _cluster_of_entry_1(identity: Identity, raft: Raft) -> str:
 
 def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], restored_name: str) -> Iterator[Reason]:
     """
-    Warn while a server that was restored from a backup is the only member, although `servers` lists others.
+    Yield a warning if a server restored from a backup is the only member, although `servers` lists others.
 
-    The operator may have restored each of them, and so made separate clusters.
+    The operator may have restored the backup on each listed server, and so created separate clusters.
 
-    :param restored_name: how the cluster's id begins after `raftctl restore` on this server.
+    :param restored_name: the prefix that the cluster id has after `raftctl restore` on this server.
     """
     if raft is None or raft.membership.members != (us.server_id,) or ids.name_of(us.cluster_id) != restored_name:
         return
@@ -113,7 +114,7 @@ def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], resto
 
 
 def bootstrap_list_warnings(raft: Raft | None, listed: Collection[str]) -> Iterator[str]:
-    """Warn if `servers` names no other member, so that this server could bootstrap anew after losing its disk."""
+    """Yield a warning if `servers` lists no other member: after losing its disk, this server could bootstrap again."""
     if raft is None or raft.membership.is_changing:
         return
     members = raft.membership.members
@@ -140,9 +141,11 @@ _MAY_HAVE_DATA = (_Answer.HAS_DATA, _Answer.OLD_RELEASE, _Answer.REFUSES)
 
 class ClusterIdentity:
     """
-    Finds the cluster of one server, or bootstraps it. Gives its id to `LocalServer.identity`, disk and transport.
+    Determines which cluster this server belongs to, or bootstraps a new cluster.
 
-    :ivar others: the other listed servers; none if this one isn't listed.
+    It passes the cluster id to `LocalServer.identity`, the log store and the transport.
+
+    :ivar others: the other servers in the bootstrap list; empty if this server isn't in that list.
     """
 
     def __init__(self, server: LocalServer, raft: Raft, stored: Identity, store: ILogStore) -> None:
@@ -159,7 +162,7 @@ class ClusterIdentity:
         self._requests: list[Deferred[Membership]] = []
         self._is_writing_entry_1 = False
         self.noted: Membership | None = None
-        """The membership at which the whole id was stored. `update` has nothing to do until the membership changes."""
+        """The membership for which the complete cluster id is stored. `update` is needed only after it changes."""
         is_empty = not stored.cluster_id and raft.log.last_index == 0
         cluster_id = "" if is_empty else known_cluster_id(stored, raft, server.transport)
         server.identity = attrs.evolve(stored, cluster_id=cluster_id, wish=self._list_digest if is_empty else "")
@@ -174,12 +177,12 @@ class ClusterIdentity:
 
     @property
     def _has_bootstrapped_alone(self) -> bool:
-        """Whether this server began its cluster as the only member. False after a restore or a recovery."""
+        """Whether this server bootstrapped its cluster as the only member. False after a restore or a recovery."""
         return self._server.identity.cluster_id == first_membership([self._server.identity]).cluster_id
 
     def update(self) -> None:
         """
-        Tell the transport and the disk when the cluster's id has become known.
+        Pass the cluster id to the transport and store it on disk, once it has become known.
 
         Call this before each write, unless the membership is still `self.noted`, for which the id is already stored.
         """
@@ -201,15 +204,16 @@ class ClusterIdentity:
 
     def _awaits_entry_1(self, cluster_id: str) -> bool:
         """
-        Return whether storing the cluster's id must wait until entry 1, which may name this server, is on disk.
+        Return whether storing the cluster id must wait until entry 1, which may list this server, is on disk.
 
         The order matters. A server that starts with an id and an empty log may have lost entries, so it doesn't vote.
-        If the id came first, a crash between the two writes could leave a new cluster without a majority for ever.
+        If the id came first, a crash between the two writes could leave a new cluster permanently without a majority.
         """
         log = self._raft.log
         if log.durable_index or self._stored_id or not self._list_digest:
             return False
-        # With any other first entry, the id comes first: a restart couldn't tell which cluster the entries belong to.
+        # With any other first entry, store the id first. Otherwise a restart couldn't tell which cluster the entries
+        # belong to.
         return log.last_index == 0 or _cluster_of_entry_1(self._server.identity, self._raft) == cluster_id
 
     def store_id(self) -> None:
@@ -253,7 +257,7 @@ class ClusterIdentity:
         This covers the other servers of the bootstrap list, and any server with data that has connected.
         """
         listed = [peers[server_id] for server_id in self.others if server_id in peers]
-        # A quicker server may have written the very entry that this one is about to write.
+        # A faster server may already have written the same entry 1 that this server is about to write.
         ours = first_membership([self._server.identity, *listed]).cluster_id if len(listed) == len(self.others) else ""
         answers = {
             server_id: _Answer.HAS_DATA if ids.has_epoch(peer.cluster_id) else _Answer.OLD_RELEASE
@@ -281,11 +285,13 @@ class ClusterIdentity:
         )
         self._is_writing_entry_1 = True
         self._raft.bootstrap(membership)
-        # With a new election timeout, which is short for a single server.
+        # This draws a new election timeout, which is short for a single server.
         self._raft.become_follower(self._raft.term, None)
 
     def bootstrap(self) -> Deferred[Membership]:
-        """Begin a new cluster without waiting for missing servers, as an operator asks. See `RaftNode.bootstrap`."""
+        """
+        Bootstrap a cluster without waiting for missing servers, at an operator's request. See `RaftNode.bootstrap`.
+        """
         if self._server.identity.cluster_id or self._raft.log.last_index:
             return fail(ChangeRefused(f"this server already belongs to the cluster {self._server.identity.cluster_id}"))
         if not self._list_digest:
@@ -303,10 +309,11 @@ class ClusterIdentity:
 
     def claimed(self, claimant: str) -> None:
         """
-        Handle a peer, `claimant`, whose cluster has this server as a member, but with another data directory.
+        Handle a peer, `claimant`, whose cluster has this server as a member, but with a different data directory.
 
-        If this server has bootstrapped alone, it has probably lost that directory. It stops, since it must not serve an
-        empty state instead. After a restore or a recovery it goes on, because an operator has chosen its data.
+        If this server has bootstrapped alone, it has probably lost that directory. It then stops, since it must not
+        serve an empty state instead. After a restore or a recovery it keeps running, because an operator has chosen its
+        data.
         """
         us = self._server.identity.server_id
         is_alone = self._has_bootstrapped_alone and self._raft.membership.members == (us,)
@@ -317,7 +324,8 @@ class ClusterIdentity:
                 "have written here. Move the data directory away, list all members in `servers`, and start this "
                 f"server. Then run `raftctl remove {us}` and `raftctl add {us}` on {claimant}"
             )
-            # Bar later starts, too. A supervisor would restart the server, and it would serve until the next claim.
+            # Block later starts, too. Otherwise a supervisor would restart the server, and it would serve until the
+            # next claim.
             self._store.bar(str(error)).addErrback(self._server.on_failure)
             self._server.fail_with(error)
 
@@ -342,7 +350,9 @@ class ClusterIdentity:
         return Reason(reason_codes.MISSING_FOUNDERS, sentence, is_out=True)
 
     def _describe(self, answers: Mapping[str, _Answer], *kinds: _Answer) -> str:
-        """Describe each peer whose answer is in `kinds`, by default each that isn't ready; empty if there is none."""
+        """
+        Describe each peer whose `_Answer` is in `kinds`, by default each that isn't ready; empty if there is none.
+        """
         parts = []
         for server_id, answer in sorted(answers.items()):
             if answer in (kinds or {*_Answer} - {_Answer.READY}):
@@ -358,10 +368,10 @@ Position = tuple[int, int]
 
 class PeerDisks:
     """
-    The last known position of each peer's disk, to notice a peer that starts with an old copy of its disk.
+    Tracks how much of the log each peer has stored, to detect a peer that restarts from an old copy of its disk.
 
-    A leader learns the positions from acknowledgements, and keeps them after its leadership. Other servers know at
-    least in which terms a peer has led. The positions are lost at a restart.
+    A leader learns these positions from acknowledgements, and keeps them after it stops leading. Other servers know at
+    least in which terms a peer has led. The positions are lost on restart.
     """
 
     def __init__(self, raft: Raft) -> None:
@@ -375,13 +385,13 @@ class PeerDisks:
         return self._positions.get((server_id, incarnation), (0, 0))
 
     def record_followers(self, leader: Leader) -> None:
-        """Record what the followers of this leadership have acknowledged."""
+        """Record the log positions that the followers have acknowledged to `leader`."""
         for server_id, progress in leader.progress.items():
             if progress.has_answered:
                 self._record(server_id, (leader.term, progress.match_index))
 
     def record_leader(self) -> None:
-        """Record that the present leader has its term on disk."""
+        """Record that the current leader has stored the current term on its disk."""
         if self._raft.leader_id is not None:
             self._record(self._raft.leader_id, (self._raft.term, 0))
 

@@ -1,4 +1,4 @@
-"""Says what a change of the membership would do, without doing it."""
+"""Computes what a membership change would do, without making it."""
 
 from __future__ import annotations
 
@@ -13,10 +13,10 @@ from txraft.core.quorum import majority_size
 @attrs.frozen
 class Constitution:
     """
-    Who votes, and how many servers may fail.
+    A cluster's voters and learners, with the resulting quorum and fault tolerance.
 
-    :ivar quorum: how many voters must work together to commit.
-    :ivar failures_survived: how many voters may fail while the others go on.
+    :ivar quorum: how many voters are needed to commit an entry.
+    :ivar failures_survived: how many voters may fail without stopping the cluster.
     """
 
     voters: tuple[str, ...]
@@ -28,14 +28,14 @@ class Constitution:
 @attrs.frozen
 class ChangePlan:
     """
-    The result of a dry run.
+    The result of a membership change's dry run.
 
-    :ivar before: the voters, the learners and the quorum now.
-    :ivar after: the same after the change. Equal to `before` if nothing would change, or if it is refused.
-    :ivar unproven: addresses by server id, of servers that aren't members yet or would get a new address. It is unknown
-        whether these addresses are reachable.
+    :ivar before: the current voters, learners and quorum.
+    :ivar after: the same after the change. Equal to `before` if nothing would change, or if the change is refused.
+    :ivar unproven: the addresses of new and moved servers, by server id. It is unknown whether these addresses are
+        reachable.
     :ivar refusal: why the change would be refused now; empty if it wouldn't.
-    :ivar already_so: a sentence for each part of the change that would change nothing.
+    :ivar already_so: a sentence for each part of the change that would have no effect.
     """
 
     before: Constitution
@@ -87,6 +87,6 @@ def already_so(membership: Membership, change: Change) -> list[str]:
 
 
 def constitution(voters: tuple[str, ...], learners: tuple[str, ...]) -> Constitution:
-    """Return the quorum of a cluster with these members, a majority of the voters, and how many of them may fail."""
+    """Return the `Constitution` for these members: the quorum size, and how many voters may fail."""
     quorum = majority_size(len(voters))
     return Constitution(voters, learners, quorum, len(voters) - quorum)

@@ -1,9 +1,10 @@
 """
-The decisions of `auto_join`, as pure functions. `joining` gathers their facts, and acts.
+The decision logic of `auto_join`, as pure functions. `joining` collects their inputs and acts on the results.
 
-An empty server asks the listed ones once a second, and they name their leader. The leader probes the applicant at its
-id. When it has met the same data directory there for `STEADY_S`, it does what an operator would do: `add`, and before
-that `remove` if the id is a voter's. So the old majority commits each step, and no rule of Raft depends on this module.
+An empty server, the *applicant*, contacts the listed servers once a second, and they reply with their leader. The
+leader probes the applicant at the address that is its id. Once it has found the same data directory there for
+`STEADY_S`, it does what an operator would do: `add`, preceded by `remove` if the id belongs to a voter. So the old
+majority commits each step, and no rule of Raft depends on this module.
 """
 
 from __future__ import annotations
@@ -22,24 +23,28 @@ from txraft.core.raft import Raft
 from txraft.node.settings import NodeSettings
 
 STEADY_S = 10.0
-"""An applicant must answer for this long, and a data directory that it replaces must be silent for this long."""
+"""A joining server must answer probes for this long, and a member that it replaces must be silent for this long."""
 
 MAX_GAP_S = 4.0
-"""After this time without a successful probe, `STEADY_S` begins again."""
+"""After this long without a successful probe, a joining server's `STEADY_S` period restarts."""
 
 MAX_BACK_OFF_S = 300.0
 
 DEGRADED_MS = 600_000
-"""Health warns for this long after a replacement. That stops a rollout which would wipe one server after the other."""
+"""
+Health shows a warning for this long after a wiped server was replaced.
+
+That halts a rollout which would wipe one server after another.
+"""
 
 
 class Mark(msgspec.Struct, frozen=True):
     """
-    The progress of `auto_join`, which a server that began empty stores in its data directory.
+    The progress of `auto_join`, which a server that started empty stores in its data directory.
 
-    :ivar replaces: the id of the data directory that the cluster had for this server; 0 if it had none.
+    :ivar replaces: the id of the previous data directory that the cluster had for this server; 0 if it had none.
     :ivar added_index: the last log entry that added this server. It is kept here, since the entry may be compacted.
-    :ivar ended_ms: the time of day at which this server stopped asking to join.
+    :ivar ended_ms: the wall-clock time at which this server stopped asking to join.
     """
 
     is_asking: bool = True
@@ -52,9 +57,10 @@ class Request(msgspec.Struct, frozen=True, tag=True):
     """
     A new server's request to join. This *applicant* sends it to the listed servers, and in reply to a `Probe`.
 
-    :ivar cluster: the `cluster_digest` of the cluster that it wants to join; empty while it has chosen none.
+    :ivar cluster: the `cluster_digest` of the cluster that the applicant wants to join; empty until it has chosen one.
     :ivar replaces: copied from the applicant's stored progress, like `added_index`. `Mark` explains both.
-    :ivar knows_moves: whether it can join under a leader that has a new address; False before release 0.12.
+    :ivar knows_moves: whether the applicant can join under a leader whose address has changed; False before release
+        0.12.
     """
 
     incarnation: int
@@ -90,9 +96,9 @@ class Probe(msgspec.Struct, frozen=True, tag=True):
 @attrs.define
 class Applicant:
     """
-    What a leader knows of a server that asks to join. With another data directory, it is another applicant.
+    The leader's record of a server that asks to join. A different data directory makes it a different applicant.
 
-    It has answered the leader's probes without a long gap from the time `met_since` until the time `met_at`.
+    The server has answered the leader's probes without a long gap from the time `met_since` until the time `met_at`.
     """
 
     server_id: str
@@ -107,12 +113,12 @@ class Applicant:
 
 
 def cluster_digest(cluster_id: str) -> str:
-    """Return a value that tells clusters apart. The id itself would get a non-member through the handshake."""
+    """Return a hash that distinguishes clusters. Revealing the id itself would let a non-member pass the handshake."""
     return cluster_id and hashlib.blake2b(cluster_id.encode(), digest_size=8).hexdigest()
 
 
 def was_named(raft: Raft, server_id: str, incarnation: int) -> bool:
-    """Return whether a committed membership has named this data directory, as far as the log reaches back."""
+    """Return whether any committed membership still in the log lists this server with this data directory."""
     known = raft.memberships.since(0)
     committed = known[: len(known) - len(raft.memberships.since(raft.commit_index)) + 1]
     return any(each.incarnation(server_id) == incarnation for each in committed)
@@ -132,7 +138,7 @@ def added_index(raft: Raft) -> int:
 
 
 def choose_cluster(own_cluster: str, answers: Mapping[str, Answer]) -> tuple[str, str]:
-    """Return the digest of the cluster to join, and what keeps this server from joining. Each may be empty."""
+    """Return (the digest of the cluster to join, what prevents this server from joining). Either may be empty."""
     clusters = {answer.cluster: server_id for server_id, answer in sorted(answers.items()) if answer.cluster}
     if own_cluster:
         clusters.setdefault(own_cluster, "this server's data directory")
@@ -149,7 +155,7 @@ def choose_cluster(own_cluster: str, answers: Mapping[str, Answer]) -> tuple[str
 
 
 def why_refused(raft: Raft, settings: NodeSettings, machine: str, server_id: str, request: Request) -> str:
-    """Return why a leader with these settings and this state machine refuses a request to join; else ""."""
+    """Return why a leader with these settings and this state machine refuses a join request; empty if it doesn't."""
     membership = raft.membership
     if not settings.auto_join:
         return "the leader has auto_join=no; set the key there, or run `raftctl add`"
@@ -165,7 +171,7 @@ def why_refused(raft: Raft, settings: NodeSettings, machine: str, server_id: str
 
 
 def may_be_removed(raft: Raft, server_id: str, request: Request) -> bool:
-    """Return whether a server that asks to join may have been a voter, and removed, in entries that are compacted."""
+    """Return whether a joining server may have become a voter and then been removed, in entries now compacted."""
     # After a restart, the membership at the log's beginning may be unknown.
     known_from = raft.memberships.index_at(0) or raft.log.base_index
     return server_id not in raft.membership.members and 0 < request.added_index < known_from
@@ -180,9 +186,9 @@ def next_change(
     membership: Membership, applicants: Iterable[Applicant], silent_s: Mapping[str, float], now: float
 ) -> Change | None:
     """
-    Return the membership change that the leader should begin now for servers that ask to join, or None.
+    Return the membership change that the leader should start now for servers that ask to join, or None.
 
-    `silent_s` says for how long the leader hasn't heard each member.
+    `silent_s` has the seconds since the leader last heard from each member.
     """
     if membership.is_changing:
         return None
@@ -203,7 +209,7 @@ def next_change(
 
 
 def why_waiting(membership: Membership, applicant: Applicant, silent_s: Mapping[str, float]) -> str:
-    """Return why the leader doesn't yet add a server that asks to join; empty if that is only a matter of time."""
+    """Return why the leader isn't adding a joining server yet; empty if the server only has to wait."""
     if membership.is_changing:
         return ""
     failure = applicant.probe_failure or applicant.change_failure

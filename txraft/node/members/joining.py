@@ -1,4 +1,4 @@
-"""`auto_join`: a new or wiped server asks to join, and the leader adds it. `join_rules` decides."""
+"""`auto_join`: a new or wiped server asks to join, and the leader adds it. `join_rules` has the decision logic."""
 
 from __future__ import annotations
 
@@ -26,7 +26,7 @@ from txraft.seams import PREDATES_JOINING
 ASK_S = 1.0
 
 USUAL_OBSTACLE_S = 2.0
-"""An obstacle is reported after this time. An election is over sooner."""
+"""An obstacle to joining is reported only after it has lasted this long, which is longer than an election takes."""
 
 FORGET_S = 60.0
 MAX_APPLICANTS = 64
@@ -40,7 +40,7 @@ _Said = Request | Answer | Probe
 
 
 def _decode(payload: bytes | str) -> _Said:
-    """Decode a peer's message about joining. A string is the transport's error, and becomes an `Answer` with it."""
+    """Decode a peer's join message. A `str` payload is a transport error, and becomes the `obstacle` of an `Answer`."""
     if isinstance(payload, str):
         return Answer(obstacle=payload)
     try:
@@ -52,11 +52,11 @@ def _decode(payload: bytes | str) -> _Said:
 
 class Joining:
     """
-    Implements `auto_join`: a new server asks to join, and a leader adds such servers.
+    Implements `auto_join`: a new server (an *applicant*) asks to join, and a leader adds such servers.
 
-    With `auto_join=no`, a server only tells applicants who leads.
+    With `auto_join=no`, a server only tells applicants who the leader is.
 
-    :param store: stores the progress (`Mark`). With a program's own store or transport, `auto_join` has no effect.
+    :param store: stores the progress (`Mark`). With a custom log store or transport, `auto_join` has no effect.
     :param change: see `Node.change_membership`.
     :ivar has_work: whether `tick` must be called.
     """
@@ -79,7 +79,7 @@ class Joining:
         self._asked_at = -inf
         self._unhindered_at = -inf
         self._obstacle = ""
-        # As a leader. The keys are pairs of a server's id and its data directory.
+        # As the leader. The keys are (server id, data directory id).
         self._applicants: dict[tuple[str, int], Applicant] = {}
         self._dismissed: set[tuple[str, int]] = set()
         self._replaced_ms: dict[str, int] = {}
@@ -97,11 +97,13 @@ class Joining:
             self._mark = msgspec.json.decode(self._store.join_mark, type=Mark)
         elif self._settings.auto_join and not self._server.identity.cluster_id and raft.log.last_index == 0:
             self._set_mark(Mark())
-        # Even with `auto_join=no`, the stored `Mark` must stop asking when an operator adds this server.
+        # Even with `auto_join=no`, `tick` must clear `Mark.is_asking` when an operator adds this server.
         self.has_work = self._settings.auto_join or self._mark.is_asking
 
     def tick(self, raft: Raft) -> None:
-        """Repeat this server's request to join when that is due. As the leader, begin the next change for others."""
+        """
+        As an applicant, periodically resend the join request. As the leader, start the next change for applicants.
+        """
         if self._mark.is_asking and rules.was_named(raft, raft.server_id, raft.incarnation):
             self._stop_asking()
         elif self._mark.is_asking and (index := rules.added_index(raft)) > self._mark.added_index:
@@ -131,7 +133,9 @@ class Joining:
         return [*reasons, *(Reason(reason_codes.RECENTLY_REPLACED, f"{name} {lost}", name) for name in recent)]
 
     def _send(self, server_id: str, address: str, said: _Said, then: Callable[[str, _Said], None]) -> None:
-        """Send a message and give its reply to `then`, unless one of this type to that server is still unanswered."""
+        """
+        Send a message, and pass its reply to `then`. Do nothing if one of this type to that server is still pending.
+        """
         key = server_id, type(said)
 
         def answered(payload: bytes | str) -> None:
@@ -179,7 +183,8 @@ class Joining:
         self._asked_at = self._clock.seconds()
         listed = {*(self._settings.servers or self._settings.bootstrap)} - {raft.server_id}
         met = [server_id for server_id, peer in self._server.transport.identities().items() if peer.cluster_id]
-        # The first server of a grown cluster may still list only itself. Then it asks the members that dial it.
+        # The first server of a cluster that has since grown may still list only itself. It then asks the members that
+        # connect to it.
         addresses = {server_id: server_id for server_id in listed or met}
         addresses.update(answer.leader for answer in self._answers.values() if answer.leader)
         addresses.pop(raft.server_id, None)
@@ -203,7 +208,7 @@ class Joining:
         if not isinstance(answer, Answer) or not self._mark.is_asking:
             return
         if answer.obstacle == PREDATES_JOINING and (met := self._server.transport.identities().get(sender)):
-            # An earlier release shows its cluster only when it dials a member.
+            # An earlier release reveals its cluster only when it connects to a member.
             answer = replace(answer, cluster=rules.cluster_digest(met.cluster_id))
         self._answers[sender] = answer
         if answer.is_final:

@@ -1,4 +1,4 @@
-"""Changes of the membership and of the leadership that wait for their outcome."""
+"""Tracks pending membership changes and leadership transfers, and reports their outcomes to the callers."""
 
 from __future__ import annotations
 
@@ -44,7 +44,7 @@ class _Waiter:
 
 
 class PendingChanges:
-    """The requests of operators that this server has yet to answer."""
+    """Operators' pending requests to change the membership or to transfer leadership."""
 
     def __init__(self, transport: ITransport) -> None:
         self._transport = transport
@@ -52,9 +52,9 @@ class PendingChanges:
 
     def change(self, leader: Leader, change: Change) -> Deferred[Membership]:
         """
-        Begin a membership change, and fire with the new membership. A new leader first waits until it may begin.
+        Start a membership change, and fire with the new membership. A newly elected leader waits until it may start.
 
-        For the errors see `RaftNode.change_membership`.
+        For the errors, see `RaftNode.change_membership`.
         """
 
         def can_begin(raft: Raft) -> Outcome:
@@ -68,7 +68,7 @@ class PendingChanges:
                 return refusal(error)
             return raft.membership
 
-        # Answer the previous change first: once the next one has begun, the outcome can't be seen any more.
+        # Resolve the previous change first, because its outcome can't be determined once the next one has started.
         self.update(leader.raft)
         if can_begin(leader.raft) is None:
             begun = self._wait(can_begin, if_stopped=lambda _, stopped: stopped)
@@ -99,7 +99,7 @@ class PendingChanges:
         return self._wait(outcome, if_stopped=lambda why, _: OutcomeUnknown(index, why))
 
     def cancel(self, leader: Leader) -> Deferred[Membership]:
-        """Cancel the addition of servers that still catch up. Fires with the membership once that is committed."""
+        """Cancel adding the servers that are still catching up. Fires with the membership once that is committed."""
         try:
             leader.reconfiguration.cancel()
         except core_change.ChangeRefused as error:
@@ -123,7 +123,7 @@ class PendingChanges:
         link, own_id = self._transport.link_status(server_id), leader.raft.server_id
         knows_moves = _knows_moves(self._transport.identities().get(server_id))
         if link == CONNECTING:
-            # Something took the connection and said nothing, such as another port of a server.
+            # Something accepted the connection but sent nothing, such as one of a server's other ports.
             link = "no txraft server answers there; is this its rpc_port?"
         elif link == "connected" and leader.raft.membership.address(own_id) != own_id and not knows_moves:
             link = f"a new server answers at the leader's old address, {own_id}; let a server lead that hasn't moved"
@@ -133,10 +133,10 @@ class PendingChanges:
         self, leader: Leader, server_id: str, is_over: Callable[[], bool], is_ordered: bool = False
     ) -> Deferred[Membership]:
         """
-        Ask `leader` to transfer the leadership to `server_id`. Fires when that server leads.
+        Ask `leader` to transfer leadership to `server_id`. Fires when that server leads.
 
-        :param is_over: returns whether to stop waiting for the outcome. It is asked only while no leader is known.
-        :param is_ordered: an operator asks for the transfer.
+        :param is_over: returns whether to stop waiting for the outcome. It is called only while no leader is known.
+        :param is_ordered: whether an operator requested the transfer.
         """
         try:
             leader.reconfiguration.transfer(server_id, is_ordered)
@@ -165,7 +165,7 @@ class PendingChanges:
         return waiter.deferred
 
     def update(self, raft: Raft) -> None:
-        """Answer the requests that have an outcome now."""
+        """Fire the Deferreds of the requests that have now succeeded or failed."""
         waiters, self.waiters = self.waiters, []
         for waiter in waiters:
             outcome = waiter.outcome(raft)
@@ -184,13 +184,13 @@ class PendingChanges:
 
 
 def refusal(error: core_change.ChangeRefused) -> ChangeRefused:
-    """Turn a refusal of the core into the one that callers of the node get."""
+    """Convert the core's `ChangeRefused` into the corresponding public exception."""
     is_now = isinstance(error, core_change.ChangeUnderWay)
     return ChangeUnderWay(str(error)) if is_now else ChangeRefused(str(error))
 
 
 def _knows_moves(peer: Identity | None) -> bool:
-    """Return whether a new server's release dials a leader that has moved at the address in the leader's handshake."""
+    """Return whether a joining peer's release can reach a moved leader, using the address in the leader's handshake."""
     return peer is not None and [*map(int, re.findall(r"\d+", peer.version))] >= [0, 12]
 
 
