@@ -1,30 +1,33 @@
 """
-One server of a cluster, to embed in a program.
+One server of a cluster, for embedding in a program.
 
-`RaftNode` is the server. A `Session` makes it safe to repeat commands. The other public names are their arguments and
+`RaftNode` is the server. A `Session` makes it safe to retry commands. The other public names are their arguments and
 results.
 
-Start at `node`, which has the public methods, and then read `loop`, which has the flush. `local_server` has a table of
-what a server may do, such as when it answers a client. `leadership` says who should lead, with the measurements of
-`backlog` and `slow_leader`. Each package below this one has one subject: `requests` of clients, the `machine` that
-applies them, the cluster's `members`, `snapshots`, and `diagnosis`. What isn't Raft is added through `extension`, and
-you can read this package without it.
+Start with `node`, which has the public methods. Then read `loop`, which implements the *flush*: one pass that sends,
+writes and applies whatever is pending. `local_server` has a table of what a server may do, such as when it may answer a
+client. `leadership` decides which server should lead, using the measurements of `backlog` and `slow_leader`. Each
+subpackage has one subject: client `requests`, the state `machine` that applies them, the cluster's `members`,
+`snapshots`, and `diagnosis`. Features beyond Raft plug in through `extension`, and you can read this package without
+them.
 
-A single request needs several flushes on each server, so a flush must be cheap. `tests/node/test_budgets.py` counts its
-calls, messages and syncs.
+A single request needs several flushes on each server, so a flush must be cheap. `tests/node/test_budgets.py` counts a
+request's function calls, messages and disk syncs.
 
-- A component with nothing to do costs nothing in a flush: it says when it has work. Deadlines, compaction and free
-  space are looked at once a tick, which also catches a missed case. Changes of the core are noted in every flush, since
+- An idle component costs nothing in a flush, because it signals when it has work. Deadlines, compaction and free space
+  are checked once per tick, which also catches a missed signal. Changes in the core are handled in every flush, since
   safety depends on them.
-- A single request goes from its port to the node and back without a Deferred (`RaftNode.submit`).
-- A follower acknowledges entries before it applies them. A server without other work waits up to 1 ms for its disk
-  within the flush, if the last write was that quick. An embedded server never waits, since the loop isn't its own.
-- The hot path counts batches, in plain integers (`meters`). `prometheus_client` sees these numbers only at a scrape.
-- Work is sliced by time. The speed of the last call of `apply` gives the size of the next one, and an `ISlicedMachine`
-  stops by itself.
-- A pause of the process counts as three ticks at most. Between these ticks, the server reads the messages that have
-  arrived, so it doesn't mistake its own pause for a silent leader.
-- An idle server sleeps from one heartbeat to the next, and then counts the ticks in between (`ticker`).
+- A single request travels from its client port to the node and back without a Deferred (`RaftNode.submit`).
+- A follower acknowledges entries before it applies them. A server without other work blocks for up to 1 ms within the
+  flush for its disk write, if the last write was that fast. An embedded server never blocks, since it shares the event
+  loop with its program.
+- The hot path counts batches, in plain integers (`meters`). `prometheus_client` reads these numbers only during a
+  scrape.
+- Work is divided into time slices. The speed of the last `apply` call determines the size of the next one, and an
+  `ISlicedMachine` stops by itself.
+- A process pause counts as at most three ticks. Between these ticks, the server reads the messages that have arrived,
+  so it doesn't mistake its own pause for a silent leader.
+- An idle server sleeps from one heartbeat to the next, and then catches up on the skipped ticks (`ticker`).
 """
 
 from typing import TYPE_CHECKING
@@ -53,8 +56,8 @@ __all__ = [
     "SnapshotsStatus", "TakingStatus", "TransferStatus",
 ]  # fmt: skip
 
-# On demand, because `RaftNode` is defined above this package, and because others import small modules of this package,
-# such as `settings`, without running a node.
+# These names are imported lazily, because `RaftNode` is defined in a higher layer, and because other packages import
+# small modules of this one, such as `settings`, without running a node.
 export_on_demand(
     __name__,
     {

@@ -1,4 +1,4 @@
-"""Whether a server has caught up with the cluster. One that still replays its log, or is behind, should not lead."""
+"""Tracks whether a server has caught up with the cluster. A server that is replaying or behind should not lead."""
 
 from __future__ import annotations
 
@@ -15,20 +15,24 @@ from txraft.node.machine.state import State
 from txraft.node.reason import USUAL_WAIT_S, Reason
 
 BEHIND_S = 1.0
-"""A server is behind if it needs longer than this to apply what is committed, or three election timeouts if more."""
+"""
+A server counts as behind if it takes longer than this to apply the committed entries.
+
+The limit is three election timeouts instead, if that is longer.
+"""
 
 FORECAST_S = 10
-"""The end of a replay is estimated from its progress in so many seconds."""
+"""The remaining replay time is estimated from the progress during the last this many seconds."""
 
 
 class Backlog:
     """
-    Finds out whether a server has applied what the cluster has committed, and sets `LocalServer.is_replaying`.
+    Tracks whether this server keeps up with applying committed entries, and sets `LocalServer.is_replaying`.
 
-    It counts in rounds, as a leader does for a new server (thesis §4.2.1). A round ends when the server has applied all
-    that was committed when the round began.
+    Progress is measured in rounds, as a leader does for a new server (thesis §4.2.1). A round ends when the server has
+    applied all entries that were committed when the round began.
 
-    :ivar is_behind: whether the last round took too long, or the present one does. See `BEHIND_S`.
+    :ivar is_behind: whether the previous or the current round has exceeded the time limit. See `BEHIND_S`.
     """
 
     def __init__(self, server: LocalServer, state: State) -> None:
@@ -39,11 +43,11 @@ class Backlog:
         self._limit_s = max(BEHIND_S, 3 * server.settings.max_election_timeout / 1000)
         self._origin = 0
         self._round = Lag()
-        """The one target of the present round; empty without a leader."""
+        """The single target of the current round; empty while there is no leader."""
         self._began_at = 0.0
         self._last_round_s = math.inf
         self._lags: deque[tuple[float, int]] = deque(maxlen=FORECAST_S + 1)
-        """During a replay, once a second: the time, and how many entries were still to be applied."""
+        """Samples of (time, number of unapplied entries), taken once per second during a replay."""
 
     def start(self, raft: Raft) -> None:
         self._began_at = self._server.clock.seconds()
@@ -74,8 +78,8 @@ class Backlog:
         # Until it has committed an entry of its own term, a new leader doesn't know how much is committed.
         if raft.has_applied_own_term and self._round.advance(raft.applied_index):
             self.is_behind = round_s >= self._limit_s
-            # End the replay also if the rounds get no shorter. The server is then slow or overloaded, which is another
-            # problem with other remedies.
+            # Also end the replay if the rounds aren't getting shorter. The server is then slow or overloaded, which is
+            # a different problem with different remedies.
             if not self.is_behind or round_s >= self._last_round_s:
                 server.is_replaying = False
                 self._has_caught_up = True
@@ -90,7 +94,7 @@ class Backlog:
             self._lags.append((now, max(known_commit_index(raft), raft.log.last_index) - raft.applied_index))
 
     def forecast(self) -> str:
-        """Return a sentence on how long the replay will last, with a leading space; empty if that isn't known yet."""
+        """Return a sentence that estimates the remaining replay time, with a leading space; empty if still unknown."""
         if len(self._lags) < 2:
             return ""
         began_at, first_lag = self._lags[0]
@@ -100,8 +104,10 @@ class Backlog:
         return f" The rest takes about {math.ceil(lag * (ended_at - began_at) / (first_lag - lag))} s."
 
     def reasons(self, raft: Raft) -> Iterator[Reason]:
-        """Report a state machine whose entries wait too long. A busy one always has some entries that wait briefly."""
-        # A replay and a slow disk have reasons of their own, and are no sign of slow commands.
+        """
+        Yield a health problem if committed entries wait too long to be applied. Brief waits are normal under load.
+        """
+        # A replay and a slow disk are reported separately, and don't indicate slow commands.
         count = min(raft.commit_index, raft.log.durable_index) - raft.applied_index
         if self.is_behind and count > 0 and not (self._server.is_replaying or self._server.pauses_to_compare):
             sentence = (
@@ -112,5 +118,5 @@ class Backlog:
 
 
 def known_commit_index(raft: Raft) -> int:
-    """Return how much the cluster has committed, as far as this server has heard. Its own log may be shorter."""
+    """Return the highest commit index that this server has heard of. It may be beyond the end of the local log."""
     return max(raft.commit_index, raft.role.leader_commit if isinstance(raft.role, Follower) else 0)

@@ -1,8 +1,8 @@
 """
-What a forked child prints or logs. The child sends it to the server, which prints or logs it as its own.
+Relays a forked child's printed and logged output to the server process, which prints or logs it.
 
-The child can't run the program's log handlers itself. It lacks their files, sockets and threads, and it must not rotate
-a file that the server writes.
+The child can't run the program's log handlers itself. It doesn't have their files, sockets and threads, and it must not
+rotate a file that the server is writing.
 """
 
 from __future__ import annotations
@@ -18,18 +18,23 @@ from typing import Any
 from twisted.logger import LogEvent, Logger, LogLevel, formatEvent, globalLogPublisher
 
 MAX_MESSAGES = 10_000
-"""The most messages of the user's code in one child. A line for each row of a table would keep the server busy."""
+"""
+The maximum number of messages that user code may print or log in one child.
+
+Otherwise, printing a line for each row of a table would keep the server busy.
+"""
 
 _log = Logger()
 
 
 class Capture:
-    """Redirects `print`, Python's `logging` and Twisted's log of this whole process to `send`, for good."""
+    """Permanently redirects this process's `print`, Python `logging` and Twisted log output to `send`."""
 
     def __init__(self, send: Callable[[bytes], None]) -> None:
         self._send = send
         self._count = 0
-        # If the old streams were freed, they would flush, and wait for a lock that a thread of the parent has held.
+        # Keep the old streams alive. Freeing them would flush them, which could deadlock on a lock that one of the
+        # parent's threads held during the fork.
         self._old = sys.stdout, sys.stderr
         self._lines = [_Lines(1, self._pass), _Lines(2, self._pass)]
         sys.stdout, sys.stderr = self._streams = [
@@ -54,7 +59,7 @@ class Capture:
 
     def _pass_record(self, record: logging.LogRecord) -> None:
         try:
-            # A formatter for JSON may expect a dict.
+            # Keep a dict message as it is, because a JSON formatter may expect one.
             message = record.msg if type(record.msg) is dict and not record.args else record.getMessage()
             traceback = logging.Formatter().formatException(record.exc_info) if record.exc_info else record.exc_text
             self._pass("record", vars(record) | {"msg": message, "args": None, "exc_info": None, "exc_text": traceback})
@@ -98,7 +103,7 @@ class _Lines(io.RawIOBase):
 
 def deliver(message: bytes) -> None:
     """In the server, print or log the output that a forked child has sent through `Capture`."""
-    # A closed stdout or a broken handler is no reason to fail the child's job.
+    # A closed stdout or a broken log handler must not fail the child's job.
     with contextlib.suppress(Exception):
         kind, content = json.loads(message)
         if kind == "record":

@@ -21,17 +21,18 @@ from txraft.seams import Snapshot
 
 class Extension:
     """
-    Hooks that add rules about the state machine to a node. The defaults add none, which gives plain Raft.
+    Hooks through which a higher layer adds state machine rules to a node. The defaults do nothing, giving plain Raft.
 
-    Raft keeps the logs equal, and assumes that equal logs give equal states. `txraft.deploy` overrides these hooks to
-    check that assumption. It holds the node back with the causes in `LocalServer`'s table, such as `refuses_clients`.
+    Raft keeps the logs equal, and assumes that equal logs produce equal states. `txraft.deploy` overrides these hooks
+    to verify that assumption. It restricts the node by setting the flags in `LocalServer`'s table, such as
+    `refuses_clients`.
 
     :ivar preferred_leaders: functions that return the servers which should lead. See `Succession.preferred`.
     :ivar checks: functions that report problems to operators. See `Node.checks`.
     :ivar may_convert_state: whether `is_converting_state` can ever return True. If not, it isn't called.
     :ivar needs_after_slice: whether to call `after_slice`. `on_applied` may set this.
-    :ivar unsavable: the obstacles that keep the state out of every snapshot.
-    :ivar replay_time: the row for the snapshots of `max_replay_time`.
+    :ivar unsavable: the obstacles that forbid saving the state in any kind of snapshot.
+    :ivar replay_time: the snapshot policy (`Cause`) for the timed snapshots that `max_replay_time` triggers.
     """
 
     preferred_leaders: Sequence[Callable[[], Collection[str] | None]] = ()
@@ -66,7 +67,9 @@ class Extension:
     # -- what the node may do
 
     def is_idle(self) -> bool:
-        """Return True if the next call of `tick` can wait for `txraft.node.ticker.REST_MS`."""
+        """
+        Return True if the extension is idle, so that its next `tick` may be delayed by `txraft.node.ticker.REST_MS`.
+        """
         return True
 
     def holds_state(self) -> bool:
@@ -82,47 +85,51 @@ class Extension:
         return Quarantined(None)
 
     def excluded_leaders(self) -> Collection[str]:
-        """Return the servers to which the leadership must not be transferred."""
+        """Return the servers to which leadership must not be transferred."""
         return ()
 
     def why_not_preferred(self, raft: Raft, server_id: str) -> str:
-        """Return why a server shouldn't lead until an operator acts, and what to do, or "". See `preferred_leaders`."""
+        """
+        Return why a server shouldn't lead until an operator intervenes, and what to do; empty if there is no reason.
+
+        See `preferred_leaders`.
+        """
         return ""
 
     def check_change(self, raft: Raft, change: Change) -> None:
-        """Raise `ChangeRefused` to forbid a change of the membership."""
+        """Raise `ChangeRefused` to veto a membership change."""
 
     # -- snapshots
 
     def snapshot_conditions(self) -> dict[Obstacle, Callable[[Raft], object]]:
-        """Return the conditions of the extension's own obstacles. See `SnapshotKeeper.conditions`."""
+        """Return a predicate for each snapshot obstacle that the extension defines. See `SnapshotKeeper.conditions`."""
         return {}
 
     def request_verification(self, raft: Raft, index: int) -> bool:
         """
-        Ask for the state at `index` to be verified, and return True once it is known to have been right.
+        Request verification of the state at `index`, and return True once that state is known to be correct.
 
-        The node calls this each tick while a snapshot of that state waits to be kept.
+        The node calls this on each tick while a snapshot of that state is waiting for verification.
         """
         return True
 
     def before_taking(self, meta: SnapshotMeta) -> None:
-        """Called when the present state is about to become a snapshot."""
+        """Called just before a snapshot of the current state is taken."""
 
     def restore_timed(self, raft: Raft, snapshot: Snapshot) -> Deferred[None]:
         """
-        Restore the state at the start from a timed snapshot: one that was taken to shorten the replay.
+        At startup, restore the state from a timed snapshot: one that was taken to shorten the replay.
 
         The node calls this if `start` has called `TimedSnapshots.found_unmarked` for this snapshot.
         """
         return succeed(None)
 
     def uses_leaders_snapshots(self, raft: Raft) -> bool:
-        """Return True if this server may write no snapshot for now, but the leader can send it one."""
+        """Return True if this server must not write snapshots for now, but can get one from the leader."""
         return False
 
     def ask_for_snapshot(self, raft: Raft, index: int) -> None:
-        """Ask the leader for a snapshot that includes this entry. The request ends when such a snapshot is here."""
+        """Ask the leader for a snapshot that includes entry `index`. The request ends once such a snapshot is here."""
 
     def wants_snapshot(self, offer: Snapshot) -> bool:
         """Return True to accept the leader's snapshot although this server's log has all of its entries."""
@@ -149,17 +156,17 @@ class Extension:
         """Return which code each member runs, by server id, for `MemberStatus`."""
         return {}
 
-    # -- a stop, in this order. A failing server calls only `end` and `close`.
+    # -- shutdown, in this order. A failing server calls only `end` and `close`.
 
     def before_leaving(self) -> Deferred[None]:
-        """Fire when a stopping server may transfer the leadership. Never fails."""
+        """Return a Deferred that fires when a stopping server may transfer leadership. It never fails."""
         return succeed(None)
 
     def end(self, stopped: Stopped) -> None:
         """Fail pending requests with `stopped`, and end child processes."""
 
     def save_state(self) -> Deferred[None]:
-        """Store what the next start needs, when no client can get a result any more. Never fails."""
+        """Persist what the next start needs. Called once no client can get a result any more. Never fails."""
         return succeed(None)
 
     def close(self) -> None:
@@ -168,18 +175,20 @@ class Extension:
 
 class Diversion(Protocol):
     """
-    Takes over clients' requests while this server's state must not answer them directly.
+    Takes over client requests while this server must not answer them directly from its own state.
 
-    It is active while `LocalServer.diversion` is set to it. The node calls `receive`, `end` and `close` even while it
-    is inactive, like the same hooks of `Extension`.
+    A diversion is active while `LocalServer.diversion` is set to it. The node calls `receive`, `end` and `close` even
+    while it is inactive, like the same hooks of `Extension`.
     """
 
     @property
     def is_busy(self) -> bool:
-        """Whether a stopping server has calls left to answer."""
+        """Whether diverted calls are still pending, which a stopping server must wait for."""
 
     def submit(self, kind: EntryKind | None, items: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
-        """Take a client's commands, or queries if `kind` is None. Raise a `Refusal`, or call `waiter` later."""
+        """
+        Accept a client's commands, or queries if `kind` is None. Either raise a `Refusal`, or call `waiter` later.
+        """
 
     def on_results(self, first_index: int, results: Sequence[object]) -> None:
         """Called after each run of entries, with this server's own results."""

@@ -1,12 +1,12 @@
 """
-Jobs in forked child processes. A child is a copy of this process at that moment, does one job and exits.
+Runs jobs in forked child processes. A child is a copy of this process at the fork; it does one job and exits.
 
-A child has no reactor, threads, signal handlers, or files and sockets of the parent, and exits with
-`os._exit`. A lock that another thread held during the fork stays locked in the child. So a job may use files and pure
-functions, but nothing that may wait for a lock. A child that does wait sends no sign of life, and is killed after a
-timeout. A library's locks can be tested at the child's start: see `Forker.run`.
+A child has none of the parent's reactor, threads, signal handlers, files or sockets, and exits with `os._exit`. A lock
+that another thread held during the fork stays locked in the child. So a job may use files and pure functions, but
+nothing that may wait for a lock. A child that does block stops sending keep-alives, and is killed after a timeout. A
+library's locks can be tested when the child starts: see `Forker.run`.
 
-What a child prints or logs goes to the parent: see `txraft.node.child_output`.
+The child's printed and logged output is relayed to the parent: see `txraft.node.child_output`.
 """
 
 from __future__ import annotations
@@ -36,13 +36,13 @@ from txraft.util.system import fcntl, resource
 Job = Callable[[Callable[[], None]], bytes | None]
 
 LOCK_TESTS_S = (0.005, 0.005, 0.01, 0.01, 0.02, 1.0)
-"""How long a child may take to test its locks, in each attempt. The parent blocks during all attempts but the last."""
+"""The time limit for a child's lock test, for each fork attempt. The parent blocks during all attempts but the last."""
 
 _START_S = 1.0
 """
-Extra time that the parent waits for the test, in case a busy host is slow to run the child.
+Extra time that the parent waits for a child's lock test, in case a busy host is slow to schedule the child.
 
-A child that dies after that time can't be replaced.
+If the child dies after that time, the fork isn't retried.
 """
 _ALIVE_S = 0.05
 _REAP_S = 0.01
@@ -58,18 +58,18 @@ _running: set[int] = set()
 
 
 def has_children() -> bool:
-    """Return whether a child runs that isn't `Bounded`, and so may need as much memory as this process."""
+    """Return whether a child without a memory limit (not `Bounded`) is running. It may need as much as this process."""
     return bool(_running)
 
 
 @dataclass(frozen=True)
 class Bounded:
     """
-    A job that runs a user's code in a child, with a limit on its memory.
+    A job that runs user code in a forked child, with a memory limit.
 
-    The code needn't send signs of life (see `IForker.run`), so the caller must limit its time.
+    The code doesn't have to send keep-alives (see `IForker.run`), so the caller must enforce a time limit.
 
-    :ivar max_bytes: on Linux, it gets a `MemoryError` if it needs more than this beyond its parent's memory.
+    :ivar max_bytes: on Linux, the job gets a `MemoryError` if it needs more than this on top of the parent's memory.
     """
 
     work: Callable[[], bytes]
@@ -88,7 +88,7 @@ class Bounded:
         # If the host runs out of memory first, the kernel kills this process, and not the server.
         with contextlib.suppress(OSError), open("/proc/self/oom_score_adj", "w") as score:
             score.write("1000")
-        # Only the work's own garbage is collected.
+        # Collect only the garbage that the job itself creates.
         gc.freeze()
         gc.enable()
         signal.signal(signal.SIGALRM, lambda *_: alive())
@@ -106,8 +106,8 @@ class IForker(Interface):
         """
         Fork, and call `job(alive)` in the child. Fires with the job's bytes or None, and fails with `ChildFailed`.
 
-        The job may use files and pure functions, but nothing that may wait for a lock. It must call `alive()` often: a
-        child that reports nothing for too long is killed. Cancel the Deferred to kill the child.
+        The job may use files and pure functions, but nothing that may wait for a lock. It must call `alive()` often,
+        because a child that is silent for too long is killed. Cancel the Deferred to kill the child.
         """
 
 
@@ -116,7 +116,7 @@ class Forker:
     """An `IForker` for POSIX. It kills a child that reports nothing for `silence_s` seconds."""
 
     def __init__(self, reactor: Any, silence_s: float, kept: Collection[int] = ()) -> None:
-        """:param kept: the descriptors that each child keeps, as they are at its fork. All are above 2."""
+        """:param kept: the file descriptors that stay open in each child, evaluated at each fork. All are above 2."""
         self._kept = kept
         self._reactor = reactor
         self._silence_s = silence_s
@@ -125,9 +125,9 @@ class Forker:
         """
         Run `job` in a forked child, and fire with its result. See `IForker`.
 
-        :param take_locks: takes and releases the locks that the job needs, and that another thread may hold now. If
-            that hangs in a child, the child is replaced before this method returns. So the new child sees the same
-            state.
+        :param take_locks: a function that acquires and releases the locks that the job needs, and that another thread
+            may be holding now. If it hangs in the child, the fork is retried before this method returns, so the new
+            child sees the same state.
         """
         try:
             for limit_s in LOCK_TESTS_S:
@@ -144,10 +144,10 @@ class Forker:
         return _Child(self._reactor, pid, reports, self._silence_s).done
 
     def _start(self, job: Job, take_locks: Callable[[], None] | None, limit_s: float) -> tuple[int, int]:
-        """Fork a child for `job`. Return its pid, and the pipe on which it reports."""
+        """Fork a child for `job`. Return its pid, and the read end of the pipe on which it reports."""
         reports, report_to = os.pipe()
         parent = os.getpid()
-        # The child collects no garbage: that would copy the pages of all objects, and run their finalizers.
+        # Disable garbage collection in the child: it would copy the pages of all objects, and run their finalizers.
         collects = gc.isenabled()
         gc.disable()
         # The parent's signal handlers must not run in the child, not even before the child has removed them.
@@ -168,18 +168,18 @@ class Forker:
 
 
 def _dies_at_once(reports: int, wait_s: float) -> bool:
-    """Wait for a child's first sign of life. Return whether the child has ended without one."""
+    """Wait up to `wait_s` for a child's first keep-alive. Return whether the child exited without sending one."""
     return _is_readable(reports, wait_s) and not os.read(reports, len(_ALIVE))
 
 
 def _fork() -> int:
     with warnings.catch_warnings():
-        # Python 3.12 warns that this process has threads. The rules above make the fork safe.
+        # Python 3.12 warns that this process has threads. The rules in the module docstring make the fork safe.
         warnings.simplefilter("ignore", DeprecationWarning)
         try:
             return os.fork()
         except RuntimeError as error:
-            # Python 3.12 may refuse a fork while the program ends.
+            # Python 3.12 may refuse to fork during interpreter shutdown.
             raise OSError(0, str(error)) from None
 
 
@@ -193,7 +193,8 @@ def _be_child(
         signal.set_wakeup_fd(-1)
         for number in signal.valid_signals() - {signal.SIGKILL, signal.SIGSTOP}:
             signal.signal(number, signal.SIG_DFL)
-        # Ignore signals for the server, which may reach its child, too. A clean stop needs the child's snapshot.
+        # Ignore signals that are meant for the server but may reach its child, too. A clean stop needs the child's
+        # snapshot.
         for number in (signal.SIGHUP, signal.SIGUSR1, signal.SIGINT, signal.SIGTERM):
             signal.signal(number, signal.SIG_IGN)
         signal.pthread_sigmask(signal.SIG_SETMASK, ())
@@ -213,7 +214,8 @@ def _be_child(
             result = (job.in_child if isinstance(job, Bounded) else job)(alive) or b""
         pipe.send(_DONE, result)
     except BaseException as error:
-        # `_dies_at_once` takes the first byte, and then expects the child to live.
+        # Send a keep-alive before the error, because `_dies_at_once` consumes the first byte and then assumes that the
+        # child is running.
         signal.setitimer(signal.ITIMER_REAL, 0)
         pipe.alive()
         pipe.send(_FAILED, f"{type(error).__name__}: {error}".encode(errors="replace")[:1000])
@@ -223,11 +225,11 @@ def _be_child(
 
 def _keep_only(kept: Collection[int]) -> None:
     """
-    Replace all inherited files and sockets by /dev/null, except `kept`.
+    Redirect all inherited file descriptors to /dev/null, except those in `kept`.
 
-    Otherwise a connection that the parent closes would stay open, and a lock would outlive the parent. The numbers stay
-    taken, since the user's objects still have them: a write to `app.log` must not land in a snapshot that has got its
-    number. A read fails, so that the user's code can't take a file for empty.
+    Otherwise a connection that the parent closes would stay open, and a lock would outlive the parent. The descriptors
+    aren't simply closed, because user objects still refer to them: a write to `app.log` must not end up in a snapshot
+    file that has reused the number. Reads fail, so that user code can't mistake a file for empty.
     """
     inherited = _open_descriptors()
     for mode, descriptors in ((os.O_RDWR, {*_STREAMS}), (os.O_WRONLY, inherited - {*_STREAMS, *kept})):
@@ -236,7 +238,7 @@ def _keep_only(kept: Collection[int]) -> None:
             try:
                 os.dup2(null, descriptor, inheritable=descriptor in _STREAMS)
             except OSError:
-                # The limit of open files has been lowered below this number. So no new file can get it.
+                # The open file limit has been lowered below this descriptor, so no new file can reuse it.
                 os.close(descriptor)
         if null not in descriptors:
             os.close(null)
@@ -244,7 +246,7 @@ def _keep_only(kept: Collection[int]) -> None:
 
 def _open_descriptors() -> set[int]:
     try:
-        # To try all numbers up to the limit could take minutes.
+        # Trying every descriptor up to the limit could take minutes.
         return {*filter(_is_open, map(int, os.listdir("/dev/fd" if sys.platform == "darwin" else "/proc/self/fd")))}
     except OSError:
         # Other systems have no complete list.
@@ -260,7 +262,9 @@ def _is_open(descriptor: int) -> bool:
 
 
 class _Pipe:
-    """The child's side of its pipe. A sign of life is one byte. Each other report has a kind, a length and data."""
+    """
+    The child's end of the pipe to its parent. A keep-alive is one byte; other messages have a kind, length and data.
+    """
 
     def __init__(self, parents_end: int, descriptor: int) -> None:
         self._parents_end = parents_end
@@ -271,20 +275,22 @@ class _Pipe:
         """Prepare the pipe for use in the new child, and return the descriptor to which the child writes."""
         os.close(self._parents_end)
         if self._descriptor in _STREAMS:
-            # The program has closed its standard streams, but a library may still write to their numbers.
+            # The program has closed its standard streams, but a library may still write to their descriptors.
             self._descriptor = fcntl.fcntl(self._descriptor, fcntl.F_DUPFD_CLOEXEC, _STREAMS.stop)
         os.set_blocking(self._descriptor, False)
         return self._descriptor
 
     def alive(self) -> None:
-        """Send a sign of life, unless the pipe is full or in use. A signal handler may call this during `send`."""
+        """Send a keep-alive, unless the pipe is full or in use. A signal handler may call this during `send`."""
         if self._writing.acquire(blocking=False):
             with contextlib.suppress(OSError):
                 os.write(self._descriptor, _ALIVE)
             self._writing.release()
 
     def send(self, kind: bytes, data: bytes) -> None:
-        """Send a report to the parent. Exit after a result or a failure, so that no thread of the job can add to it."""
+        """
+        Send a message to the parent. After a result or a failure, exit, so that no thread of the job can write more.
+        """
         rest = memoryview(kind + len(data).to_bytes(_LENGTH_BYTES) + data)
         with self._writing:
             os.set_blocking(self._descriptor, True)
@@ -303,7 +309,9 @@ def _is_readable(descriptor: int, wait_s: float = 0) -> bool:
 
 @implementer(IReadDescriptor)
 class _Child:
-    """The parent's side of a child: reads its reports until it exits."""
+    """
+    The parent's handle for a forked child. It reads the child's messages until the child exits, then fires `done`.
+    """
 
     def __init__(self, reactor: Any, pid: int, reports: int, silence_s: float) -> None:
         self.done: Deferred[bytes | None] = Deferred(lambda _: self._kill("given up"))
@@ -325,7 +333,7 @@ class _Child:
 
     def doRead(self) -> None:
         try:
-            # Each line of output takes time to log, so read only a few hundred in one turn.
+            # Each line of output takes time to log, so read only a few hundred per reactor turn.
             text = os.read(self._reports, 1 << 16 if self._heard.startswith(_DONE) else 1 << 13)
         except BlockingIOError:
             return
@@ -338,7 +346,7 @@ class _Child:
 
     def _take_reports(self) -> bool:
         """
-        Handle the child's signs of life and its output. Return whether the child has shown progress.
+        Process the child's buffered keep-alives and output. Return whether the child has shown progress.
 
         Output doesn't count as progress, since an endless loop may print.
         """
@@ -362,7 +370,7 @@ class _Child:
         self._ended()
 
     def _silent(self) -> None:
-        # If this process was paused, its timers run before it reads what the child has reported meanwhile.
+        # If this process was paused, its timers run before it reads what the child has sent in the meantime.
         if _is_readable(self._reports):
             self._watchdog = self._reactor.callLater(self._silence_s, self._silent)
         else:
@@ -390,7 +398,7 @@ class _Child:
         try:
             pid, status = os.waitpid(self._pid, os.WNOHANG)
         except ChildProcessError:
-            # Another part of the program has reaped it. Its report counts.
+            # Another part of the program has reaped the child, so rely on its report alone.
             pid = self._pid
             status = 0
         if pid == 0:

@@ -1,4 +1,4 @@
-"""Measures in time how far a server is behind. A count of entries says little, since commands differ in cost."""
+"""Measures a server's lag in time. An entry count would say little, because commands differ in cost."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ class Target(msgspec.Struct, frozen=True):
 
 class Lag(deque[Target]):
     """
-    Tracks how far this server is behind: a queue of committed entries (`Target`) that it has yet to apply.
+    Tracks how far this server is behind: a queue of committed entries (`Target`) that it hasn't applied yet.
 
-    The oldest comes first, and its `since` says when the lag began. Each caller appends its own targets, up to its own
-    limit. At the limit it must leave out new targets and keep the old ones, because a server under load may never reach
+    The oldest target comes first, and its `since` is when the lag began. Each caller appends its own targets, up to its
+    own limit. At the limit, it must skip new targets and keep the old ones, because a server under load may never reach
     the newest one.
     """
 

@@ -1,19 +1,19 @@
 """
-Who should lead. Elections choose any server with a complete log; transfers then move the leadership to the best one.
+Decides which server should lead. An election picks any server with a complete log; transfers then pick the best.
 
 Each server tells its leader whether it is ready (see `backlog`), and its priority. Only a ready voter can be a
-successor (`Leader.successors`). The leader transfers its leadership for the first of these reasons that holds:
+successor (`Leader.successors`). The leader transfers leadership for the first of these reasons that applies:
 
-1. It is stopping, or can't serve: it replays its log, is quarantined, or has had no space for commands for a while.
-   Or it has just been elected, and is behind with the entries of earlier leaders.
+1. It is stopping, or can't serve: it is replaying its log, is quarantined, or has had no space for commands for a
+   while. Or it has just been elected, and is behind in applying the entries of earlier leaders.
 2. Other servers are preferred, such as those whose state a rebuild needs. The reasons below only choose among the
    preferred servers.
-3. It is much slower than a successor. If all are slow, nothing changes. See `slow_leader`.
+3. It is much slower than a successor. If all servers are slow, nothing changes. See `slow_leader`.
 4. A successor has a higher `leader_priority`, and has been ready for a while.
-5. It is about to pause, and asks for a transfer: see `Succession.step_aside`.
+5. It is about to pause, and requests a transfer: see `Succession.step_aside`.
 
-Servers before release 0.4 say nothing of readiness or priority. They count as ready, with the default priority. But the
-leadership never goes to one of them for its priority, since it may be replaying.
+Servers before release 0.4 report neither readiness nor priority. They count as ready, with the default priority. But
+leadership is never transferred to such a server because of its priority, since it may be replaying.
 """
 
 from __future__ import annotations
@@ -43,36 +43,37 @@ LOOK_S = 0.1
 """How often a leader checks whether another server should lead."""
 
 RETRY_S = 1.0
-"""How long a leader waits after an attempt to transfer. Writes wait during each attempt."""
+"""The pause between attempts to transfer leadership. Each attempt delays writes."""
 
 NO_SPACE_TIMEOUTS = 10
 """A leader without space for commands transfers its leadership after this many election timeouts."""
 
 STEADY_S = 10.0
 """
-How long a server must have been ready before it gets the leadership for its priority. If it has to be asked again, this
-time doubles, up to `REST_S`.
+How long a server must have been ready before leadership is transferred to it because of its priority.
+
+The time doubles each time that the transfer has to be repeated, up to `REST_S`.
 """
 
 MAX_DRAIN_S = 2.0
-"""How long new proposals wait for the earlier ones before the transfer begins."""
+"""The longest time that a planned transfer waits for earlier entries to commit. New proposals wait, too."""
 
 SHOWN_S = 60.0
-"""For this long, `raftctl why` reports a transfer away from a slow leader."""
+"""How long `raftctl why` keeps reporting a leadership transfer away from a slow leader."""
 
 Preference = Callable[[], Collection[str] | None]
-"""Returns the ids of the servers that should lead, or None if any may. A leader asks ten times a second."""
+"""A function that returns the ids of the preferred leaders, or None for no preference. Called ten times a second."""
 
 
 class Succession:
     """
-    Moves the leadership to the best server, by the rules in this module's docstring.
+    Transfers leadership to the best server, following the rules in this module's docstring.
 
     Each server reports whether it is ready to lead, and a leader chooses its successor.
 
-    :ivar preferred: functions that name the servers that should lead. Each narrows the choice of the earlier ones,
-        unless none of its servers can lead.
-    :ivar has_work: whether to call `update` at the end of each flush.
+    :ivar preferred: functions that return the servers that should lead. Each one narrows the choice left by the earlier
+        ones, unless none of its servers can lead.
+    :ivar has_work: whether `update` must be called at the end of each flush.
     """
 
     _log = Logger()
@@ -86,8 +87,9 @@ class Succession:
         transfer: Callable[[str], Deferred[Membership]],
     ) -> None:
         """
-        :param quarantined: returns the servers in quarantine. A follower may not have applied that verdict yet.
-        :param transfer: like `RaftNode.transfer_leadership`, but not as an operator's order.
+        :param quarantined: returns the quarantined servers. A follower may not have applied the entry that quarantines
+            it yet.
+        :param transfer: like `RaftNode.transfer_leadership`, but doesn't count as an operator's request.
         """
         self.preferred: list[Preference] = []
         self.has_work = False
@@ -100,15 +102,15 @@ class Succession:
         self._leader: Leader | None = None
         self._is_leaving = False
         self._takeovers: dict[str, tuple[float, float]] = {}
-        """For each server that was asked to lead for its priority: when, and how long it has to wait the next time."""
-        # In seconds of the clock.
+        """For each server that was asked to lead because of its priority: when, and the delay before the next try."""
+        # Timestamps, in seconds of the node's clock.
         self._look_at = 0.0
         self._had_space_at = 0.0
         self._ordered_until = 0.0
         self._ready_since: dict[str, float] = {}
 
     def start(self, raft: Raft) -> None:
-        """Set the readiness to lead that this server reports at first. Call this before the first message arrives."""
+        """Set the initial readiness to lead that this server reports. Call this before the first message arrives."""
         self._backlog.start(raft)
         self._tell(raft, self._clock.seconds())
 
@@ -150,7 +152,7 @@ class Succession:
         self.has_work = self.speed.is_probing or self._server.planned_transfer is not None
 
     def leave(self) -> Deferred[None]:
-        """Prepare a stop: report this server as unready to lead, and transfer its leadership. Never fails."""
+        """Prepare for shutdown: report this server as not ready to lead, and transfer leadership. Never fails."""
         self._is_leaving = True
         raft = self._server.live
         if raft is None or self._server.phase is not Phase.RUNNING:
@@ -159,13 +161,14 @@ class Succession:
         if not isinstance(leader := raft.role, Leader) or not leader.progress:
             return succeed(None)
         if leader.lease.holds_commits:
-            # The wait of a new leader ends soon. Before that, its clients' commands would get no result.
+            # A new leader is waiting for its predecessor's read lease, which expires soon. A transfer before that would
+            # leave its clients' commands without a result.
             waited: Deferred[None] = deferLater(self._clock, self._server.settings.tick_s)
             return waited.addCallback(lambda _: self.leave())
         successor = leader.reconfiguration.transfer_to or next(iter(self._best(self._ready(leader))), None)
         if successor is None:
-            # This is normal when all servers stop, so it is no warning. If some go on, their health reports the
-            # problem.
+            # This is normal when all servers stop, so it isn't a warning. Any servers that keep running report the
+            # problem in their health.
             self._log.info("stopping as the leader: no other voter is ready to lead")
             return succeed(None)
         self._log.info("transferring the leadership to {successor} before the stop", successor=successor)
@@ -188,9 +191,9 @@ class Succession:
 
     def step_aside(self, why: str) -> None:
         """
-        Plan a leadership transfer, if this server leads and another may take over.
+        Plan a leadership transfer, if this server leads and a suitable successor exists.
 
-        `why` is for the log, where it follows the word "because".
+        `why` is for the log message, where it follows the word "because".
         """
         leader = self._leader
         if leader is None or self._server.planned_transfer or leader.reconfiguration.transfer_to is not None:
@@ -201,21 +204,22 @@ class Succession:
 
     def check_transfer(self, leader: Leader, server_id: str) -> None:
         """
-        Refuse an operator's transfer to a server that would give the leadership straight back.
+        Refuse an operator's leadership transfer to a server that would immediately transfer it back.
 
-        :raises errors.ChangeRefused: it would. This is `ChangeUnderWay` if the cause usually ends by itself.
+        :raises errors.ChangeRefused: the target would transfer leadership back. This is `ChangeUnderWay` if the cause
+            is usually transient.
         """
         raft = leader.raft
         extension = self._server.extension
         if server_id == raft.server_id or not raft.membership.is_voter(server_id):
             return
-        # Only a server that is able to lead can get the leadership back.
+        # Leadership can only come back to a server that is able to lead.
         able = [raft.server_id] if self.is_ready and raft.has_space else []
         able += self._ready(leader)
         problem = f"{server_id} would give the leadership straight back, because"
         if able and server_id in self._quarantined():
             raise errors.ChangeRefused(f"{problem} it is quarantined. Repair it with `raftctl rebuild` first")
-        # A server that has yet to report its code is missing from the preferences, but may be fit to lead.
+        # A server that hasn't reported its code yet is missing from the preferences, but may be fit to lead.
         codes = extension.codes(raft)
         best = self._best([server_id, *able])
         if server_id in best or (codes and server_id not in codes):
@@ -228,7 +232,7 @@ class Succession:
         )
 
     def notes_on_transfer(self, server_id: str) -> list[str]:
-        """Return a sentence for the operator if a transfer to this server won't last; else an empty list."""
+        """Return a one-item list with a warning if `server_id` won't stay the leader after a transfer; else []."""
         raft = self._server.live
         if raft is None or not isinstance(leader := raft.role, Leader):
             return []
@@ -237,7 +241,7 @@ class Succession:
             return [f"Warning: {server_id} was not ready to lead, and may transfer again. See `raftctl health`."]
         ranks = {each: other.priority for each, other in leader.progress.items() if other.readiness}
         ranks[raft.server_id] = self._server.settings.leader_priority
-        # A server of an earlier release knows no priorities, and stays the leader.
+        # A server of an earlier release doesn't support priorities, so it stays the leader.
         higher = [each for each in raft.membership.voters if ranks.get(each, 0) > ranks.get(server_id, math.inf)]
         if not higher:
             return []
@@ -245,7 +249,7 @@ class Succession:
         return [f"A server with a higher leader_priority ({names}) takes over again in {REST_S / 60:g} minutes."]
 
     def reasons(self) -> Iterator[Reason]:
-        """Report a replay, a backlog, and a recent transfer away from a slow leader. See `RaftNode.checks`."""
+        """Yield health problems: a replay, a backlog, or a recent transfer due to slowness. See `RaftNode.checks`."""
         raft = self._server.live
         if raft is None:
             return
@@ -253,8 +257,8 @@ class Succession:
             sentence = "This server replays the log, and can't serve until it has caught up."
             yield Reason(reason_codes.REPLAYING, f"{sentence} {_applied(raft)}{self._backlog.forecast()}", is_out=True)
         if isinstance(leader := raft.role, Leader):
-            # The leader reports this for its followers, too. A server's own report arrives later than its first answer,
-            # and the cluster must not look healthy in between.
+            # The leader also reports this for its followers. A follower's own health report arrives after its first
+            # Raft response, and the cluster must not look healthy in between.
             for server_id, peer in sorted(leader.progress.items()):
                 if peer.readiness == Readiness.REPLAYING and not self._server.is_down(leader, server_id):
                     sentence = f"{server_id} restores its state or replays the log, and can't serve until that is done."
@@ -266,7 +270,7 @@ class Succession:
             yield Reason(reason_codes.SLOW_LEADER, sentence)
 
     def _tell(self, raft: Raft, now: float) -> None:
-        """Set the readiness and the priority that this server sends in its answers to a leader."""
+        """Update the readiness and the priority that this server reports in its responses to the leader."""
         server = self._server
         if server.is_replaying:
             readiness = Readiness.REPLAYING
@@ -280,7 +284,7 @@ class Succession:
         if readiness is not raft.hints.readiness:
             raft.set_readiness(readiness)
 
-    # -- the choice
+    # -- choosing a successor
 
     def _ready(self, leader: Leader) -> list[str]:
         """Return the other voters that could lead now, the best first."""
@@ -289,7 +293,7 @@ class Succession:
         return [each for each in leader.successors() if each not in quarantined and not is_down(leader, each)]
 
     def _best(self, able: list[str]) -> list[str]:
-        """Return the preferred ones among servers that can lead, in the same order."""
+        """Filter `able`, the servers that can lead, down to the preferred ones, keeping their order."""
         for preference in self.preferred:
             named = preference() or ()
             able = [server_id for server_id in able if server_id in named] or able
@@ -297,9 +301,9 @@ class Succession:
 
     def _candidates(self, leader: Leader) -> list[str]:
         """
-        Return the voters to which a leader may transfer by choice, such as for speed, the best first.
+        Return the possible targets of an optional leadership transfer, such as one for speed, the best first.
 
-        None of them is less preferred than the leader.
+        None of them is less preferred than the current leader.
         """
         raft = leader.raft
         if raft.membership.is_changing:
@@ -353,8 +357,7 @@ class Succession:
             asked_at, wait_s = self._takeovers.get(server_id, (now, STEADY_S))
             wait_s = wait_s if now < asked_at + 2 * REST_S else STEADY_S
             if now >= self._ready_since[server_id] + wait_s:
-                # Wait longer next time. If this server leads again soon, the other server has failed to take over or to
-                # stay the leader.
+                # Back off. If this server leads again soon, the target has failed to take over or to stay the leader.
                 self._takeovers[server_id] = (now, min(2 * wait_s, REST_S))
                 self._ready_since[server_id] = now
                 why = f"that server has leader_priority={peer.priority}, and this one {own}"

@@ -1,4 +1,4 @@
-"""Decides which servers this one keeps a link to."""
+"""Decides which peers this server stays connected to."""
 
 from __future__ import annotations
 
@@ -13,9 +13,9 @@ from txraft.seams import ITransport
 
 CLAIM_TIMEOUTS = 3
 """
-Any server claims the members in its log after this many election timeouts without a leader.
+After this many election timeouts without a leader, non-leaders also claim the members listed in their log.
 
-To *claim* a peer is to name its data directory in the handshake. See `Contact.is_claimed`.
+To *claim* a peer is to state in the handshake which data directory it should have. See `Contact.is_claimed`.
 """
 
 
@@ -53,10 +53,10 @@ class Links:
 
 def _knows_the_members(raft: Raft) -> bool:
     """
-    Return whether this server may trust its membership to be the newest one in the cluster.
+    Return whether this server may assume that its membership is the newest one in the cluster.
 
-    A server that has just started, or catches up, may have members that were removed long ago. So normally only the
-    leader trusts its membership. The others do so only after a while without a leader.
+    A server that has just started or is catching up may list members that were removed long ago. So normally only the
+    leader trusts its membership. The other servers do so only after a while without a leader.
     """
     if raft.leaderless_ticks < CLAIM_TIMEOUTS * raft.settings.max_election_ticks:
         return raft.role.leader_id == raft.server_id
@@ -64,7 +64,9 @@ def _knows_the_members(raft: Raft) -> bool:
 
 
 def contacts_key(raft: Raft) -> tuple[object, ...]:
-    """Return the values that `Links.contacts` depends on. Comparing them in each flush is quicker than calling it."""
+    """
+    Return the inputs of `Links.contacts`. Each flush compares them, which is cheaper than recomputing the contacts.
+    """
     index = raft.memberships.current_index
     role = raft.role
     progress_count = len(role.progress) if isinstance(role, Leader) else 0
@@ -73,20 +75,20 @@ def contacts_key(raft: Raft) -> tuple[object, ...]:
     is_leaderless = raft.leaderless_ticks >= CLAIM_TIMEOUTS * raft.settings.max_election_ticks
     # Otherwise, `_knows_the_members` depends only on who leads.
     knows = _knows_the_members(raft) if is_leaderless else None
-    # A leader that has restarted may replace the entry at `index` by another membership.
+    # Include the membership itself, because a restarted leader may replace the entry at `index` with a different one.
     return index, raft.memberships.current, is_committed, role.leader_id, role.name, progress_count, named, knows
 
 
 def contacts(raft: Raft) -> tuple[Contact, ...]:
     """
-    Return the servers that this one keeps a link to, sorted by server id.
+    Return the servers that this server stays connected to, sorted by server id.
 
     These are the members, including this server if it is one, and also:
 
     - the previous members, until the current membership is committed;
-    - the leader, which may have removed itself, or may have been added by an entry that isn't here yet;
-    - while this server looks for the leader, the servers that its peers have named;
-    - at a leader, removed servers that have yet to learn of their removal.
+    - the leader, which may have removed itself, or may have been added by an entry that hasn't arrived yet;
+    - while this server is looking for the leader, the servers that its peers have pointed to;
+    - on a leader, removed servers that haven't learned of their removal yet.
     """
     now = raft.membership
     before = raft.memberships.at(raft.memberships.current_index - 1)
@@ -105,8 +107,8 @@ def contacts(raft: Raft) -> tuple[Contact, ...]:
         Contact(
             server_id,
             known[server_id].address(server_id),
-            # Use the data directory that the server had at its removal. It may have another one now, from a failed
-            # attempt to add it again.
+            # Use the data directory that the server had when it was removed. It may have a different one now, from a
+            # failed attempt to add it again.
             removal_notices[server_id].incarnation
             if server_id in removal_notices
             else known[server_id].incarnation(server_id),

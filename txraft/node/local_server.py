@@ -1,4 +1,4 @@
-"""What all components of a node share: this server's identity, its core, and what it may do."""
+"""The state that all components of a node share: this server's identity, its Raft core, and what it may do."""
 
 from __future__ import annotations
 
@@ -22,18 +22,18 @@ from txraft.seams import Addresses, Identity, ITransport
 from txraft.util.clock import unstoppable_clock
 
 STALL_S = 2.0
-"""Commands of this duration can keep a server silent until its clients leave."""
+"""A command that runs this long counts as a stall: it can silence the server until its clients switch to another."""
 
 _NOT_A_MEMBER = "this server is not a member of a cluster; run `raftctl add` on a member to make it one"
 
 
 class Phase(IntEnum):
-    """The life cycle of a server. It only goes forward."""
+    """The life cycle phase of a server. A server never returns to an earlier phase."""
 
     NEW = 0
     RUNNING = 1
     DRAINING = 2
-    """The server answers pending requests and takes no new ones."""
+    """The server answers pending requests and accepts no new ones."""
     CLOSED = 3
     FAILED = 4
 
@@ -41,13 +41,13 @@ class Phase(IntEnum):
 @attrs.frozen
 class PlannedTransfer:
     """
-    A decision to transfer the leadership. `why` is for the log, where it follows the word "because".
+    A decision to transfer leadership. `why` is for the log message, where it follows the word "because".
 
-    Proposals wait until the transfer begins, because an entry that isn't committed and on this disk by then would end
-    with `OutcomeUnknown`.
+    New proposals are held until the transfer begins, because an entry that isn't both committed and on this server's
+    disk by then would fail with `OutcomeUnknown`.
 
-    :ivar write_s: the leader's time for a write, if its disk is the reason. `command_s` is its time for a command, if
-        its state machine is the reason.
+    :ivar write_s: the leader's time per disk write, if a slow disk is the reason; else infinite. Likewise, `command_s`
+        is its time per command, if a slow state machine is the reason.
     """
 
     successor: str
@@ -66,9 +66,10 @@ class Restriction:
     """
     A reason for a server to stop answering clients from its state. See `LocalServer.restrict`.
 
-    :ivar refusal: returns the error for a request. It is called each time, so that it can name the present leader.
+    :ivar refusal: returns the error for a request. It is called for each request, so that it can name the current
+        leader.
     :ivar why: the cause in a few words, for the `OutcomeUnknown` of commands that were already accepted.
-    :ivar reason: what health and `raftctl why` report, with `is_out=True`. None only if they find the cause elsewhere.
+    :ivar reason: what health and `raftctl why` report, with `is_out=True`. None only if they get the cause elsewhere.
     """
 
     refusal: Callable[[Raft], Refusal]
@@ -78,22 +79,23 @@ class Restriction:
 
 class LocalServer:
     """
-    This server, as its components see it. They know nothing else of `Node`.
+    The view of this server that its components share. They have no other access to `Node`.
 
-    **What it may do.** A running server answers a client from its own state unless it is restricted, or a deployment
-    makes it refuse clients. Each *cause* below is an attribute. Other components ask for a
-    *consequence*, which is a property. Only the writers, diagnostics and repairs read the causes. No consequence is
-    stored, because some also depend on the role, the core's transfer, and a conversion of the state.
+    **What the server may do.** A running server answers clients from its own state, unless it is restricted or a
+    deployment makes it refuse clients. Each *cause* below is a flag, stored as an attribute. Each *consequence* is a
+    property that is computed from the causes. Components check the consequences; only a cause's owner, diagnostics and
+    repairs read the cause itself. Consequences aren't stored, because some also depend on the role, on a leadership
+    transfer in the core, and on a conversion of the state.
 
     | cause            | it is set                                                 | by                     |
     |------------------|-----------------------------------------------------------|------------------------|
     | restrictions     | from `restrict` until `lift`                              | any component          |
     | is_quarantined   | with a restriction, while the state differs from others'  | `deploy.replicas`      |
     | refuses_clients  | while the code isn't active, or the state isn't confirmed | `deploy.deployments`   |
-    | refuses_commands | while it passes its state on, and still answers queries   | the same               |
+    | refuses_commands | while it hands its state over, but still answers queries  | the same               |
     | has_final_state  | once it copies that state: peers' commands are refused    | the same               |
     | must_not_lead    | while the state isn't confirmed, and may be wrong         | the same               |
-    | must_not_append  | while a deployment lets it append no commands             | the same               |
+    | must_not_append  | while a deployment forbids appending commands             | the same               |
     | diversion        | while a queue takes the requests of a plugin's clients    | `deploy.plugin_relay`  |
     | is_replaying     | from a start or a new snapshot until it has caught up     | `node.backlog`         |
     | is_recovering    | until the counters of a restored state are raised         | `node.token_floor`     |
@@ -116,21 +118,21 @@ class LocalServer:
     | are_commands_held  | a conversion of the state; on a leader also a transfer, planned_transfer,             |
     |                    | must_not_append, or is_recovering                                                     |
     | are_commands_stuck | both must_not_append and must_not_lead                                                |
-    | pauses_to_compare  | must_not_lead, while the extension lets it apply nothing                              |
+    | pauses_to_compare  | must_not_lead, while the extension has paused applying                                |
 
-    `MAY` in `txraft.deploy.rules.switch` says which causes each stage of a deployment sets. None of them takes away
-    the server's vote. They are no restrictions, because such a server may still lead, or pass requests on.
+    `MAY` in `txraft.deploy.rules.switch` defines which causes each stage of a deployment sets. None of them stops the
+    server from voting. They aren't `Restriction` objects, because such a server may still lead, or forward requests.
 
-    :ivar live: the core while this server may act, which is from the start until it closes or fails; else None.
+    :ivar live: the Raft core while this server is active, from its start until it closes or fails; else None.
     :ivar extension: see `Extension`.
-    :ivar found_level: the state shows that the cluster uses this level. See `txraft.node.upgrades`.
-    :ivar wake: brings the core's timers and clocks up to date, if this server sleeps. See `txraft.node.ticker`.
-    :ivar stop_answering: ends the pending reads and watches with a refusal, because the state must not answer them.
+    :ivar found_level: the feature level that the state shows to be in use in the cluster. See `txraft.node.upgrades`.
+    :ivar wake: brings the core's timers and clocks up to date, if this server is asleep. See `txraft.node.ticker`.
+    :ivar stop_answering: fails the pending reads and watches with a refusal, because the state must not answer them.
     :ivar lease_clock: returns seconds for `Raft.lease_clock_ms`.
-    :ivar was_busy_at: when the last slow command has ended here, or with a lease the last slow query.
-    :ivar stalled_at: when the last command of at least `STALL_S` has ended here.
-    :ivar peers_busy_until: until then, other servers may be busy with a command that was slow here.
-    :ivar query_s: how long this server has evaluated queries and watches since its start, not counting its children.
+    :ivar was_busy_at: when the last slow command ended on this server. With a read lease, slow queries count, too.
+    :ivar stalled_at: when the last command that took at least `STALL_S` ended on this server.
+    :ivar peers_busy_until: until this time, other servers may be busy with a command that was slow on this server.
+    :ivar query_s: the total time spent on queries and watches since the start, not counting forked children.
     """
 
     def __init__(
@@ -145,7 +147,7 @@ class LocalServer:
         self.transport = transport
         self.clock = clock
         self.fail_with = fail_with
-        self.wake: Callable[[], None] = lambda: None  # A server can only sleep after `attach`.
+        self.wake: Callable[[], None] = lambda: None  # Set by `attach`. Before that, a server can't be asleep.
         self.stop_answering = stop_answering
         self.lease_clock = unstoppable_clock(clock)
         self.identity = Identity("", settings.server_id, 0)
@@ -180,12 +182,13 @@ class LocalServer:
 
     def restrict(self, raft: Raft, restriction: Restriction) -> None:
         """
-        Stop serving clients from this server's state until `lift`. The server still votes and replicates.
+        Stop serving clients from this server's state until `lift` is called. The server still votes and replicates.
 
-        New requests are refused, and pending reads and watches end now, unless a `Diversion` takes them to the leader.
-        Pending commands fail with `OutcomeUnknown` from the next run of entries on. A leader transfers the leadership.
+        New requests are refused. Pending reads and watches fail now, unless a `Diversion` forwards them to the leader.
+        Pending commands fail with `OutcomeUnknown` when the next entries are applied. A leader transfers leadership.
 
-        The state still counts as right: only `is_quarantined` keeps it out of snapshots, notifications and deployments.
+        The state still counts as correct: only `is_quarantined` keeps it out of snapshots, notifications and
+        deployments.
         """
         if restriction not in self.restrictions:
             self.restrictions.append(restriction)
@@ -219,7 +222,7 @@ class LocalServer:
         """
         Whether a plugin may read its state machine directly, bypassing the node.
 
-        This is false during a `Diversion`, which could neither delay such a read nor pass it on.
+        This is false during a `Diversion`, which could neither delay nor forward such a read.
         """
         return not (self.restrictions or self.refuses_clients or self.diversion is not None)
 
@@ -231,15 +234,15 @@ class LocalServer:
     @property
     def may_share_state(self) -> bool:
         """
-        Whether the state may reach the disk and the peers at all: as a snapshot, a checksum, or an entry of its timers.
+        Whether anything derived from the state may be stored or sent to peers: snapshots, checksums or timer entries.
 
-        A snapshot also depends on which code has computed the state; see `Extension.unsavable`.
+        Snapshots also depend on which code has computed the state; see `Extension.unsavable`.
         """
         return not self.is_quarantined
 
     @property
     def may_lead(self) -> bool:
-        """Whether this server may receive or keep the leadership. `refuses_clients` alone doesn't prevent that."""
+        """Whether this server may become or remain the leader. `refuses_clients` alone doesn't prevent that."""
         return not (self.restrictions or self.is_replaying or self.must_not_lead)
 
     @property
@@ -250,9 +253,10 @@ class LocalServer:
     @property
     def may_append_own_entries(self) -> bool:
         """
-        Whether a deployment of new code lets this leader append the entries that come from no client.
+        Whether this leader may append internal entries, which come from no client. A deployment can forbid that.
 
-        These are upgrades, replica checks, the read lease and the entry of `TokenFloor`. See `Leader.may_append`, too.
+        Internal entries are upgrades, replica checks, the read lease and the entry of `TokenFloor`. See also
+        `Leader.may_append`.
         """
         return not self.must_not_append
 
@@ -271,7 +275,7 @@ class LocalServer:
         """
         Whether accepted commands must wait before they are appended, for example during a leadership transfer.
 
-        A follower knows only one of the causes: a conversion of the state to a new version.
+        On a follower, only one cause applies: a conversion of the state to a new version.
         """
         if self.extension.may_convert_state and self.extension.is_converting_state():
             return True
@@ -286,13 +290,16 @@ class LocalServer:
 
     @property
     def pauses_to_compare(self) -> bool:
-        """Whether this server applies nothing until its unconfirmed state is compared. That is no sign of slowness."""
+        """
+        Whether applying is paused until this server's unconfirmed state is compared. That doesn't indicate slowness.
+        """
         return self.must_not_lead and self.extension.holds_state()
 
     def running_raft(self, longest: int, needs_state: bool = False) -> Raft:
         """
-        Check that this server can take a request of `longest` bytes, and return the core.
+        Check that this server can accept a request, and return the Raft core.
 
+        :param longest: the size of the request's longest command or query, in bytes.
         :param needs_state: whether the request's result comes from this server's state.
         :raises Refusal: this server isn't running, `longest` is above `max_command_bytes`, or the state is needed and
             `may_answer` is false.
@@ -302,40 +309,47 @@ class LocalServer:
             raise self.stopped()
         if longest > self.settings.max_command_bytes:
             raise CommandTooLarge(longest, "max_command_bytes", self.settings.max_command_bytes)
-        # This is `may_answer` without the call, which each request would pay for.
+        # This inlines `may_answer`, to save a call per request.
         if needs_state and (self.restrictions or self.refuses_clients):
             raise self.refusal(raft)
         return raft
 
-    # -- its place in the cluster, its life cycle and its clocks
+    # -- membership, life cycle and clocks
 
     @property
     def is_removed(self) -> bool:
-        """Whether the log shows that this server was a member, and no longer is. A snapshot can drop that evidence."""
+        """Whether the log shows that this server was removed from the cluster. Compaction can discard that evidence."""
         raft = self.raft
         if raft is None or raft.server_id in raft.membership.members:
             return False
-        # A new server first gets the memberships from before it was added. They may name it with an earlier disk.
+        # A new server first receives the memberships from before it was added. They may list its id with an earlier
+        # data directory.
         named = [each for each in raft.memberships.since(0) if raft.server_id in each.members]
         return bool(named) and named[-1].incarnation(raft.server_id) in (0, raft.incarnation)
 
     def is_down(self, leader: Leader, server_id: str) -> bool:
-        """Return whether a peer of this leader is silent or has no link. A closed link shows a crash sooner."""
+        """Return whether a peer of this leader is silent or disconnected. A closed link reveals a crash sooner."""
         return leader.is_silent(server_id) or self.transport.link_status(server_id) != "connected"
 
     def attach(self, raft: Raft, flush: Callable[[], None], wake: Callable[[], None]) -> None:
-        """Set the core and the main loop's entry points. They exist only once the start has recovered the log."""
+        """Set the core and the main loop's entry points, which exist only after startup has recovered the log."""
         self.raft = raft
         self._flush = flush
         self.wake = wake
 
     def enter(self, phase: Phase) -> None:
-        """Go on to `phase`. The life cycle never goes back: a failed server that is stopped stays failed."""
+        """
+        Advance to `phase`, unless the server is already in a later one. So a failed server stays failed if stopped.
+        """
         self.phase = max(self.phase, phase)
         self.live = self.raft if self.phase in (Phase.RUNNING, Phase.DRAINING) else None
 
     def hold_time(self, raft: Raft, component: object, is_held: bool) -> None:
-        """Stop or release the replicated clock of timers for one component. It runs while no component stops it."""
+        """
+        Pause or resume the replicated clock that drives the state machine's timers, on behalf of `component`.
+
+        The clock runs only while no component is pausing it.
+        """
         self._time_holds[component] = is_held
         if (must_hold := any(self._time_holds.values())) != raft.holds.time:
             raft.hold_time(must_hold)
@@ -363,10 +377,10 @@ class LocalServer:
 
     def request_time(self, raft: Raft) -> float:
         """
-        Return the time to compare the deadlines of forwarded requests with: usually now.
+        Return the time against which the deadlines of forwarded requests are checked: usually the current time.
 
-        One slow command must not make requests time out. So after such a command, this time stands still until the
-        leader has applied it, too, and has had an election timeout to answer.
+        A single slow command must not make requests time out. So after such a command, the returned time is frozen
+        until the leader has applied the command, too, and has had an election timeout to respond.
         """
         role = raft.role
         now = self.clock.seconds()
@@ -378,9 +392,9 @@ class LocalServer:
 
     def after_queries(self, began: float) -> None:
         """
-        Record the time spent on queries since `began`. If it was long, a leader sends a heartbeat next.
+        Record the time spent on queries since `began`. If it exceeds half a tick, a leader also sends a heartbeat.
 
-        A reactor turn has at most one tick. With a query of 40 ms in each turn, the ticks alone would send a heartbeat
+        A reactor turn has at most one tick. With a 40 ms query in each turn, the ticks alone would send a heartbeat
         only every 320 ms.
         """
         now = self.clock.seconds()
@@ -388,7 +402,7 @@ class LocalServer:
         if now - began > self._tick_s / 2:
             raft = self.live
             if raft is not None and raft.membership.read_lease_ms:
-                # Reads by a lease send no messages, so a ping that they delay would look like a slow network.
+                # Lease reads send no messages, so a ping that they delay would be mistaken for a slow network.
                 self.was_busy_at = now
             if raft is not None and isinstance(raft.role, Leader):
                 raft.role.send_heartbeat()
@@ -399,7 +413,7 @@ class LocalServer:
         self._flush()
 
     def on_failure(self, failure: Failure) -> None:
-        """Stop this server for good. This is the errback for Deferreds whose failure is fatal."""
+        """Stop this server permanently. This is the errback for Deferreds whose failure is fatal."""
         assert failure.value is not None
         self.fail_with(failure.value)
 
@@ -435,5 +449,5 @@ class LocalServer:
         return self.clock.seconds() + self.settings.forward_timeout / 1000
 
     def is_waiting(self, raft: Raft) -> bool:
-        """Return whether this server may still bootstrap a cluster: it has no data, and is in the bootstrap list."""
+        """Return whether this server is waiting to bootstrap a cluster: it is empty, listed, and knows no leader."""
         return bool(self.identity.wish) and raft.log.last_index == 0 and raft.leader_id is None

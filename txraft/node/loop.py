@@ -1,23 +1,23 @@
 """
 The main loop of a running server: its inputs from the network and the clock, and the flush that follows them.
 
-The core (`txraft.core`) decides, and the loop does the I/O. An input, such as a message, changes only memory. A *flush*
-then does the resulting work, in this order:
+The core (`txraft.core`) makes the decisions, and the loop does the I/O. An input, such as a message, changes only
+memory. A *flush* then does the resulting work, in this order:
 
 1. React to changes of the role, term, leader and membership.
-2. Give the core the pending proposals and reads, and send the core's messages.
+2. Pass the pending proposals and reads to the core, and send the core's messages.
 3. Start the next disk write. If it completes immediately, repeat from step 1, to send the acknowledgement.
 4. Apply committed entries and answer clients, for one time slice.
 5. Update watches and any leadership transfer, and do the chores.
 
 Proposals and reads schedule a flush for the end of the reactor turn, so that they all share one. Messages, ticks and
-finished writes flush immediately, because other servers are waiting for the answer. Entries that arrive during a disk
+finished writes flush immediately, because other servers are waiting for the response. Entries that arrive during a disk
 write become the next batch.
 
 A single request needs several flushes on each server, so flushes must be cheap. Each flush checks what has changed in
 the core. Beyond that, it only calls the components that report pending work. Work that can wait for a tick is a
-*chore*: checking deadlines, compaction and free space. The first flush after a tick, or after a change of the leader,
-does the chores.
+*chore*: checking deadlines, compaction and free space. The first flush after a tick, or after a leader change, does the
+chores.
 """
 
 from __future__ import annotations
@@ -68,7 +68,7 @@ FEW_ENTRIES = 4
 @attrs.define(eq=False, repr=False, kw_only=True)
 class Loop:
     """
-    Drives the core and the components of one server. `Node` creates it at the start, once the log is recovered.
+    Drives the core and the components of one server. `Node` creates it at startup, once the log is recovered.
 
     It ignores all inputs unless `LocalServer.live` is set. An unexpected exception in an input or a flush is fatal to
     the server.
@@ -121,7 +121,7 @@ class Loop:
 
     _has_chores: bool = True
     _is_beginning_write: bool = False
-    """True only during `_write`. A write that completes then sets `_is_written`, instead of starting a nested flush."""
+    """True only during `_write`. A write that completes in that time sets `_is_written`, and starts no nested flush."""
     _is_written: bool = False
     _apply_index: int = 0
     """The last entry that the core has released for applying. It never decreases."""
@@ -212,7 +212,7 @@ class Loop:
     def _tick_components(self, raft: Raft) -> None:
         """Tick the components other than the core, and schedule the chores. An idle server does this less often."""
         self._has_chores = True
-        # A user's wrapper has the extras of the machine inside, but may be slow itself.
+        # A user's wrapper exposes the extras of the machine that it wraps, but may be slow itself.
         extras: Any = self._state.extras
         is_unobserved = extras.is_unobserved and extras is self._state.machine and not self._watches.waiting
         if is_unobserved != raft.hints.accepts_late_commits:
@@ -241,7 +241,7 @@ class Loop:
         return server.extension.is_idle() and can_wait(raft, self._state, REST_MS)
 
     def _make_up_tick(self, due: float) -> None:
-        """Give the core a tick that was scheduled for the time `due`, while the server was sleeping."""
+        """Give the core a tick that the server skipped while it was asleep. `due` is when the tick was scheduled."""
         if (raft := self._server.live) is not None:
             raft.tick()
             self._stale_reads.tick(raft, due)
@@ -260,7 +260,12 @@ class Loop:
     # -- the flush
 
     def flush(self, give_input: Callable[[Raft], None] | None = None, is_time_set: bool = False) -> None:
-        """Give the core an input, if there is one, and do everything that the core then asks for."""
+        """
+        Run one flush: send the core's messages, write new entries to disk, and apply committed ones.
+
+        :param give_input: if given, it is called with the core first, to deliver an input.
+        :param is_time_set: whether the caller has already called `set_time`.
+        """
         raft = self._server.live
         if raft is None:
             return
@@ -338,9 +343,9 @@ class Loop:
 
     def _keep_space(self, raft: Raft, lacking: tuple[str, ...]) -> None:
         """
-        Check the disk's free space, take and send snapshots, and tell the core whether its log may grow.
+        Check free disk space, take and send snapshots, and tell the core whether its log may grow.
 
-        `lacking` are the peers that need a snapshot: `Ready.snapshots`.
+        :param lacking: the peers that need a snapshot, from `Ready.snapshots`.
         """
         self._disk_space.update(raft)
         self._snapshots.update(raft, lacking)
@@ -377,11 +382,11 @@ class Loop:
         if failure.check(NoSpace) is None:
             self._server.on_failure(failure)
         elif (raft := self._server.live) is not None:
-            # Not a flush now: it would write the term again at once, and fail again.
+            # Don't flush now: that would immediately retry writing the term, and fail again.
             raft.write_refused()
 
     def _apply_slice(self, raft: Raft) -> None:
-        """Apply entries and answer reads for at most `apply_slice_ms`. Any others follow in the next turn."""
+        """Apply entries and answer reads for at most `apply_slice_ms`. The rest follows in the next reactor turn."""
         if self._snapshots.taker.holds_state or self._server.extension.holds_state():
             return
         seconds = self._server.clock.seconds
@@ -433,15 +438,17 @@ class Loop:
             self._log_lines.update(raft)
 
     def _on_role_change(self, raft: Raft) -> None:
-        """End the requests of a leadership that was lost."""
+        """
+        Handle a role change: fail pending requests if leadership was lost, or accept forwarded ones if it was won.
+        """
         before = self._role
         self._role = raft.role
         self._has_chores = True
         self._server.extension.on_role_change(raft)
         if isinstance(before, Leader):
             self._peer_disks.record_followers(before)
-            # Proposals up to this index stay pending, since their entries are applied soon. Later ones fail now: they
-            # might wait for a disk that never answers.
+            # Proposals up to this index stay pending, since their entries will be applied soon. Later ones fail now,
+            # because they might otherwise wait forever for a hung disk.
             kept_index = min(raft.commit_index, raft.log.durable_index)
             self._proposals.end("the leadership ended before the entry was committed and durable", kept_index)
             self._reads.leadership_ended(kept_index, self._server.not_leader(raft))

@@ -1,4 +1,4 @@
-"""What a server counts while it works. `txraft.monitoring` reads it. Each batch is counted once, not each command."""
+"""A server's runtime counters and histograms, which `txraft.monitoring` reads. They are updated once per batch."""
 
 from __future__ import annotations
 
@@ -11,24 +11,25 @@ from txraft.util.histogram import Histogram
 
 class Meters:
     """
-    Counts since the start of a server. A leader also counts the commands that other servers pass on to it.
+    Metrics since the server started. A leader also counts the commands that other servers forward to it.
 
     :ivar seconds: the server's clock.
-    :ivar syncs: the time of each sync of the log store; None if the store doesn't measure it.
-    :ivar applied: proposals that got their result, by the time since the first one of their batch arrived.
-    :ivar refused: proposals for which nothing was done.
-    :ivar unknown: proposals that failed with `OutcomeUnknown`.
-    :ivar reads: answered reads, by the time since the end of the turn in which they arrived.
-    :ivar queued_s: while the queue of a busy server submits requests, how long they have waited there; else 0.
-        `applied` and `reads` add this time.
-    :ivar reads_confirmed: how often this server has confirmed reads as the leader, by a round or by its lease.
+    :ivar syncs: the duration of each sync of the log store; None if the store doesn't measure it.
+    :ivar applied: the latency of proposals that got their result, from the arrival of the first one in their batch.
+    :ivar refused: the number of proposals that were refused without any effect.
+    :ivar unknown: the number of proposals that failed with `OutcomeUnknown`.
+    :ivar reads: the latency of answered reads, from the end of the reactor turn in which they arrived.
+    :ivar queued_s: while the admission queue is submitting requests, how long they waited in it; else 0. This time is
+        added to the latencies in `applied` and `reads`.
+    :ivar reads_confirmed: how often this server has confirmed reads as the leader, by a quorum round or by its lease.
     :ivar applying: the time that the state machine took for each batch. `commands_run` counts their commands.
-    :ivar querying_s: the total time of the queries of linearizable reads. `queries_run` counts them.
-    :ivar busy_share: the share of the last seconds, from 0 to 1, in which the state machine ran. `Monitor` sets it.
-    :ivar campaigns: elections in which this server was a candidate. Pre-votes don't count.
-    :ivar leader_changes: terms in which this server has known a leader.
-    :ivar count_clients: returns how many clients are connected. The service for clients sets it.
-    :ivar of_plugin: the numbers that the plugin counts, by name. See `Host.metrics`.
+    :ivar querying_s: the total time spent on the queries of linearizable reads. `queries_run` counts them.
+    :ivar busy_share: the fraction of the last few seconds, from 0 to 1, in which the state machine was running.
+        `Monitor` sets it.
+    :ivar campaigns: the number of elections in which this server was a candidate. Pre-votes don't count.
+    :ivar leader_changes: the number of terms in which this server has known a leader.
+    :ivar count_clients: returns how many clients are connected. The client service sets it.
+    :ivar of_plugin: the plugin's own metrics, by name. See `Host.metrics`.
     """
 
     def __init__(self, seconds: Callable[[], float] = float, syncs: Histogram | None = None) -> None:

@@ -2,7 +2,7 @@
 `Node`: one server of a cluster. The public `RaftNode` is this class with an `Extension`.
 
 This module constructs a server's components, starts and stops them, and has the public methods. Those methods only
-queue their requests. `txraft.node.loop` gives the requests to the core, and does the resulting I/O in a *flush*.
+queue their requests. `txraft.node.loop` passes the requests to the core, and does the resulting I/O in a *flush*.
 """
 
 from __future__ import annotations
@@ -91,22 +91,24 @@ _R = TypeVar("_R")
 
 
 def _internal(method: Callable[Concatenate[LocalServer, _P], _R]) -> Callable[Concatenate[Node, _P], _R]:
-    """Offer a method of `LocalServer` on the node, where earlier releases had it."""
+    """Wrap a `LocalServer` method as a `Node` method, for compatibility with earlier releases."""
     return wraps(method)(lambda node, /, *arguments, **keywords: method(node._server, *arguments, **keywords))
 
 
 class Node(Service):
     """
-    One server of a cluster, as a Twisted service. Start it once and stop it once.
+    One server of a cluster, as a Twisted service. It can be started and stopped only once.
 
-    The disk, the network, the clock and the random numbers are constructor arguments, so the same node runs in a
-    process and in a simulation. A reactor's timers become monotonic at the start. Any other clock must be monotonic.
+    The disk, the network, the clock and the random numbers are constructor arguments, so the same node runs in a real
+    process and in a simulation. If the clock is a reactor, starting the node makes its timers monotonic. Any other
+    clock must already be monotonic.
+
     Call all methods on the reactor's thread. Every Deferred that a method returns fires exactly once.
 
-    :ivar raft: the core; None before the start.
-    :ivar query: asks this server's state machine, which may lack the newest writes. `read` waits for them.
-    :ivar logins: authenticates clients. The service for clients sets it; None if clients need no login.
-    :ivar checks: functions that report further problems of this server, as `Reason` objects. Append yours.
+    :ivar raft: the Raft core; None before the start.
+    :ivar query: queries this server's state machine directly, so it may miss the newest writes. `read` waits for them.
+    :ivar logins: authenticates clients. The client service sets it; None if clients need no login.
+    :ivar checks: functions that report further problems of this server, as `Reason` objects. You can append your own.
     :ivar on_report: called with the sender and the payload of each `Report` that has no prefix of a `ReportKind`.
     :ivar on_failing: called when this server fails, while it can still send a `Report`.
     """
@@ -132,8 +134,8 @@ class Node(Service):
         forker: IForker | None = None,
     ) -> None:
         """
-        :param wall_ms: the wall clock, in ms since 1970. It only stamps entries.
-        :param forker: runs the child processes that write snapshots. None: snapshots are written by this process.
+        :param wall_ms: the wall clock, in ms since 1970. It is only used to timestamp entries.
+        :param forker: runs the child processes that write snapshots. With None, this process writes them itself.
         :raises ValueError: the timeouts in `settings` contradict each other.
         """
         self.settings = settings
@@ -183,7 +185,7 @@ class Node(Service):
         self._timeouts = Timeouts(self._server, self.admission, self.pace, self.meters, self._intake, self._forwarder)
 
     def _make_readers(self, forker: IForker | None) -> None:
-        """Create the components for slow queries, watches, stale reads and single reads by a lease."""
+        """Create the components for slow queries, watches, stale reads, and the fast path of lease reads."""
         server = self._server
         self.slow_queries = slow = SlowQueries(server, forker, self._state.run, self.why_not_serving)
         self.watches = Watches(server, self.query, partial(self.read_many, ()), slow, self._state.extras.place_of)
@@ -199,7 +201,7 @@ class Node(Service):
         self.operator_tunnels = Tunnels(self._server, ReportKind.OPERATOR_TUNNEL)
 
     def _make_keepers(self, forker: IForker | None) -> None:
-        """Create the components that apply entries, and that manage versions, snapshots and the leadership."""
+        """Create the components that apply entries, and that manage versions, snapshots and leadership."""
         server = self._server
         state = self._state
         store = self._store
@@ -224,7 +226,9 @@ class Node(Service):
         return Extension()
 
     def _wire(self) -> None:
-        """Set the callbacks from each component to those created after it. No component sets another one's callback."""
+        """
+        Connect each component's callbacks to the components created after it. Components never do that themselves.
+        """
         receiver = self.snapshots.receiver
         extension = self._extension
         self._state.extras.answer_for(self._proposals.is_awaited)
@@ -239,7 +243,7 @@ class Node(Service):
 
     @property
     def identity(self) -> Identity:
-        """This server's cluster, id and data directory. Before the start, only its id is known."""
+        """This server's cluster id, server id and data directory id. Before the start, only the server id is known."""
         return self._server.identity
 
     @property
@@ -262,13 +266,14 @@ class Node(Service):
         """
         Whether clients may see the state of this server's machine. Check this each time before you read it directly.
 
-        It is False while that state may be wrong: if this server's code isn't the active one, its state is unconfirmed
-        or quarantined, or a protected plugin replays its log. `propose` and `read` need no such check.
+        It is False while that state may be wrong: if this server doesn't run the active code, if its state is
+        unconfirmed or quarantined, or while a protected plugin is replaying its log. `propose` and `read` need no such
+        check.
         """
         return self._server.may_read_machine
 
     def live_raft(self) -> Raft | None:
-        """Return the core while this server may act, which is from the start until it closes or fails; else None."""
+        """Return the Raft core while this server is active, from its start until it closes or fails; else None."""
         return self._server.live
 
     arm_flush = _internal(LocalServer.arm_flush)
@@ -283,17 +288,17 @@ class Node(Service):
         """
         Replicate a command. Fires with the state machine's result once the command is committed and applied here.
 
-        If another server leads, this server asks it to append the command. If there is no leader, it waits for one.
+        If another server leads, the command is forwarded to it. If there is no leader, the command waits for one.
 
-        Fails with `NotLeader`, `Overloaded`, `CommandTooLarge` or `Stopped` if nothing was done. Fails with
+        Fails with `NotLeader`, `Overloaded`, `CommandTooLarge` or `Stopped` if the command had no effect. Fails with
         `OutcomeUnknown` if the command is in a log, but may or may not be committed.
 
-        :param forward: False: fail with `NotLeader` at once if this server doesn't lead.
-        :param timeout: in seconds. While the state machine is busy or no leader is known, the command then waits in
-            this server's queue. If it is still there shortly before its deadline, it fails with `Overloaded`, or with
-            `NotLeader` if there is no leader, and never runs. If it has left the queue, but has no result at the
+        :param forward: if False, fail immediately with `NotLeader` unless this server leads.
+        :param timeout: in seconds. With a timeout, the command waits in this server's queue while the state machine is
+            busy or no leader is known. If it is still there shortly before its deadline, it fails with `Overloaded`, or
+            with `NotLeader` if there is no leader, and never runs. If it has left the queue, but has no result at the
             deadline, it fails with `OutcomeUnknown`. Cancelling the Deferred withdraws the command only if it is still
-            queued, so `CancelledError` means that the outcome is unknown. None: the command skips the queue.
+            queued, so `CancelledError` means that the outcome is unknown. With None, the command skips the queue.
         :raises TypeError: the command isn't bytes, or `timeout` isn't a number.
         :raises ValueError: `timeout` isn't positive.
         """
@@ -320,11 +325,11 @@ class Node(Service):
         self, commands: Sequence[bytes], forward: bool = True, *, timeout: float | None = None
     ) -> Deferred[Any]:
         """
-        Replicate several commands, next to each other in the log, or none of them. Fires with the list of their
-        results.
+        Replicate several commands as consecutive log entries, or refuse them all. Fires with the list of their results.
 
-        Fails like `propose`. On a server that doesn't lead, also with `CommandTooLarge` if all commands together are
-        larger than `max_append_bytes`. With a `timeout`, the commands wait in the queue and leave it together.
+        Fails like `propose`. On a server that doesn't lead, it also fails with `CommandTooLarge` if the commands
+        together are larger than `max_append_bytes`. With a `timeout`, the commands wait in the queue and leave it
+        together.
         """
         if timeout is not None:
             # The caller may change its list while the commands wait.
@@ -349,11 +354,11 @@ class Node(Service):
         self, session_id: str, sequence: int, command: bytes, lowest: int, forward: bool = True
     ) -> Deferred[Any]:
         """
-        Replicate a command in a session that any server has opened.
+        Replicate a command in a session, which may have been opened on any server.
 
-        If command `sequence` of the session was applied before, it isn't applied again, and this fires with the same
-        result. So after `OutcomeUnknown` propose the command again, here or on another server. With `forward`, this
-        server already does so for up to `forward_timeout`.
+        If command `sequence` of the session was already applied, it isn't applied again, and this fires with the same
+        result. So after `OutcomeUnknown`, propose the command again, here or on another server. With `forward`, this
+        server already retries for up to `forward_timeout`.
 
         Fails like `propose`, and with:
 
@@ -361,16 +366,16 @@ class Node(Service):
         - `AnswerNotKept`: the result is no longer available. See `txraft.sessions.results`.
         - `Overloaded`, if `sequence` is `max_session_answers` or more ahead of `lowest`.
 
-        :param lowest: the lowest sequence whose answer the client still wants, from 1 to `sequence`.
-        :raises ValueError: the session id is malformed, or a sequence is out of range.
-        :raises TypeError: the command isn't bytes, or a sequence isn't an integer.
+        :param lowest: the lowest sequence number whose result the client still needs, from 1 to `sequence`.
+        :raises ValueError: the session id is malformed, or a sequence number is out of range.
+        :raises TypeError: the command isn't bytes, or a sequence number isn't an integer.
         """
         entry = SessionCommand.of(session_id, sequence, lowest, command)
         return self.propose_in_sessions([entry], forward).addCallback(itemgetter(0))
 
     def propose_in_sessions(self, entries: Sequence[SessionCommand], forward: bool = True) -> Deferred[Any]:
         """
-        Replicate several commands like `propose_in_session`, next to each other in the log.
+        Replicate several commands like `propose_in_session`, as consecutive log entries.
 
         Fires with the list of their results. A `Failure` in the list concerns only its own command. The Deferred fails
         if none of the commands was replicated, or if their outcome is unknown.
@@ -379,7 +384,7 @@ class Node(Service):
         return self.propose_session_entries([entry.encode() for entry in entries], longest, forward)
 
     def propose_session_entries(self, entries: list[bytes], longest: int, forward: bool) -> Deferred[Any]:
-        """Replicate encoded entries of client sessions (the kind SESSION). See `propose_in_sessions`."""
+        """Replicate already encoded SESSION entries. See `propose_in_sessions`."""
         outcome = self._intake.propose_many(entries, EntryKind.SESSION, longest, forward)
         if forward:
             outcome.addErrback(self._intake.repetition(entries))
@@ -394,7 +399,9 @@ class Node(Service):
         return self._intake.propose(entry, EntryKind.CHECK, 0, forward)
 
     def reserve(self, size: int, longest: int, count: int, forward: bool, needs_state: bool = True) -> None:
-        """Check the limits for `count` commands of `size` bytes in all. See `Intake.reserve`."""
+        """
+        Reserve capacity for `count` commands of `size` bytes in total, or raise a `Refusal`. See `Intake.reserve`.
+        """
         self._intake.reserve(size, longest, count, forward, needs_state)
 
     def snapshot_replaced_log(self) -> None:
@@ -404,7 +411,9 @@ class Node(Service):
         self._proposals.end("a snapshot replaced the log", kept_index=0)
 
     def why_not_serving(self) -> Refusal | None:
-        """Return why this server refuses all clients: it isn't running, or its state may be wrong. Else None."""
+        """
+        Return the error for clients if this server isn't running or its state may be wrong; None if it is serving.
+        """
         raft = self.raft
         if raft is None or self._server.phase is not Phase.RUNNING:
             return self._server.stopped()
@@ -416,13 +425,13 @@ class Node(Service):
         """
         Query the state machine linearizably: the answer reflects every write that was acknowledged before this call.
 
-        If another server leads, this server asks the leader up to which entry it must apply the log. It then answers
-        from its own state machine. A learner does so, too.
+        If another server leads, this server asks the leader up to which entry it must apply the log, and then answers
+        from its own state machine. This also works on a learner.
 
         Fails with `NotLeader`, `Overloaded`, `CommandTooLarge` or `Stopped`, or with the exception that the machine's
-        `query` raised. A read can always be repeated. A server whose state may be wrong fails with `Quarantined`.
+        `query` raised. A read is always safe to retry. A server whose state may be wrong fails with `Quarantined`.
 
-        :param forward: False: fail with `NotLeader` at once if this server doesn't lead.
+        :param forward: if False, fail immediately with `NotLeader` unless this server leads.
         :param timeout: see `propose`. A read that has left the queue fails with `Overloaded` at its deadline.
         """
         if timeout is not None:
@@ -433,10 +442,10 @@ class Node(Service):
         self, requests: Sequence[bytes], forward: bool = True, *, timeout: float | None = None
     ) -> Deferred[Any]:
         """
-        Query one state of the machine several times. Fires with the list of answers.
+        Run several linearizable queries against the same state. Fires with the list of their answers.
 
-        Fails like `read`, but an exception that `query` raised takes the place of its answer. `requests` may be empty:
-        then this fires with [] once the leadership is confirmed.
+        Fails like `read`, except that an exception from `query` is returned in place of its answer. If `requests` is
+        empty, this fires with [] once leadership is confirmed.
         """
         if timeout is not None:
             return self._timeouts.submit(QUERIES, tuple(requests), True, forward, timeout)
@@ -455,7 +464,7 @@ class Node(Service):
         """
         Query linearizably like `read`, without the cost of a Deferred. `waiter` gets the answer.
 
-        See `submit`, and `SingleReads` for txraft's own ports.
+        See `submit`. For the fast path that txraft's own client ports use, see `SingleReads`.
         """
         self._intake.submit_read((request,), len(request), False, waiter)
 
@@ -466,7 +475,7 @@ class Node(Service):
         self.slow_queries.end(refusal)
 
     def _stop_answering(self, refusal: Refusal) -> None:
-        """Keep this server's state from answering pending reads and watches. A subclass may pass them on instead."""
+        """Fail pending reads and watches, which this server's state must not answer. A subclass may forward them."""
         self.end_reads(refusal)
 
     # -- operators
@@ -481,11 +490,11 @@ class Node(Service):
         """
         Make servers voters or learners, or remove them. Fires with the new membership once it is committed.
 
-        With `dry_run`, nothing is changed, and this fires with the plan.
+        With `dry_run`, nothing is changed, and this fires with a `ChangePlan`.
 
-        If the membership is already as asked, this succeeds. Fails with `NotLeader`, `ChangeRefused` or `Stopped` if
-        nothing was done, with `ChangeFailed` if the leader has given the change up, and with `OutcomeUnknown` if the
-        leadership was lost: then the next leader completes the change or drops it.
+        If the membership is already as requested, this succeeds. Fails with `NotLeader`, `ChangeRefused` or `Stopped`
+        if nothing was done, and with `ChangeFailed` if the leader has abandoned the change. Fails with `OutcomeUnknown`
+        if leadership was lost; the next leader then either completes or drops the change.
         """
         try:
             leader = self._server.leadership()
@@ -498,7 +507,7 @@ class Node(Service):
         return self._changes.change(leader, change).addCallback(self._joining.dismiss, change)
 
     def cancel_catch_up(self) -> Deferred[Membership]:
-        """Give up the change whose new servers are still catching up. Fires and fails like `change_membership`."""
+        """Cancel a change whose new servers are still catching up. Fires and fails like `change_membership`."""
         try:
             leader = self._server.leadership()
         except Refusal as refusal:
@@ -509,9 +518,9 @@ class Node(Service):
 
     def bootstrap(self) -> Deferred[Membership]:
         """
-        Begin a new cluster without the listed servers that are missing. Fires with its membership, which lacks them.
+        Bootstrap a new cluster now, leaving out the listed servers that are missing. Fires with its membership.
 
-        Fails with `ChangeRefused` if this server or one that answers has data, or with `Stopped`.
+        Fails with `ChangeRefused` if this server or a responding peer has data, or with `Stopped`.
         """
         if self._cluster_identity is None or self._server.phase is not Phase.RUNNING:
             return fail(self._server.stopped())
@@ -519,12 +528,12 @@ class Node(Service):
 
     def transfer_leadership(self, server_id: str) -> Deferred[Membership]:
         """
-        Transfer the leadership to another voter. Fires when that server leads. Proposals wait until then.
+        Transfer leadership to another voter. Fires when that server leads. Proposals wait until then.
 
-        For the next ten minutes, a server with a higher `leader_priority` doesn't take the leadership back.
+        For the next ten minutes, a server with a higher `leader_priority` doesn't take leadership back.
 
-        Fails with `NotLeader`, `ChangeRefused` or `Stopped` if nothing was done, else with `ChangeFailed` or
-        `HandOverFailed`. A server that would give the leadership straight back is refused.
+        Fails with `NotLeader`, `ChangeRefused` or `Stopped` if nothing was done, and otherwise with `ChangeFailed` or
+        `HandOverFailed`. The transfer is refused if the target would immediately transfer leadership back.
         """
         return self._transfer(server_id, is_ordered=True)
 
@@ -550,10 +559,11 @@ class Node(Service):
 
     def take_snapshot(self) -> Deferred[Snapshot]:
         """
-        Take a snapshot now, whether or not one is due. Fires when it is durable. Every server can take one.
+        Take a snapshot now, even if none is needed yet. Fires when it is durable. This works on every server.
 
-        Fails with `SnapshotRefused` if nothing was applied yet, or with `StorageError`. The server goes on in both
-        cases. During a deployment, a server that may write no snapshot fires with one from the cluster's active code.
+        Fails with `SnapshotRefused` if nothing was applied yet, or with `StorageError`. The server keeps running in
+        both cases. During a deployment, a server that must not write snapshots fires with one that the cluster's active
+        code has written.
         """
         return self.snapshots.obtain()
 
@@ -566,7 +576,7 @@ class Node(Service):
         return self.inspector.inspect()[1]
 
     def send_report(self, payload: bytes) -> None:
-        """Send a `Report`, a message outside of the log, to the members that understand it. It may get lost."""
+        """Send a `Report`, a message outside of the log, to the members that support it. Delivery isn't guaranteed."""
         broadcast(self._server, payload, peers_with(self._server, ReportKind.HEALTH.level))
 
     def _receive_report(self, sender: str, payload: bytes) -> None:
@@ -602,10 +612,10 @@ class Node(Service):
 
     def startService(self) -> None:
         """
-        Recover what is on disk and join the cluster.
+        Recover the state from disk, and join the cluster.
 
-        :raises StorageError: the data directory can't be used. Nothing was started, and the start may be tried again.
-            The same holds for an exception of the transport, such as for a port that is in use.
+        :raises StorageError: the data directory can't be used. Nothing was started, and the start may be retried. The
+            same applies to an exception from the transport, such as for a port that is in use.
         """
         recovered = self._store.open()
         self._restore_clock = use_monotonic_clock(self._clock)
@@ -664,18 +674,20 @@ class Node(Service):
         return loop
 
     def leave(self) -> Deferred[None]:
-        """Prepare a stop: let another server take over, so that clients don't wait for an election. Never fails."""
+        """
+        Prepare for shutdown: transfer leadership, so that clients don't have to wait for an election. Never fails.
+        """
         self._server.wake()
         left = self._extension.before_leaving().addCallback(lambda _: self.succession.leave())
-        # The plugin's ports close next, and would wait for the answers to its queued requests.
+        # The plugin's ports close next, and would otherwise wait for the answers to its queued requests.
         return left.addCallback(lambda _: self._timeouts.stop_queueing())
 
     def stopService(self) -> Deferred[None]:
         """
         Answer pending requests, take a snapshot of a user's machine, and close network and disk. Fires after that.
 
-        Answering and closing each take at most `stop_timeout`, since a disk may never answer. A proposal that is still
-        pending after that time fails with `OutcomeUnknown`.
+        Answering and closing each take at most `stop_timeout`, since a disk may hang. A proposal that is still pending
+        after that time fails with `OutcomeUnknown`.
         """
         Service.stopService(self)
         if self._server.phase is Phase.NEW:
@@ -690,7 +702,7 @@ class Node(Service):
     def _refuse_new_requests(self) -> None:
         if self._server.phase is Phase.RUNNING:
             self._server.enter(Phase.DRAINING)
-            # Not a flush now: the caller may be a callback inside of a flush that has yet to write and to send.
+            # Don't flush now: the caller may be a callback inside a flush that hasn't written and sent its output yet.
             self._server.arm_flush()
 
     def _finish_draining(self) -> None:
@@ -708,7 +720,7 @@ class Node(Service):
         return self._close()
 
     def fail_with(self, error: BaseException) -> None:
-        """Stop for good, because of `error`: from now on nothing is written, sent, applied or acknowledged."""
+        """Stop permanently because of `error`. From now on, nothing is written, sent, applied or acknowledged."""
         if self.failure is not None:
             return
         if isinstance(error, TwoHistories) and self.raft is not None:
@@ -736,7 +748,7 @@ class Node(Service):
             self._drained.callback(None)
 
     def _end_pending(self, why: str) -> None:
-        """Fail every pending request: this server does nothing more."""
+        """Fail every pending request, because this server is stopping or has failed."""
         stopped = self._server.stopped()
         for end in (
             lambda: self._timeouts.end(stopped),

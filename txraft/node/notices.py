@@ -1,8 +1,8 @@
 """
-Notices: what each member tells the others about itself, such as its health.
+Notices: status messages that each member sends to the others about itself, such as its health.
 
-A notice is the payload of a `Report`, and isn't in the log. It may get lost, so a server repeats it. Its sender may
-die, so it expires. Each notice replaces the sender's last one of that kind.
+A notice is the payload of a `Report`, and isn't in the log. It is resent periodically because it may get lost, and it
+expires because its sender may die. Each notice replaces the sender's previous one of the same kind.
 """
 
 from __future__ import annotations
@@ -30,8 +30,8 @@ class NoticeKind(Generic[_T]):
     """
     The encoding and the interval of one kind of notice: a status that each member sends to its peers.
 
-    :ivar report: says how its payload begins, and which level a member needs to get it.
-    :ivar repeat_s: a server repeats an unchanged notice after this time.
+    :ivar report: the `ReportKind`, which defines the payload's prefix and the feature level that a receiver needs.
+    :ivar repeat_s: a server resends an unchanged notice after this time.
     """
 
     report: ReportKind
@@ -44,7 +44,7 @@ class Notices(Generic[_T]):
     """
     Exchanges one kind of status with the peers, such as health, and keeps each peer's latest notice.
 
-    :ivar heard: when each sender's last notice has arrived, and that notice. `fresh` removes the expired ones.
+    :ivar heard: (arrival time, notice) of the latest notice, by sender. `fresh` removes the expired ones.
     """
 
     def __init__(self, server: LocalServer, kind: NoticeKind[_T]) -> None:
@@ -62,13 +62,13 @@ class Notices(Generic[_T]):
         try:
             notice = self._kind.decode(payload[len(prefix) :])
         except (ValueError, RecursionError, msgspec.DecodeError):
-            # A malformed notice is no reason to close a link of Raft.
+            # A malformed notice must not close the Raft connection.
             notice = None
         self.keep(sender, notice)
         return True
 
     def keep(self, sender: str, notice: _T | None) -> None:
-        """Replace a sender's notice. With None, nothing is known of that sender."""
+        """Store a sender's latest notice, replacing the previous one. None removes it."""
         if notice is None:
             self.heard.pop(sender, None)
         else:
@@ -87,10 +87,10 @@ class Notices(Generic[_T]):
 
     def tell(self, notice: _T, news: object, peers: Iterable[str] | None = None) -> None:
         """
-        Send this server's status to its peers, if `news` has changed since the last call or a repetition is due.
+        Send this server's status to its peers, if `news` has changed since the last call or `repeat_s` has passed.
 
-        :param news: a value that differs whenever `notice` has a change that peers must learn at once.
-        :param peers: the receivers; None for all members that know this kind.
+        :param news: a value that changes whenever `notice` has a change that peers must learn immediately.
+        :param peers: the receivers; None for all members that support this kind of notice.
         """
         now = self._clock.seconds()
         if news != self._told[1] or now >= self._told[0] + self._kind.repeat_s:

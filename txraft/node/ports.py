@@ -1,4 +1,4 @@
-"""What a node and its operators may ask of the ports for clients. `txraft.frontend` implements this protocol."""
+"""The interface that a node and the admin API need from the client ports. `txraft.frontend` implements it."""
 
 from __future__ import annotations
 

@@ -1,4 +1,4 @@
-"""One thing that is wrong with a server. `why` finds such reasons, and the cluster's verdict is based on them."""
+"""`Reason`: one problem of a server. The module `why` finds these, and the cluster's verdict is based on them."""
 
 from __future__ import annotations
 
@@ -9,28 +9,28 @@ import attrs
 from txraft.errors import HistoryDiffers, MachineError, StorageError
 
 USUAL_WAIT_S = 5.0
-"""The `grace_s` of what every healthy server does for a moment, such as waiting for its disk."""
+"""The `grace_s` for conditions that also occur briefly on healthy servers, such as waiting for the disk."""
 
 HIDDEN = "[hidden, since it may contain data; operators see it]"
-"""What the token for monitoring and the probes get instead of a private text."""
+"""The placeholder that replaces private text for the monitoring token and the probes."""
 
 
 @attrs.frozen
 class Reason:
     """
-    Something that an operator should know. `raftctl why` shows it at once.
+    A problem or advice that an operator should know about. `raftctl why` shows it immediately.
 
-    Once a reason has lasted for `grace_s`, it is a problem in the verdict of all servers. The cluster is then
+    Once a reason has lasted for `grace_s`, it counts as a problem in the verdict of all servers. The cluster is then
     "degraded", or "unavailable" if `is_out` leaves it without a leader or a majority.
 
-    :ivar code: the kind of reason, such as "disk_full". It is a label of a metric, so programs rely on it.
+    :ivar code: the kind of reason, such as "disk_full". It is used as a metric label, so programs rely on it.
     :ivar sentence: what is wrong, and what to do.
-    :ivar server_id: the server that it is about; empty for this one.
-    :ivar is_out: that server can't serve. It isn't ready, and counts as a failed voter. If it leads, the cluster is
-        unavailable.
+    :ivar server_id: the affected server; empty for this server.
+    :ivar is_out: whether the affected server can't serve. It then isn't ready, and counts as a failed voter. If it is
+        the leader, the cluster is unavailable.
     :ivar grace_s: the verdict ignores the reason until it has lasted for this long. With `math.inf`, it never counts.
-    :ivar private: the part of `sentence` that may contain users' data, such as an exception's text or a key. Operators
-        and the log get it. The token for monitoring and the probes don't.
+    :ivar private: the part of `sentence` that may contain user data, such as an exception's text or a key. It is shown
+        to operators and in the log, but hidden from the monitoring token and the probes.
     """
 
     code: str
@@ -42,11 +42,13 @@ class Reason:
 
 
 Check = Callable[[], Iterable[Reason]]
-"""An item of `RaftNode.checks`. It is called several times a second while the server runs, so it must be quick."""
+"""A health check function in `RaftNode.checks`. It is called several times a second, so it must be fast."""
 
 
 def private_span(text: str, private: str) -> slice:
-    """Return where `private` is in a text: from its first occurrence to the end of its last one. It may be empty."""
+    """
+    Return the slice of `text` from the first occurrence of `private` to the end of the last; empty if it is absent.
+    """
     if not private or private not in text:
         return slice(0, 0)
     return slice(text.index(private), text.rindex(private) + len(private))
@@ -59,5 +61,9 @@ def hide(text: str, private: str) -> str:
 
 
 def private_in_failure(failure: BaseException | None) -> str:
-    """Return an error's text if it may contain users' data; empty if its kind names only files, entries and classes."""
+    """
+    Return the text of `failure` that must be redacted because it may contain user data.
+
+    The result is empty for error types whose messages only name files, entries and classes.
+    """
     return "" if failure is None or isinstance(failure, StorageError | HistoryDiffers | MachineError) else str(failure)

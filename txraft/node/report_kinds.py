@@ -1,5 +1,5 @@
 """
-The kinds of `Report`, the message that carries whatever servers tell each other besides Raft.
+The kinds of `Report`, the message that carries all non-Raft communication between servers.
 
 `proto/raft.proto` explains each kind: its encoding, what depends on it, and what happens if a report is lost.
 """
@@ -13,10 +13,10 @@ from txraft.core.levels import Level
 
 class ReportKind(Enum):
     """
-    What the payload of a `Report` holds. A new kind needs a prefix that no release has used.
+    The type of a `Report`'s payload. A new kind needs a prefix that no release has used.
 
-    :ivar prefix: the payload's first byte. `HEALTH` has none: it is whatever has no other kind's prefix.
-    :ivar level: the first level that understands this kind. Servers with a lower level don't get it.
+    :ivar prefix: the payload's first byte. `HEALTH` has none: it covers all payloads without another kind's prefix.
+    :ivar level: the first feature level that supports this kind. It isn't sent to servers with a lower level.
     """
 
     HEALTH = b"", Level.V0_3

@@ -1,9 +1,9 @@
 """
-Measures the round trip to each peer, for `txraft.core.liveness` and for operators.
+Measures the round-trip time to each peer, for `txraft.core.liveness` and for operators.
 
-A ping travels like any other message, so proxies and TLS count. But it also waits behind long messages and slow
-commands, and a busy server on a quick network must keep its timeouts. So a shorter time counts at once, and a longer
-one only if several pings in a row need that long while the cluster is idle.
+A ping travels like any other message, so the time includes proxies and TLS. But a ping also waits behind long messages
+and slow commands, and that must not lengthen the timeouts of a busy server on a fast network. So a shorter time is
+adopted immediately, and a longer one only if several consecutive pings take that long while the cluster is idle.
 """
 
 from __future__ import annotations
@@ -25,17 +25,17 @@ _PING = ReportKind.PING.prefix
 _PONG = ReportKind.PONG.prefix
 
 _TIME = struct.Struct(">d")
-"""What follows the prefix of a ping: the sender's clock, which the answer repeats."""
+"""The format of a ping's payload after its prefix: the sender's timestamp, which the pong echoes."""
 
 PING_S = 1.0
 
 LOST_S = 3.0
-"""A ping without an answer is given up after this time, or at the next handshake."""
+"""An unanswered ping counts as lost after this time, or at the next handshake."""
 
 PINGS_IN_A_ROW = 5
 
 KEEP_S = 600.0
-"""In a cluster that is never idle, the shortest time of such a period replaces the older ones."""
+"""After each period of this length, its shortest round trip becomes the estimate, even if the cluster is never idle."""
 
 
 @attrs.define
@@ -55,7 +55,7 @@ class _Peer:
     shortest_s: float = math.inf
 
     def estimate(self, known_s: float, took_s: float, was_idle: bool, now: float) -> float:
-        """Return the new estimate of the round trip, from the old one, `known_s`, and a ping that took `took_s`."""
+        """Return the new round-trip estimate, given the old estimate `known_s` and a ping that took `took_s`."""
         self.shortest_s = min(self.shortest_s, took_s)
         self.longer = [*self.longer, took_s] if was_idle and _is_much_longer(took_s, known_s) else []
         if len(self.longer) >= PINGS_IN_A_ROW:
@@ -87,7 +87,7 @@ class RoundTrips:
                 peer.ping_at = -math.inf
 
     def tick(self, raft: Raft) -> None:
-        """Send the pings that are due."""
+        """Ping each peer whose ping interval has elapsed."""
         now = self._clock.seconds()
         if now < self._look_at:
             return
@@ -105,7 +105,8 @@ class RoundTrips:
             if now >= peer.ping_at:
                 self._ping(raft, server_id, now)
             elif raft.liveness.stretch(raft.liveness.to(server_id)) > 1:
-                # Long timeouts should end soon after a network has recovered. This ping can only shorten them.
+                # Stretched timeouts should shrink soon after the network has recovered. This extra ping can only lower
+                # the estimate.
                 broadcast(self._server, _PING + _TIME.pack(now), [server_id])
 
     def _ping(self, raft: Raft, server_id: str, now: float) -> None:
@@ -116,7 +117,7 @@ class RoundTrips:
         broadcast(self._server, _PING + mark, [server_id])
 
     def receive(self, sender: str, payload: bytes) -> bool:
-        """Take the payload of a `Report` if it is a ping or its answer, and return whether it is."""
+        """Handle the payload of a `Report` if it is a ping or a pong, and return whether it is."""
         if payload.startswith(_PING):
             if not self._may_have_waited():
                 broadcast(self._server, _PONG + payload[1:], [sender])
@@ -126,10 +127,10 @@ class RoundTrips:
 
     def _may_have_waited(self) -> bool:
         """
-        Return whether a ping that arrives now may have waited for a slow command, so that it must get no answer.
+        Return whether a ping that arrives now may have been delayed by a slow command, and so must be ignored.
 
-        An answer would overstate the round trip. A busy host may read the ping well after the command's end, so pings
-        are ignored for a further tick, or for about a fifth of the command's time if that is longer.
+        Answering it would overstate the round trip. A busy host may read the ping well after the command has ended, so
+        pings are ignored for one more tick, or for about a fifth of the command's duration if that is longer.
         """
         server = self._server
         now = self._clock.seconds()
@@ -164,11 +165,10 @@ def _is_much_longer(one_s: float, other_s: float) -> bool:
 
 def _work(raft: Raft) -> object:
     """
-    Return a value that shows, by staying the same, that the cluster was idle during a ping.
+    Return an activity marker. If it is the same before and after a ping, the cluster was idle during that ping.
 
-    It changes with each write and read, and is None while a member has entries to apply.
-
-    A follower can't see the reads that its leader answers by a lease.
+    It changes with each write and read, and is None while a member has entries to apply. A follower can't see the reads
+    that its leader answers under the read lease.
     """
     role = raft.role
     last_index = raft.log.last_index

@@ -10,14 +10,14 @@ from txraft.core.raft import RaftSettings
 TICKS_PER_HEARTBEAT = 8
 
 DEFAULT_REPLAY_MS = 3000
-"""`max_replay_time` for typed classes and the built-in machines."""
+"""The default `max_replay_time` for typed classes and the built-in machines."""
 
 MAX_MADE_UP_TICKS = 2
 """
-How many ticks a server makes up for when one was late.
+The maximum number of missed ticks that a server catches up on after a late tick.
 
-With none, each tick on a busy host would be some ms late, and these delays would add up and slow an election. With
-many, a server whose process hardly runs would end its campaigns before the answers can arrive.
+With none, each tick on a busy host would be a few ms late, and these delays would add up and slow down an election.
+With many, a server that gets little CPU time would time out its campaigns before the responses can arrive.
 """
 
 
@@ -29,7 +29,7 @@ class NodeSettings:
     bootstrap: tuple[str, ...] = ()
     """The servers that bootstrap a cluster if all of them are empty. A server that isn't listed waits to be added."""
     cluster_id: str = ""
-    """Servers bootstrap a cluster together only if this is the same. The cluster gets its real id from its entry 1."""
+    """Servers bootstrap a cluster together only if this value matches. The real cluster id comes from log entry 1."""
     min_election_timeout: int = 150
     max_election_timeout: int = 300
     heartbeat_rate: int = 80
@@ -59,18 +59,18 @@ class NodeSettings:
     snapshot_log_limit: int = 4
     snapshot_slice_ms: int = 5
     max_replay_time: int | None = None
-    """None is off, like 0. `twistd raftcore` has a default for txraft's own machines."""
+    """None or 0 disables the replay time limit. `twistd raftcore` sets a default for txraft's own machines."""
     insists_on_kept_entries: bool = False
     """Whether the user has set `log_keep_entries`, so that `max_replay_time` doesn't override it."""
     has_history: bool = True
-    """Whether old files of the log are kept. If not, `max_replay_time` doesn't shorten the log in memory."""
+    """Whether old log files are kept. If not, `max_replay_time` doesn't shorten the in-memory log."""
     check_percent: int = 2
     accept_changed_code: str | None = None
     leader_priority: int = DEFAULT_PRIORITY
     auto_join: bool = False
     cluster_name: str = "txraft"
     servers: tuple[str, ...] = ()
-    """The servers that this one asks with `auto_join`. Empty: those of `bootstrap`."""
+    """The servers that this server contacts for `auto_join`. If empty, `bootstrap` is used."""
 
     @property
     def tick_s(self) -> float:
@@ -105,5 +105,5 @@ class NodeSettings:
         )
 
     def for_taking(self) -> NodeSettings:
-        """Return these settings. Earlier releases had a separate class for the settings of snapshots."""
+        """Return `self`. This exists for compatibility: earlier releases had a separate class for snapshot settings."""
         return self

@@ -1,4 +1,4 @@
-"""Notices a leader whose disk or state machine is much slower than a follower's. `leadership` then transfers."""
+"""Detects a leader whose disk or state machine is much slower than a follower's, so that it can transfer leadership."""
 
 from __future__ import annotations
 
@@ -13,27 +13,32 @@ from txraft.node.local_server import LocalServer, PlannedTransfer
 from txraft.node.machine.applier import Applier
 
 REST_S = 600.0
-"""For this long, priorities don't undo an operator's transfer, or one away from a slow leader."""
+"""For this long, `leader_priority` doesn't undo an operator's transfer, or a transfer away from a slow leader."""
 
 PERIOD_S = 1.0
 SLOW_PERIODS = 3
 
 FACTOR = 4
-"""How many times slower a leader must be. Equal disks differ by up to 2, since an entry may wait for a write to end."""
+"""
+A leader counts as slow if it is at least this many times slower than its followers.
+
+Identical disks can differ by a factor of 2, since an entry may have to wait for the previous write.
+"""
 
 NOTABLE_S = 0.05
-"""A smaller delay isn't worth an election. This applies to one disk write, or to one period of applying commands."""
+"""The smallest delay that is worth an election, for one disk write or for one period of applying commands."""
 
 NOTABLE_COMMAND_S = 0.0005
 """
-A state machine that needs less for a command never counts as slow. At such speeds, the leader's other work would
-distort the comparison.
+A state machine that needs less than this per command never counts as slow.
+
+At such speeds, the leader's other work would distort the comparison.
 """
 
 
 @attrs.define
 class _Probe:
-    """An entry whose write and commit are being timed. `quick` are the peers that had it when it was committed."""
+    """An entry whose write and commit are being timed. `quick` lists the peers that had it when it was committed."""
 
     index: int
     appended_at: float
@@ -43,7 +48,7 @@ class _Probe:
 
 @attrs.define
 class _Writes:
-    """The timed entries of one period: their total time until they were on this disk, and until their commit."""
+    """The totals for the entries timed in one period: their time until durable on this server, and until committed."""
 
     count: int = 0
     own_s: float = 0.0
@@ -53,18 +58,19 @@ class _Writes:
 
 class SlowLeader:
     """
-    Measures the speed of one server, and finds a quicker one if this server leads. It times at most one entry a tick.
+    Measures this server's speed and, on the leader, picks a faster successor if this server is too slow.
 
-    A leader answers a write when its own disk has the entry and its own state machine has applied it. So it compares:
+    A leader answers a write once its own disk has the entry and its own state machine has applied it. So it compares:
 
-    - its disk with a quorum of the others: how long an entry takes to become durable here, and to be committed.
-    - its state machine with each follower's: the time for a command, which followers report in `apply_ns`.
+    - its disk with a quorum of the others: how long an entry takes to become durable here, and to be committed. At most
+      one entry per tick is timed.
+    - its state machine with each follower's: the time per command, which followers report in `apply_ns`.
 
-    Both are summed up over periods of a second. Only several slow periods in a row count, so a single stall doesn't.
+    Both are summed over periods of one second. Only several consecutive slow periods count, so a single stall doesn't.
 
-    :ivar wants_probe: whether to call `begin_probe` when commands were appended.
-    :ivar last_transfer: the last one that this server began because it was slow.
-    :ivar rests_until: until then, this server reports neither speed nor priority, so that it isn't made the leader
+    :ivar wants_probe: whether to call `begin_probe` after commands were appended.
+    :ivar last_transfer: the last leadership transfer that this server started because it was slow.
+    :ivar rests_until: until this time, this server reports neither speed nor priority, so that it isn't made the leader
         again.
     """
 
@@ -105,11 +111,11 @@ class SlowLeader:
         self.wants_probe = self._probe is None
         self._longest_write_ticks = max(self._longest_write_ticks, raft.write_age_ticks or 0)
         if server.peers_busy_until > server.clock.seconds() + server.settings.max_election_timeout / 1000:
-            # The followers may still be applying the same slow command. If they are much quicker, they elect another
+            # The followers may still be applying the same slow command. If they are much faster, they elect another
             # leader by themselves.
             self.count_anew()
         if not is_current and (self._leader is None or self._server.is_replaying):
-            # The time for old commands says nothing about the present ones.
+            # Timings of old commands can't be compared with timings of the current ones.
             self._applier.take_measurements()
             raft.report_apply_time(0)
 
@@ -167,7 +173,7 @@ class SlowLeader:
         self._slow_disk_periods = self._slow_disk_periods + 1 if is_slow else 0
         if self._slow_disk_periods < SLOW_PERIODS:
             return None
-        # A successor whose state machine is even slower than this disk is no help.
+        # A successor is no help if its state machine is even slower than this server's disk.
         able = [peer for apply_s, peer in self._speeds(leader) if peer in writes.quick and apply_s < own_s]
         why = f"its disk needs {_ms(own_s)} for a write that the others commit in {_ms(quorum_s)}"
         return PlannedTransfer(able[0], why, now, write_s=own_s) if able else None
@@ -190,24 +196,24 @@ class SlowLeader:
         return PlannedTransfer(peer, why, now, command_s=own_s)
 
     def _rest_while_slow(self, command_s: float, now: float) -> None:
-        """Keep this server the last choice to lead for longer, if it is still about as slow as when it gave way."""
+        """Extend the time in which this server avoids leading, if it is still about as slow as when it stepped down."""
         write_s = self._longest_write_ticks * self._server.settings.tick_s
         self._longest_write_ticks = 0
         last = self.last_transfer
         if last is None or now >= self.rests_until:
             return
-        # The threshold is a third: the others needed a quarter of the time at most, and a probe may have waited for two
-        # writes.
+        # The threshold is a third, because the others needed at most a quarter of the time, and a probe may have waited
+        # for two writes.
         is_unchanged = 3 * write_s >= last.write_s or 3 * command_s >= last.command_s
         self._unchanged_periods = self._unchanged_periods + 1 if is_unchanged else 0
         if self._unchanged_periods >= SLOW_PERIODS:
             self.rests_until = now + REST_S
 
     def _speeds(self, leader: Leader) -> list[tuple[float, str]]:
-        """Return (seconds for a command, id) of each possible successor, by priority and then speed. 0 is unknown."""
+        """Return (seconds per command, id) for each possible successor, by priority and then speed. 0 means unknown."""
         peers = {server_id: leader.progress[server_id] for server_id in self._candidates(leader)}
         ranked = sorted((-peer.priority, not peer.readiness, peer.apply_ns, each) for each, peer in peers.items())
-        # Release 0.3 also reports the time for the commands of a replay, and doesn't say so.
+        # Ignore the time from release 0.3, which also reports timings from a replay without marking them.
         return [(0.0 if is_old else apply_ns / 1e9, server_id) for _, is_old, apply_ns, server_id in ranked]
 
 

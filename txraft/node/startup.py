@@ -1,4 +1,4 @@
-"""Makes the core from what a server finds on its disk."""
+"""Builds the Raft core from the data that a server has recovered from its disk at startup."""
 
 from __future__ import annotations
 
@@ -16,10 +16,10 @@ from txraft.seams import Recovered
 
 def without_unfinished_bootstrap(recovered: Recovered) -> Recovered:
     """
-    Return what is on a disk, without a cluster that was configured but never began.
+    Return the recovered data, discarding a cluster that was configured on disk but never actually started.
 
-    Releases before 0.3 stored a name and entry 1 at the first start, before any other server had answered. If the disk
-    has nothing else, the server counts as empty. The next entry 1 replaces the one on disk.
+    Releases before 0.3 stored a cluster name and entry 1 at the first start, before any other server had responded. If
+    the disk has nothing else, the server counts as empty. The next entry 1 replaces the one on disk.
     """
     stored = recovered.identity.cluster_id
     runs = recovered.runs
@@ -36,9 +36,9 @@ def without_unfinished_bootstrap(recovered: Recovered) -> Recovered:
 
 def raft_from_disk(settings: NodeSettings, core: RaftSettings, rng: random.Random, recovered: Recovered) -> Raft:
     """
-    Return the core as the disk left it. All of its log is durable.
+    Build and return the Raft core from the recovered data. Its whole log is durable.
 
-    :raises StorageError: the log doesn't fit the stored term. One of the two is lost or outdated.
+    :raises StorageError: the log has a later term than the stored term, so one of the two is lost or outdated.
     """
     snapshot = recovered.snapshot.meta if recovered.snapshot is not None else None
     is_at_base = snapshot is not None and snapshot.last_index == recovered.base_index

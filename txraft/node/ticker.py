@@ -1,12 +1,12 @@
 """
-Gives a server its ticks, and lets an idle server sleep through most of them.
+Generates a server's ticks, and lets an idle server sleep through most of them.
 
-Waking up for each tick would be most of a quiet server's CPU time. So a server that has finished its requests sleeps
-until the next heartbeat is due. It skips only ticks in which the core would just count, and the core still gets each of
-them, before the next input. So the core sees the same ticks and inputs in the same order, and each timeout ends when it
-would have ended.
+Waking up for each tick would account for most of an idle server's CPU time. So a server that has finished its requests
+sleeps until the next heartbeat. It skips only ticks in which the core would just advance its counters, and the core
+still gets each of them before the next input. So the core sees the same ticks and inputs in the same order, and each
+timeout expires when it otherwise would have.
 
-After a change of its role or of the members, a server stays awake for an election timeout, since more work follows.
+After a change of its role or of the membership, a server stays awake for an election timeout, since more work follows.
 """
 
 from __future__ import annotations
@@ -23,17 +23,17 @@ from txraft.core.raft import Raft
 from txraft.node.settings import MAX_MADE_UP_TICKS
 
 REST_MS = 250
-"""On an idle server, the components beside the core get a tick only this often."""
+"""On an idle server, the components other than the Raft core are ticked only this often."""
 
 
 class Ticker:
     """
-    The timer for the ticks of one server.
+    The timer that generates one server's ticks.
 
-    :param tick: called for each tick for which the server is awake.
-    :param make_up: called later for each tick that the server has slept through, with the time at which it was due.
+    :param tick: called for each tick during which the server is awake.
+    :param make_up: called later for each tick that the server has slept through, with that tick's scheduled time.
     :ivar skipped: how many of the next ticks the server sleeps through; 0 while it is awake.
-    :ivar rest_ticks: for how many ticks after that sleep the components other than the core still need no tick.
+    :ivar rest_ticks: for how many more ticks after that sleep the components other than the core aren't ticked.
     """
 
     def __init__(
@@ -68,10 +68,10 @@ class Ticker:
 
     def _fire(self) -> None:
         """
-        Run a tick, and schedule the next one. If this tick is late, up to `MAX_MADE_UP_TICKS` follow at once.
+        Run a tick, and schedule the next one. If this tick is late, up to `MAX_MADE_UP_TICKS` follow immediately.
 
         Each of these ticks has its own reactor turn. So after a pause, the server reads the messages that have arrived
-        before it counts further towards a timeout.
+        before it counts further toward a timeout.
         """
         if self.skipped:
             self.catch_up()
@@ -91,7 +91,7 @@ class Ticker:
         """
         Sleep through the next ticks if this server has no work, to save CPU time. Call this after each tick.
 
-        `is_idle` says whether the components beside the core can do without ticks.
+        `is_idle` returns whether the components other than the core can do without ticks.
         """
         role_and_members = raft.role, raft.memberships.current_index
         self._stable_ticks = self._stable_ticks + 1 if role_and_members == self._role_and_members else 0
@@ -101,22 +101,25 @@ class Ticker:
         rest_ticks = self.rest_ticks
         self.rest_ticks = 0
         ticks = _quiet_ticks(raft) if self._stable_ticks >= raft.settings.max_election_ticks else 0
-        # Components that have rested in this tick must see new entries before they rest again.
+        # Components that were skipped in this tick must see any new entries before they are skipped again.
         if ticks and (before == self._activity if rest_ticks else is_idle(raft)):
             self._sleep(raft, ticks, rest_ticks or math.ceil(REST_MS / raft.settings.tick_ms))
 
     def wake_unless_idle(self, raft: Raft) -> None:
-        """Wake a sleeping server if the messages that have just arrived were more than heartbeats."""
+        """Wake a sleeping server, unless the messages that have just arrived were only heartbeats."""
         if _activity(raft) != self._activity or _quiet_ticks(raft) < self.skipped:
             self.wake()
 
     def _sleep(self, raft: Raft, ticks: int, rest_ticks: int) -> None:
-        """Skip up to `ticks` ticks. The components get their next tick within `rest_ticks`."""
+        """
+        Sleep through up to `ticks` ticks. The components other than the core get their next tick within `rest_ticks`.
+        """
         if self._due <= self._clock.seconds():
-            # Each skipped tick counts towards a timeout. A process that hardly runs must count only its turns.
+            # Don't sleep while behind schedule. Each skipped tick counts toward a timeout, but a process that gets
+            # little CPU time must count at most one tick per reactor turn.
             return
         self._skip(min(ticks, rest_ticks - 1))
-        # The rest ends with a heartbeat, for which the server wakes anyway.
+        # Tick the components together with a heartbeat, for which the server wakes up anyway.
         left = rest_ticks - self.skipped - 1
         self.rest_ticks = left if left >= raft.settings.heartbeat_ticks else 0
 
@@ -129,12 +132,12 @@ class Ticker:
 
 
 def _activity(raft: Raft) -> object:
-    """Return a value that changes with each election and write, and with each read that needs a round."""
+    """Return a value that changes with each election and write, and with each read that needs a quorum round."""
     return raft.role, raft.log.last_index, raft.applied_index, raft.read_round
 
 
 def _quiet_ticks(raft: Raft) -> int:
-    """Return how many ticks this server can sleep through, since without an input the core would only count them."""
+    """Return how many ticks this server can sleep through, because the core would only advance its counters in them."""
     role = raft.role
     last_index = raft.log.last_index
     settings = raft.settings

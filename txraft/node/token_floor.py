@@ -1,11 +1,11 @@
 """
-The *token floor* is the first entry of a restored or recovered cluster. It raises tokens and ids above those that the
-lost history may have used.
+The *token floor* is the first entry of a restored or recovered cluster. It raises the counters for fencing tokens and
+job ids above any value that the lost history may have used.
 
-`txraft.typed.versions.token_floor` has what the entry does. No token may be drawn before it. So until the entry is in
-the log, the leader appends no commands. It also stops the clock, since a timer may pass a lock on or add a job. And it
-makes no other server a voter. So only the server that `raftctl` has prepared can lead, no transfer can be in progress
-(`Leader.may_append`), and no other server has to know these rules.
+`txraft.typed.versions.token_floor` defines what the entry does. No token may be issued before it. So until the entry is
+in the log, the leader appends no commands. It also pauses the replicated clock, since a timer may grant a lock or add a
+job, and it promotes no other server to voter. So only the server that `raftctl` has prepared can lead, no leadership
+transfer can be in progress (`Leader.may_append`), and no other server has to know these rules.
 
 Reads wait for the entry, too. Otherwise a query could confirm a token whose holder has lost the lock since the backup.
 """
@@ -39,7 +39,8 @@ class TokenFloor:
         """
         After a restore or a recovery, pause commands, reads and timers, so that no fencing token is issued twice.
 
-        An earlier run may already have raised the tokens' counters. Only the state shows that, so `propose` checks it.
+        The token counters may already have been raised before a restart. Only the state shows that, so `propose` checks
+        it.
         """
         identity = self._server.identity
         is_reborn = ids.recoveries(identity.cluster_id) or ids.is_restored_to(identity.cluster_id, identity.incarnation)
@@ -57,7 +58,8 @@ class TokenFloor:
         """
         raft = leader.raft
         server = self._server
-        # A server that refuses clients answers no queries. It may wait for an operator, whose login needs a read.
+        # Don't hold reads on a server that refuses clients. It answers no queries anyway, and may be waiting for an
+        # operator, whose login needs a read.
         raft.hold_reads(not server.refuses_clients)
         if not (server.may_append_own_entries and raft.is_restored and raft.has_applied_own_term):
             return

@@ -1,10 +1,10 @@
 """
 Rolling upgrades: a new feature is activated when all members support it.
 
-That holds for a new release of txraft (`txraft.core.levels`), and for a new version of the state machine
-(`IVersionedMachine`). The versions of a typed machine are an exception: they become active with its code, see
-`append_versions`. Only the leader decides, because another server's membership may be old. The others learn the
-decision from the log.
+That applies to a new release of txraft (`txraft.core.levels`), and to a new version of the state machine
+(`IVersionedMachine`). The versions of a typed class are an exception: they become active together with its code; see
+`append_versions`. Only the leader decides, because another server's membership may be outdated. The other servers learn
+the decision from the log.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ from txraft.node.token_floor import TokenFloor
 
 class Upgrades:
     """
-    Tracks the members' versions of txraft and of the state machine, and activates those that all support.
+    Tracks the members' versions of txraft and of the state machine, and activates those that all members support.
 
-    :ivar is_settled: whether `propose` has nothing to do before the next tick, handshake or change of the leader. While
-        a new voter catches up, `propose` may have work regardless.
-    :ivar switching: converts the machine's state to a new version; None if it has no conversions. See `MachineExtras`.
+    :ivar is_settled: whether `propose` has nothing to do until the next tick, handshake or leader change. While a new
+        voter is catching up, `propose` may have work regardless.
+    :ivar switching: converts the machine's state to a new version; None if the machine has no conversions. See
+        `MachineExtras`.
     """
 
     def __init__(self, server: LocalServer, machine: IStateMachine) -> None:
@@ -36,8 +37,8 @@ class Upgrades:
         self._machine: Any = IVersionedMachine(machine, None)
         self._extras = extras_of(machine)
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
-        # The machine names the newest level that matters to it. Otherwise, a typed machine would append an upgrade for
-        # each new level.
+        # Use only the newest feature level that matters to the machine. Otherwise, a typed class would append an
+        # upgrade entry for each new level.
         self._machine_levels = Level(self._extras.newest_level), Feature.EXACT_TYPED_STATE
         self.switching = self._extras.switching
         self._transport = server.transport
@@ -48,19 +49,21 @@ class Upgrades:
         self._version_proposer: Leader | None = None
         self._leader: Leader | None = None
         self._earlier_index = 0
-        """The end of the log when `_leader` began to lead; 0 if there was no command in it."""
+        """The last log index when `_leader` was elected; 0 if the log had no commands then."""
 
     def start(self, raft: Raft) -> None:
         """Prepare a restored or recovered cluster to raise its fencing tokens. Call this before the first flush."""
         self._token_floor.start(raft)
         if self._server.is_recovering:
-            # A server of release 0.3 would stop at the entry of `TokenFloor`, so keep it out. This server is the only
-            # voter, so no member is affected.
+            # A server of release 0.3 would stop at the entry of `TokenFloor`, so don't let one join. This server is the
+            # only voter, so no member is affected.
             self.found(Feature.TOKEN_FLOOR)
 
     @property
     def active_level(self) -> Level:
-        """The feature level that the cluster is known to use already: the release whose formats all members need."""
+        """
+        The feature level that the cluster is known to use already, and that all members therefore have to support.
+        """
         raft = self._server.raft
         if raft is None:
             return Level.V0_1
@@ -68,13 +71,13 @@ class Upgrades:
         return max(self._server.found_level, Feature.LOG_CHECKSUMS if raft.log.chain.last else of_time)
 
     def found(self, level: Level) -> None:
-        """Record that the cluster already uses the features of release `level`, as its state shows."""
+        """Record that the cluster already uses the feature level `level`, as its state shows."""
         self._server.found_level = max(self._server.found_level, level)
         self.is_settled = False
 
     def all_know(self, level: Level) -> bool:
         """
-        Return whether all members are known to support release `level`, so that this server may use its formats.
+        Return whether all members are known to support the feature level `level`, so this server may use its formats.
 
         Never call this in `apply`.
         """
@@ -84,7 +87,7 @@ class Upgrades:
         return raft is not None and isinstance(raft.role, Leader) and not self.behind(level)
 
     def behind(self, level: Level) -> list[str]:
-        """Return the other members with a release before `level`, or that this server hasn't met since its start."""
+        """Return the other members that are below the feature level `level`, or whose level isn't known yet."""
         raft = self._server.raft
         if raft is None:
             return []
@@ -93,9 +96,9 @@ class Upgrades:
         return [server_id for server_id in others if server_id not in known or known[server_id].level < level]
 
     def _raise_level(self, raft: Raft) -> None:
-        """Activate the features that all members support by now."""
+        """Activate the features that all members now support."""
         # Release 0.1 drops the elapsed time of entries, and refuses snapshots that have it. A member without a data
-        # directory id has never been there, so it has no old release to upgrade from.
+        # directory id has never connected, so it has no old release to upgrade from.
         lacks_time = isinstance(raft.role, Leader) and not raft.elapsed_ms
         if lacks_time and not any(map(raft.membership.incarnation, self.behind(Feature.ELAPSED_TIME))):
             raft.leader().begin_elapsed_time()
@@ -106,7 +109,11 @@ class Upgrades:
             self._transport.require_level(level)
 
     def propose(self, raft: Raft) -> None:
-        """If this server leads, append the upgrade that is due. Call this before commands of clients are appended."""
+        """
+        Activate the features that all members support and, on the leader, append any pending upgrade entry.
+
+        Call this before client commands are appended.
+        """
         if raft.memberships.has_had_lease or raft.settings.read_lease_ms:
             self._keep_read_lease(raft)
         needed = max(Feature.LOG_CHECKSUMS, self._server.found_level)
@@ -131,13 +138,13 @@ class Upgrades:
         """
         As the leader, replicate this server's `read_lease` setting to the cluster.
 
-        Once the log has had a lease, every server keeps out the releases that don't support leases.
+        Once the log has contained a lease, every server refuses peers whose release doesn't support leases.
         """
         server = self._server
         leader = raft.role
         wanted_ms = raft.settings.read_lease_ms
         is_due = isinstance(leader, Leader) and wanted_ms != raft.membership.read_lease_ms
-        # A leader that can't serve may soon give way, and may be the one with the outdated raft.conf.
+        # A leader that can't serve may soon step down, and may be the one with the outdated raft.conf.
         if is_due and server.may_lead and server.may_append_own_entries and self.all_know(Feature.READ_LEASE):
             raft.leader().reconfiguration.set_read_lease(wanted_ms)
         if raft.memberships.has_had_lease:
@@ -158,7 +165,9 @@ class Upgrades:
         self._append(leader, upgrade, with_version)
 
     def append_versions(self, leader: Leader) -> None:
-        """Append the entry that activates this server's state machine versions. Members that lack them then stop."""
+        """
+        Append the entry that activates this server's state machine versions. Members without those versions then stop.
+        """
         level = next(filter(self.all_know, reversed(Level)))
         self._append(leader, self._extras.versions_entry(level), with_version=True)
 
@@ -175,14 +184,16 @@ class Upgrades:
             self._leader = leader
             self._earlier_index = raft.log.last_index if raft.log.has_commands() else 0
         if self._machine.version_in_force:
-            # A recovered server doesn't wait for the empty servers that it adds. So the new version is active before
-            # the entry with its token floor.
+            # A recovered server doesn't wait for the empty servers that it adds. So the new version is activated before
+            # its token floor entry.
             return not self.missing(raft) or (self._server.is_recovering and not raft.membership.learners)
-        # The log may activate a version that this machine has yet to learn of.
+        # Apply the existing log first, since it may activate a version that this machine hasn't seen yet.
         return raft.applied_index >= self._earlier_index
 
     def _unfit(self, leader: Leader) -> dict[str, str]:
-        """Return the new servers whose state machine is too old for the log, and so must get no vote, with reasons."""
+        """
+        Return the new servers that must not become voters because their state machine is too old, each with a reason.
+        """
         server = self._server
         # A recovered server activates its version just before the token floor, and a conversion does so when it ends.
         is_recovery_ending = server.is_recovering and server.may_append_own_entries
@@ -196,13 +207,15 @@ class Upgrades:
         }
 
     def _active_versions(self) -> dict[str, int]:
-        """Return the active versions of the state machine's parts, by name. Its own version has the empty name."""
+        """
+        Return the active versions of the state machine's parts, by name. The machine's own version has the key "".
+        """
         parts = self._machine.parts_in_force if IMachineWithParts.providedBy(self._machine) else {}
         return {"": self._machine.version_in_force, **parts}
 
     @property
     def title(self) -> str:
-        """What people call the state machine: the class of a typed one, else the name of its plugin."""
+        """The state machine's display name: the name of the typed class, or else of the plugin."""
         kind = self._extras.running_class
         return str(kind.__name__) if kind else machine_name(self._server.identity.machine)
 
@@ -215,9 +228,9 @@ class Upgrades:
 
     def missing(self, raft: Raft) -> list[str]:
         """
-        Return the members that a pending upgrade of the state machine waits for.
+        Return the members that a pending state machine upgrade is waiting for.
 
-        These aren't known to have this server's version. The list is empty if that version is already active.
+        These members aren't known to have this server's version. The list is empty if that version is already active.
         """
         if self._machine is None or self._machine.upgrade is None:
             return []
@@ -227,12 +240,14 @@ class Upgrades:
 
     @property
     def is_only_revision_pending(self) -> bool:
-        """Whether the pending upgrade only raises the revision of txraft's parts, and none of the user's versions."""
+        """Whether the pending upgrade only raises the revision of txraft's built-in parts, and no user version."""
         changed = _versions_in(self._server.identity.machine).items() - self._active_versions().items()
         return bool(changed) and all("-" in name for name, _ in changed)
 
     def not_upgraded(self) -> list[str]:
-        """Return the members whose state machine still has the active version, or whose version is unknown."""
+        """
+        Return the members that haven't been upgraded beyond the active machine version, or whose version is unknown.
+        """
         if self._machine is None or self._server.raft is None:
             return []
         active = self._active_versions()
@@ -240,7 +255,9 @@ class Upgrades:
         return [server_id for server_id, found in machines.items() if not found or _versions_in(found) == active]
 
     def _machines(self, raft: Raft) -> dict[str, str]:
-        """Return the id of each member's state machine. It is empty if this server hasn't met that member."""
+        """
+        Return each member's state machine id, by server id. It is empty if there was no handshake with that member.
+        """
         known = {**self._transport.identities(), raft.server_id: self._server.identity}
         return {
             server_id: known[server_id].machine if server_id in known else "" for server_id in raft.membership.members
@@ -248,14 +265,14 @@ class Upgrades:
 
 
 def _versions_in(machine: str) -> dict[str, int]:
-    """Return the versions in an id such as `shop/2,mails=1`, by part. The machine's own has the empty name."""
+    """Parse a machine id such as `shop/2,mails=1` into versions by part name. The machine's own has the key ""."""
     own, *parts = machine.split(",")
     pairs = (part.partition("=") for part in parts)
     return {name: int(number) for name, _, number in pairs if number.isdecimal()} | {"": machine_version(own)}
 
 
 def _why_too_old(found: dict[str, int], needed: dict[str, int]) -> str:
-    """Return why a server with these versions can't follow the cluster. Empty if it can."""
+    """Return why a server with the versions `found` can't apply a log that requires `needed`; empty if it can."""
     if found[""] > needed[""] > 0:
         # A later version may have removed parts.
         return ""
