@@ -1,13 +1,13 @@
 """
-Machines that you can use as attributes of yours: `Locks`, `Jobs`, `Schedule` and `Database`.
+Ready-made state machines that you can use as attributes of your own: `Locks`, `Jobs`, `Schedule` and `Database`.
 
-`Coordinator` has the first three.
+`Coordinator` combines the first three.
 
-Their state and their commands are a format that later releases must read: tests/parts/test_format.py has a frozen log
-and snapshot. `txraft.typed.model.revisions` says how they may change.
+Their state and their commands are a stored format that later releases must be able to read; tests/parts/test_format.py
+checks this against a frozen log and snapshot. `txraft.typed.model.revisions` describes how they may change.
 
-The leases of locks and jobs expire by the cluster's elapsed time. Each holder also watches its lease on its own clock
-(`leases`).
+The leases of locks and jobs expire by the cluster's elapsed time. Each holder also tracks its lease on its local clock
+(see `leases`).
 """
 
 from typing import TYPE_CHECKING
@@ -53,7 +53,7 @@ __all__ = [
     "on_failed",
 ]
 
-# On demand, so that a server doesn't load the clients and their threads.
+# Imported on demand, so that a server doesn't load the clients and their threads.
 export_on_demand(
     __name__, {"txraft.parts.jobs.working": "Job Worker", "txraft.parts.locks.holding": "Hold"}, as_if_imported=False
 )

@@ -1,9 +1,9 @@
 """
-Checks of the parts' arguments.
+Argument validation for the parts' commands and queries.
 
-A client's call is checked against the annotations before it is sent. A call from the owner's command is not, so these
-functions check types, too. They run in `apply`, and their exceptions are outcomes. So a limit or a message may change
-only with the part's revision.
+A client's call is checked against the annotations before it is sent, but a direct call from a command of the owning
+machine is not, so these functions also check types. They run in `apply`, where an exception becomes the command's
+replicated outcome. A limit or a message may therefore change only with the part's revision.
 """
 
 from __future__ import annotations
@@ -14,9 +14,9 @@ from datetime import timedelta
 MAX_NAME = 256
 MAX_DURATION = timedelta(days=366)
 MAX_ERROR = 1000
-"""How many characters of a job's error are kept."""
+"""The maximum stored length of a job's error message, in characters."""
 MAX_ROWS = 1000
-"""How many rows a query lists at most."""
+"""The maximum number of rows that a listing query returns."""
 
 ZERO = timedelta()
 LEASE = timedelta(seconds=30)
@@ -24,7 +24,7 @@ MIN_LEASE = timedelta(seconds=0.1)
 
 
 def require_text(what: str, value: object, may_be_empty: bool = False) -> None:
-    """Refuse a value that isn't a short text."""
+    """Raise unless `value` is a valid Unicode string of at most `MAX_NAME` characters. `what` names the argument."""
     if not isinstance(value, str):
         raise TypeError(f"{what} is {reprlib.repr(value)}; use a text")
     if len(value) > MAX_NAME or not (value or may_be_empty):
@@ -34,7 +34,7 @@ def require_text(what: str, value: object, may_be_empty: bool = False) -> None:
 
 
 def require_number(what: str, value: object, least: int, most: int) -> None:
-    """Refuse a value that isn't a whole number in this range."""
+    """Raise unless `value` is an integer from `least` to `most`, inclusive. `what` names the argument."""
     if type(value) is not int:
         raise TypeError(f"{what} is {reprlib.repr(value)}; use a whole number")
     if not least <= value <= most:
@@ -42,7 +42,7 @@ def require_number(what: str, value: object, least: int, most: int) -> None:
 
 
 def require_duration(what: str, value: object, least: timedelta = ZERO) -> None:
-    """Refuse a value that isn't a duration of at least `least`. The upper limit keeps sums from overflowing."""
+    """Raise unless `value` is a timedelta from `least` to `MAX_DURATION`. The upper limit prevents overflow in sums."""
     if not isinstance(value, timedelta):
         raise TypeError(f"{what} is {reprlib.repr(value)}; use a timedelta, such as timedelta(seconds=30)")
     if not least <= value <= MAX_DURATION:
@@ -53,5 +53,5 @@ def require_duration(what: str, value: object, least: timedelta = ZERO) -> None:
 
 
 def require_lease(lease: object) -> None:
-    """Refuse a value that can't be the duration of a lease."""
+    """Raise unless `lease` is a valid lease duration."""
     require_duration("lease", lease, MIN_LEASE)

@@ -1,7 +1,7 @@
 """
-Functions that change a part's state so that a rollback restores it exactly, including the order of a dict.
+Mutators for a part's state that record undo information, so that a rollback restores it exactly, even dict order.
 
-Only a machine with a `Database` has rollbacks. In any other one, these functions only make the change.
+Only a machine with a `Database` has rollbacks. In any other machine, these functions just make the change.
 """
 
 from __future__ import annotations
@@ -17,38 +17,42 @@ V = TypeVar("V")
 
 
 def assign(part: Machine, record: object, name: str, value: object) -> None:
-    """Set an attribute of a record."""
+    """Set an attribute of a record, and record how to undo the change."""
     part._txraft_undo.fields(record, name)
     setattr(record, name, value)
 
 
 def put(part: Machine, mapping: dict[K, V], key: K, value: V) -> None:
-    """Set an item."""
+    """Set a dict item, and record how to undo the change."""
     part._txraft_undo.item(mapping, key)
     mapping[key] = value
 
 
 def pop(part: Machine, mapping: dict[K, V], key: K) -> V:
-    """Remove an item that is there, and return it. In a transaction, the cost grows with the item's position."""
+    """
+    Remove and return an existing dict item, and record how to undo the change.
+
+    In a transaction, the cost grows with the item's position in the dict.
+    """
     if (undo := part._txraft_undo).depth:
         undo.call(_insert, mapping, indexOf(mapping, key), key, mapping[key])
     return mapping.pop(key)
 
 
 def discard(part: Machine, mapping: dict[K, V], key: K) -> None:
-    """Remove an item if it is there."""
+    """Like `pop`, but do nothing if the key is missing."""
     if key in mapping:
         pop(part, mapping, key)
 
 
 def add_timer(part: Machine, listed: list[timers.Timer], timer: timers.Timer) -> None:
-    """See `txraft.parts.timers`."""
+    """Add a timer to a timer list (see `txraft.parts.timers`), and record how to undo the change."""
     part._txraft_undo.call(timers.remove, listed, timer)
     timers.add(listed, timer)
 
 
 def remove_timer(part: Machine, listed: list[timers.Timer], timer: timers.Timer) -> None:
-    """See `txraft.parts.timers`."""
+    """Remove a timer from a timer list (see `txraft.parts.timers`), and record how to undo the change."""
     part._txraft_undo.call(timers.add, listed, timer)
     timers.remove(listed, timer)
 

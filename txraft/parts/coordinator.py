@@ -1,4 +1,4 @@
-"""`Coordinator`, the machine of `state_machine=coordinator`."""
+"""`Coordinator`, the state machine that a server runs with `state_machine=coordinator`."""
 
 from __future__ import annotations
 
@@ -12,9 +12,9 @@ from txraft.parts.schedule import Schedule
 
 class Coordinator(Machine):
     """
-    Locks, job queues and schedules, for programs without a machine of their own.
+    Locks, job queues and schedules, for programs without a state machine of their own.
 
-    A payload is made of dicts, lists, texts, bytes, numbers and None.
+    A job's payload may consist of dicts, lists, strings, bytes, numbers and None.
     """
 
     locks: Locks
@@ -23,5 +23,5 @@ class Coordinator(Machine):
 
     @command
     def set_limits(self, max_jobs: int | None, max_failed: int | None = None) -> None:
-        """Change how many jobs each queue of `jobs` takes, a million at first. See `Jobs.set_limits`."""
+        """Change how many jobs each queue of `jobs` can hold, initially one million. See `Jobs.set_limits`."""
         self.jobs.set_limits(max_jobs, max_failed)

@@ -1,8 +1,8 @@
 """
-What the clients of locks and of jobs have in common.
+Client-side lease handling, shared by locks and jobs.
 
-One thread renews all leases of a client, on a connection of its own (`Keeper`). So the program may block its thread,
-its event loop or its reactor meanwhile.
+One background thread renews all leases of a client, on a separate connection (`Keeper`). So the application may block
+its thread, its event loop or its reactor while it holds a lease.
 """
 
 from __future__ import annotations
@@ -27,46 +27,47 @@ from txraft.errors import AnswerNotKept, OutcomeUnknown, Refusal, SessionExpired
 R = TypeVar("R")
 
 TRUSTED = 0.9
-"""A holder relies on its lease for this share of its duration. The rest allows for clock drift, and for cleaning up."""
+"""A holder relies on its lease for this fraction of its duration. The rest allows for clock drift and cleanup."""
 RENEWED = 1 / 3
-"""After this share of its duration, the holder renews a lease."""
+"""A holder renews its lease after this fraction of its duration."""
 FRESH = 0.5
-"""After this share of a lease, work must not begin. There would be too little time to renew the lease."""
+"""Work must not start after this fraction of a lease has passed, because too little time would be left to renew it."""
 
 TOGETHER = 1 / 50
-"""A renewal may be early by this share, so that those of many leases travel together."""
+"""A renewal may be sent early by this fraction of the lease, so that the renewals of many leases are batched."""
 
 RETRY_S = 0.05
 MAX_RETRY_S = 1.0
 GOODBYE_S = 3.0
-"""How long a client tries to release a lock or return a job. If it can't, the lease expires by itself."""
+"""How long a client tries to release a lock or return a job. If it fails, the lease simply expires."""
 
 PASSING = (Unavailable, OutcomeUnknown, SessionExpired, AnswerNotKept)
-"""The errors after which the same call may succeed."""
+"""Transient errors, after which retrying the same call may succeed."""
 
 log = logging.getLogger("txraft.parts")
 
 
 def clock() -> float:
-    """Return seconds that also count while the computer sleeps, if the system has such a clock."""
+    """Return a monotonic time in seconds that includes system suspend, if the platform has such a clock."""
     if not hasattr(time, "clock_gettime"):
-        return time.monotonic()  # On Windows, this counts the sleep.
+        return time.monotonic()  # On Windows, this includes the time spent in suspend.
     return time.clock_gettime(getattr(time, "CLOCK_BOOTTIME", time.CLOCK_MONOTONIC))
 
 
 def process_name() -> str:
-    """Return a name by which an operator finds this process."""
+    """Return "host:pid", by which an operator can find this process."""
     return f"{socket.gethostname()[:200]}:{os.getpid()}"
 
 
 class Lease:
     """
-    A lease as its holder knows it.
+    The holder's local view of a lease.
 
-    :ivar asked: when the holder sent its last request that succeeded. The lease began at the servers after that.
-    :ivar is_refused: whether the servers have said that the lease has ended.
+    :ivar asked: the `clock` time at which the holder sent its last successful request. On the servers, the lease
+        started after that.
+    :ivar is_refused: whether the servers have reported that the lease has ended.
     :ivar is_lost: whether the holder of a lock has stopped relying on the lease. A late renewal doesn't change that.
-    :ivar problem: why the last attempt to renew it got no answer.
+    :ivar problem: the error of the last renewal attempt, if it got no answer.
     """
 
     def __init__(self, duration: timedelta, asked: float) -> None:
@@ -79,35 +80,37 @@ class Lease:
 
     @property
     def is_inherited(self) -> bool:
-        """Whether this is the copy in a forked child. The lease stays the parent's, which may end it at any time."""
+        """
+        Whether this is a copy in a forked child. The lease still belongs to the parent, which may end it at any time.
+        """
         return self._pid != os.getpid()
 
     def until(self, share: float) -> float:
-        """Return the seconds until this share of the lease has passed. They are 0 or less after that."""
+        """Return the seconds left until the fraction `share` of the lease has elapsed; 0 or less if it already has."""
         return 0.0 if self.is_refused or self.is_inherited else self.asked + share * self.seconds - clock()
 
     def extend(self, asked: float) -> None:
-        """Record that a renewal has succeeded, which was sent at this time."""
+        """Record a successful renewal that was sent at the time `asked`."""
         self.asked = max(self.asked, asked)
 
     def stop(self) -> None:
-        """Renew it no more. Any thread may call this, and so may a signal handler."""
+        """Stop renewing this lease. Any thread may call this, and so may a signal handler."""
         if self._renewals is not None:
             self._renewals.stop()
 
 
 class Timer(Protocol):
-    """What `Keeper.call_later` returns."""
+    """A cancellable timer, as returned by `Keeper.call_later`."""
 
     def cancel(self) -> None:
-        """Don't call the function. Any thread may do this, at any time."""
+        """Cancel the scheduled call. Any thread may do this, at any time."""
 
 
 class Keeper:
     """
-    Renews all leases of one client in one process, in the client's one thread.
+    Renews all leases of one client in one process, in the client's background thread.
 
-    The renewals wait for their answers side by side, so a slow one delays no other. What this thread calls must not
+    Renewals are sent concurrently, so a slow one doesn't delay the others. Code that runs in this thread must not
     block; see `starter`. Any thread may call the methods.
     """
 
@@ -118,7 +121,7 @@ class Keeper:
 
     @staticmethod
     def of(remote: Remote) -> Keeper:
-        """Return the keeper of the client that a remote belongs to."""
+        """Return the keeper of the client that `remote` belongs to, creating it on first use."""
         background = remote._background()
         keeper: Keeper = background.keeper or Keeper(remote)
         background.keeper = keeper
@@ -128,17 +131,19 @@ class Keeper:
         self, lease: Lease, command: Callable[..., bool], *arguments: object, on_lost: Callable[[], None] | None = None
     ) -> None:
         """
-        Renew a lease with this command, until `lease.stop()`, or until the command returns False.
+        Keep renewing a lease with `command`, until `lease.stop()` is called or the command returns False.
 
-        :param on_lost: called once if a renewal is refused, or none succeeds within the share `TRUSTED`. The renewals
-            end then. None: keep trying after that time. The lease may still be valid, since the cluster's clock stands
-            still while it is down.
+        :param on_lost: called once if a renewal is refused, or if none succeeds within the fraction `TRUSTED` of the
+            lease. Renewals then stop. With None, keep trying after that time: the lease may still be valid, since the
+            cluster's clock stands still while the cluster is down.
         """
         lease._renewals = _Renewals(self, lease, command, arguments, on_lost)
         lease._renewals.start()
 
     def renew_all(self) -> int:
-        """Renew each lease now, and return their number. Tests call this in the keeper's thread, to skip time."""
+        """
+        Renew all leases now, and return how many there are. Tests call this in the keeper's thread, to avoid waiting.
+        """
         kept = [*self.kept]
         for renewals in kept:
             renewals.send()
@@ -151,7 +156,7 @@ class Keeper:
 
 
 class _Renewals:
-    """The renewals of one lease. All methods but `start` and `stop` run in the keeper's thread."""
+    """Schedules and sends the renewals of one lease. All methods but `start` and `stop` run in the keeper's thread."""
 
     def __init__(
         self,
@@ -194,7 +199,7 @@ class _Renewals:
     def send(self) -> None:
         if self._is_stopped or self._notice_loss():
             return
-        # Give up a little before the lease counts as lost, so that `LockLost` can say why there was no answer.
+        # Time out a little before the lease counts as lost, so that `LockLost` can say why there was no answer.
         limit_s = None if self._on_lost is None else self._lease.until(TRUSTED - TOGETHER)
         if limit_s is None or limit_s > 0:
             self._keeper.remote.within(limit_s)._send(self._command, self._arguments, partial(self._answered, clock()))
@@ -217,7 +222,7 @@ class _Renewals:
             self._later(self._lease.until(TRUSTED), self._watch)
 
     def _notice_loss(self) -> bool:
-        """End the renewals if the lease is lost, and return whether it is."""
+        """Return whether the lease is lost. If it is, stop renewing, and call `on_lost` if there is one."""
         lease = self._lease
         if self._on_lost is None:
             if lease.is_refused:
@@ -231,14 +236,14 @@ class _Renewals:
 
 
 class Outage:
-    """Lets a client try again while the cluster is down, and logs each outage once."""
+    """Paces a client's retries while the cluster is unreachable, and logs the start and the end of each outage once."""
 
     def __init__(self, who: str) -> None:
         self._who = who
         self._is_logged = False
 
     async def endure(self, remote: Remote, error: Exception) -> None:
-        """Pause before the next attempt. Raise `error` if the client is closed."""
+        """Pause before the next retry, and log the outage if it is new. Raise `error` if the client is closed."""
         if remote.is_closed:
             raise error
         if not self._is_logged:
@@ -247,7 +252,7 @@ class Outage:
         await remote.sleep(RETRY_S)
 
     def end(self) -> None:
-        """The cluster has answered."""
+        """Note that the cluster has responded, and log the end of the outage if there was one."""
         if self._is_logged:
             self._is_logged = False
             log.warning("%s has reached the cluster again", self._who)
@@ -260,13 +265,15 @@ async def say_goodbye(remote: Remote, command: Callable[..., object], *arguments
 
 
 def with_blocking_client(remote: Remote, work: Callable[[Remote], Coroutine[Any, Any, R]]) -> R:
-    """Do something with a new blocking client of a remote, and return the result."""
+    """
+    Run the coroutine function `work` with a temporary blocking copy of the client `remote`, and return its result.
+    """
     with contextlib.closing(remote.twin()) as blocking:
         return blocking.run(work(blocking))
 
 
 def start_thread(name: str, work: Callable[[], object], is_daemon: bool = True) -> threading.Thread:
-    """Do something in a new thread. Only a daemon doesn't delay the end of the program."""
+    """Run `work` in a new thread. Unless the thread is a daemon, it delays the program's exit."""
     thread = threading.Thread(target=work, name=f"txraft {name}", daemon=is_daemon)
     thread.start()
     return thread
@@ -274,9 +281,10 @@ def start_thread(name: str, work: Callable[[], object], is_daemon: bool = True) 
 
 def starter() -> Callable[[str, Callable[[], object]], object]:
     """
-    Return a function with which the keeper's thread starts work that may block, as `start_thread` does.
+    Return a function like `start_thread`, with which the keeper's thread can start work that may block.
 
-    Call this in the program's thread. Under gevent, the work runs there in a greenlet, so it may use gevent's objects.
+    Call this in the application's thread. Under gevent, the work runs in a greenlet of that thread, so it may use
+    gevent's objects.
     """
     if (gevent := _gevent()) is None:
         return start_thread
@@ -286,9 +294,10 @@ def starter() -> Callable[[str, Callable[[], object]], object]:
 
 def real_lock() -> Any:
     """
-    Return a lock that the keeper's thread can share with the program, also under gevent. Never block inside it.
+    Return an OS-level lock that the keeper's thread can share with the application, even under gevent.
 
-    It is reentrant, since the garbage collector may end a loop in any thread, at any time.
+    Never block while holding it. It is reentrant, since the garbage collector may end a worker loop in any thread, at
+    any time.
     """
     # gevent replaces `threading.RLock`, but not this.
     return _thread.RLock()
@@ -296,9 +305,9 @@ def real_lock() -> Any:
 
 def expect_news() -> Callable[[], object]:
     """
-    Tell gevent that the keeper's thread may wake this one. Return the function that takes this back.
+    Tell gevent that the keeper's thread may wake the current thread. Return a function that undoes this.
 
-    Otherwise gevent raises `LoopExit` in a program that only waits for the loss of its lock.
+    Otherwise gevent raises `LoopExit` in a program that does nothing but wait for the loss of its lock.
     """
     if (gevent := _gevent()) is None:
         return lambda: None
@@ -314,7 +323,11 @@ def _gevent() -> Any:
 
 
 def require_may_block(remote: Remote, keyword: str) -> None:
-    """Refuse `with` or `for` on the loop of an asynchronous client. Other threads may use them."""
+    """
+    Raise RuntimeError if a blocking `with` or `for` is used with an asynchronous client in a running event loop.
+
+    Threads without an event loop may use them.
+    """
     try:
         asyncio.get_running_loop()
     except RuntimeError:
@@ -324,6 +337,6 @@ def require_may_block(remote: Remote, keyword: str) -> None:
 
 
 def require_may_await(remote: Remote, keyword: str) -> None:
-    """Refuse `async with` or `async for` with a blocking client."""
+    """Raise RuntimeError if `async with` or `async for` is used with a blocking client."""
     if remote.is_blocking:
         raise RuntimeError(f"this client blocks; write `{keyword}` without `async`, or use an AsyncClient")

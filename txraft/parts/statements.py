@@ -1,9 +1,10 @@
 """
-Tells a context manager that its `with` statement is over, even if `__exit__` was skipped or interrupted.
+Notifies a context manager that its `with` statement has ended, even if `__exit__` was skipped or interrupted.
 
 A signal handler may raise just after `__enter__` has returned, or just before the first line of `__exit__`. No `try`
-covers those moments, and a lease would then be renewed for ever. But the statement looks up `__exit__` before it calls
-`__enter__`, and drops it however it ends. So it gets an object of its own, and a weak reference reports that drop.
+covers those moments, and a lease would then be renewed forever. But the statement looks up `__exit__` before it calls
+`__enter__`, and drops that reference however it ends. So the lookup returns a fresh object, and a weak reference
+callback reports when that object is freed.
 """
 
 from __future__ import annotations
@@ -19,11 +20,16 @@ from typing import Any, Protocol, TypeVar, cast
 F = TypeVar("F", bound=Callable[..., Any])
 
 _WITH = {opcode.opmap.get(name) for name in ("BEFORE_WITH", "BEFORE_ASYNC_WITH", "LOAD_SPECIAL")}
-"""The instructions with which `with` looks up `__exit__`. The same statement calls `__enter__` next."""
+"""The opcodes with which `with` looks up `__exit__`. The same statement calls `__enter__` next."""
 
 
 class _Manager(Protocol):
-    """:ivar _statement: the manager sets it to None when it has cleaned up. Then `_abandon` isn't called."""
+    """
+    What a context manager needs in order to use `watched`.
+
+    :ivar _statement: a weak reference that detects the end of the `with` statement. The manager sets it to None once it
+        has cleaned up, so that `_abandon` isn't called.
+    """
 
     _statement: weakref.ref[Any] | None
 
@@ -31,11 +37,15 @@ class _Manager(Protocol):
     def _is_entered(self) -> bool: ...
 
     def _abandon(self) -> None:
-        """Clean up without blocking. Any thread may call this."""
+        """Clean up without blocking, because `__exit__` was skipped or interrupted. Any thread may call this."""
 
 
 def watched(method: F) -> F:
-    """Decorate `__exit__` or `__aexit__` of a class that has the members of `_Manager`."""
+    """
+    Decorate `__exit__` or `__aexit__`, so that `_abandon` is called if a `with` statement ends without cleaning up.
+
+    The class must have the members of `_Manager`.
+    """
     return cast(F, _WatchedExit(method))
 
 
@@ -44,7 +54,8 @@ class _WatchedExit:
         self._method = method
 
     def __get__(self, manager: _Manager | None, owner: type | None = None) -> Any:
-        # Anybody else, such as a debugger or `ExitStack`, may drop the method while the body still runs.
+        # Only watch lookups by `with` itself. Other callers, such as a debugger or `ExitStack`, may drop the method
+        # while the body is still running.
         caller = sys._getframe().f_back
         is_with = caller is not None and caller.f_code.co_code[caller.f_lasti] in _WITH
         if manager is None or manager._is_entered or not is_with:

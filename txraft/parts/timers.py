@@ -1,9 +1,9 @@
 """
-The timers of a part: a sorted list of tuples that begin with the time.
+A part's timers, stored as a sorted list of tuples whose first item is the time.
 
-Unlike a heap, such a list can remove any timer quickly, so it never keeps cancelled ones. A change moves memory in
-proportion to the list's length. That is cheap for leases, since there are only as many as live clients. It would be too
-slow for waiting jobs.
+Unlike a heap, such a list can remove any timer quickly, so it never retains cancelled ones. A change moves memory in
+proportion to the list's length. That is cheap for leases, since there are only as many as live clients, but it would be
+too slow for waiting jobs.
 """
 
 from __future__ import annotations
@@ -24,5 +24,5 @@ def remove(timers: list[Timer], timer: Timer) -> None:
 
 
 def due(timers: list[Timer], time: object) -> list[Timer]:
-    """Return the timers up to this time, the earliest first. They stay in the list."""
+    """Return the timers that are due at or before `time`, earliest first. They stay in the list."""
     return [*takewhile(lambda timer: timer[0] <= time, timers)]

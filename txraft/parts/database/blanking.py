@@ -1,12 +1,12 @@
 """
-Blanks the bytes of an SQLite file that no row uses, since they may still hold deleted data.
+Zeroes the bytes of an SQLite file that no row uses, since they may still hold deleted data.
 
-These are free pages, the rest of each trunk of the free list, the rest of the last page of a long row, and the gap, the
-freeblocks and the fragments of each b-tree page. Nothing moves, and SQLite reads none of these bytes. So a blanked file
-behaves like the original in every later statement, down to the pages that it takes.
+These are free pages, the unused tail of each freelist trunk page, the unused tail of a long row's last overflow page,
+and the gap, freeblocks and fragments of each b-tree page. Nothing moves, and SQLite reads none of these bytes. So a
+blanked file behaves like the original in every later statement, and even allocates the same pages.
 
-Source: https://www.sqlite.org/fileformat2.html, for pages of 4,096 bytes without reserved space and pointer maps. Pages
-are numbered from 1 here, as they are there.
+Source: https://www.sqlite.org/fileformat2.html, for pages of 4,096 bytes without reserved space and pointer maps. As in
+that document, pages are numbered from 1.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ ZEROS = bytes(PAGE_BYTES)
 
 _FILE_HEADER_BYTES = 100
 _LOCK_PAGE = (1 << 30) // PAGE_BYTES + 1
-"""SQLite never uses this page."""
+"""The number of the lock-byte page, which SQLite never uses for data."""
 _INDEX_INTERIOR, _TABLE_INTERIOR, _INDEX_LEAF, _TABLE_LEAF = 2, 5, 10, 13
 _OVERFLOW_BYTES = PAGE_BYTES - 4
 _MIN_LOCAL = (PAGE_BYTES - 12) * 32 // 255 - 23
@@ -30,13 +30,13 @@ _SECTORS = bytes(range(PAGE_BYTES >> 7))
 
 _OTHER, _FREE, _TREE = range(3)
 _TREE_HEADER = struct.Struct(">BHHHB")
-"""The type, the first freeblock, the number of cells, where the cells begin, and the bytes in fragments."""
+"""A b-tree page header: page type, first freeblock, cell count, start of the cell content, and fragmented bytes."""
 _TWO_SHORTS, _TWO_NUMBERS = struct.Struct(">HH"), struct.Struct(">II")
 
 
 class Blanker:
     """
-    Knows what each page of one file is for. Exhaust `survey`, and then call `page`.
+    Produces the pages of one SQLite file with their unused bytes zeroed. Exhaust `survey` first, and then call `page`.
 
     :param read: returns a page by its number. The file must not change.
     """
@@ -44,11 +44,12 @@ class Blanker:
     def __init__(self, read: Callable[[int], bytes], count: int) -> None:
         self._read, self._count = read, count
         self._kinds = bytearray(count + 1)
-        self._ends: dict[int, int] = {}  # Of trunks, and of the last pages of long rows: where the unused rest begins.
+        # For freelist trunks and for the last overflow page of a row: the offset at which the unused tail starts.
+        self._ends: dict[int, int] = {}
 
     def survey(self) -> Iterator[None]:
         """
-        Find out what each page is for, and yield after each read.
+        Classify every page of the file, yielding after each read.
 
         This reads about one page in a hundred. If any row is longer than a page, it reads all of them.
         """
@@ -63,7 +64,7 @@ class Blanker:
             yield from self._find_ends_of_rows()
 
     def page(self, number: int) -> bytes:
-        """Return a page with zeros for all that is unused."""
+        """Return a page with all its unused bytes zeroed."""
         kind = self._kinds[number]
         if kind == _FREE:
             return ZEROS
@@ -90,7 +91,9 @@ class Blanker:
             yield
 
     def _find_tree(self, root: int) -> Iterator[None]:
-        """Go down level by level. All leaves have the same depth, so only one of them has to be read."""
+        """
+        Mark the pages of a b-tree, level by level. All leaves have the same depth, so only one leaf has to be read.
+        """
         level = [root]
         while level:
             for number in level:
@@ -105,7 +108,7 @@ class Blanker:
             level = below
 
     def _roots(self) -> Iterator[int]:
-        """Yield the root page of each table and index. Call this while only the pages of `sqlite_schema` are known."""
+        """Yield the root page of each table and index. Call this while `sqlite_schema` is the only b-tree marked."""
         for number in self._tree_pages():
             page, header = self._read(number), _header_of(number)
             for at in _cells(page, header) if page[header] == _TABLE_LEAF else ():
@@ -120,7 +123,9 @@ class Blanker:
             yield number
 
     def _chain(self, number: int, size: int) -> Iterator[tuple[int, bytes]]:
-        """Yield the number and the content of each overflow page with the last `size` bytes of a row."""
+        """
+        Follow the overflow chain that starts at page `number` and holds `size` bytes. Yield (number, content) pairs.
+        """
         for _ in range(0, size, _OVERFLOW_BYTES):
             self._mark(number, _OTHER)
             page = self._read(number)
@@ -129,7 +134,7 @@ class Blanker:
 
     def _find_ends_of_rows(self) -> Iterator[None]:
         if self._kinds.count(_OTHER) == len(self._ends):
-            # They are all trunks.
+            # The remaining pages are all freelist trunks, so there are no overflow pages.
             return
         for number in self._tree_pages():
             page, header = self._read(number), _header_of(number)
@@ -159,15 +164,16 @@ def _pointers_at(page: bytes, header: int) -> int:
 
 
 def _cells(page: bytes, header: int) -> tuple[int, ...]:
-    """Return where each cell of a b-tree page begins."""
+    """Return the offset of each cell in a b-tree page."""
     return struct.unpack_from(f">{page[header + 3] << 8 | page[header + 4]}H", page, _pointers_at(page, header))
 
 
 def _may_overflow(page: bytes, header: int) -> bool:
     """
-    Return False if a b-tree page has no space for a cell with overflow pages. This doesn't visit the cells.
+    Cheaply test whether a b-tree page may contain a cell with overflow pages. False is definite.
 
-    Such a cell is longer than `_MIN_LOCAL`. So it covers two whole sectors of 128 bytes, in which no cell begins.
+    This doesn't visit the cells. A cell with overflow pages is longer than `_MIN_LOCAL`, so it covers two whole sectors
+    of 128 bytes in which no cell starts.
     """
     kind, _, count, content, _ = _TREE_HEADER.unpack_from(page, header)
     if kind == _TABLE_INTERIOR or count < len(_SECTORS) // 2:
@@ -183,7 +189,7 @@ def _may_overflow(page: bytes, header: int) -> bool:
 
 
 def _varint(data: bytes, at: int) -> tuple[int, int]:
-    """Return a number, and where it ends."""
+    """Decode the SQLite varint at offset `at`. Return its value and the offset after it."""
     value = 0
     for stop in range(at + 1, at + 9):
         byte = data[stop - 1]
@@ -194,7 +200,7 @@ def _varint(data: bytes, at: int) -> tuple[int, int]:
 
 
 def _payload(page: bytes, at: int, kind: int) -> tuple[int, int, int]:
-    """Return where the payload of a cell begins, how many of its bytes are in this page, and how many in others."""
+    """Return a cell's payload offset, the number of payload bytes in this page, and the number in overflow pages."""
     if kind == _TABLE_INTERIOR:
         return _varint(page, at + 4)[1], 0, 0
     size, start = _varint(page, at + 4 if kind == _INDEX_INTERIOR else at)
@@ -209,12 +215,16 @@ def _payload(page: bytes, at: int, kind: int) -> tuple[int, int, int]:
 
 
 def _root_in(record: bytes) -> int:
-    """Return the fourth column of a row of `sqlite_schema`, which follows three texts. A view or trigger has 0."""
+    """
+    Return the root page number from a `sqlite_schema` record, or 0 for a view or trigger.
+
+    It is the fourth column, after three text columns.
+    """
     start, at = _varint(record, 0)
     for _ in range(3):
         text_type, at = _varint(record, at)
         start += (text_type - 13) // 2
-    # The types 1 to 5 are integers of these lengths. The type 8 is the number 0.
+    # Serial types 1 to 5 are integers of these lengths. Serial type 8 is the constant 0.
     return int.from_bytes(record[start : start + {1: 1, 2: 2, 3: 3, 4: 4, 5: 6, 8: 0}[record[at]]])
 
 
@@ -238,7 +248,11 @@ def _blank_tree_page(page: bytes, header: int) -> bytes:
 def _fragments(
     page: bytes, kind: int, stop: int, starts: list[int], blocks: dict[int, int], left: int
 ) -> Iterator[tuple[int, int]]:
-    """Yield the gaps between cells and freeblocks, from `stop` on. The page only has their total size, `left`."""
+    """
+    Yield (start, stop) of each fragment, that is, each gap between cells and freeblocks, from offset `stop` on.
+
+    The page header records only the fragments' total size, which is passed as `left`.
+    """
     for at in sorted(starts):
         if at > stop:
             yield stop, at

@@ -1,12 +1,12 @@
 """
-One connection to SQLite, which runs only statements that do the same on every server.
+A SQLite connection that runs only statements that behave the same on every server.
 
-SQLite reaches files only through `_Files`, so no statement can open another one. Each statement is checked once. The
-check compiles it separately, since SQLite skips the authorizer for a cached statement.
+SQLite accesses files only through `_Files`, so a statement can't open any other file. Each statement is checked once.
+The check compiles it separately, since SQLite skips the authorizer for a cached statement.
 
-There are two kinds of errors. A wrong statement fails on every server, so its error is the call's outcome. Any other
-error concerns only this server, which then stops. `_error` has a list of the first kind, and treats all other errors as
-the second.
+There are two kinds of errors. An invalid statement fails on every server, so its error is the call's outcome. Any other
+error is local to this server, which then stops. `_error` lists the errors of the first kind, and treats all others as
+the second kind.
 """
 
 from __future__ import annotations
@@ -28,15 +28,15 @@ from txraft.parts.database.tokens import lower, shown, words
 VERSION = apsw.sqlite_lib_version()
 
 MAX_VALUE_BYTES = 64 << 20
-"""The largest text, blob or row. A larger one fails on all servers, and not on the one that lacks the memory."""
+"""
+The maximum size of a text, blob or row, so that a huge one fails on all servers, not only on one that is out of memory.
+"""
 CACHE_KIB = 16 << 10
-"""SQLite's cache. A commit writes at most this much, in about 20 ms."""
+"""The size of SQLite's page cache. A commit writes at most this much, in about 20 ms."""
 MAX_STATEMENTS = 256
 STEPS = 4000
 READS = 128
-"""
-A running statement calls `Connection.is_late` after this many steps of SQLite, and after this many reads of the file.
-"""
+"""A running statement calls `Connection.is_late` every `STEPS` steps of SQLite's VM, and every `READS` file reads."""
 
 ROW_VERBS = {"select", "values", "with", "insert", "replace", "update", "delete"}
 SCHEMA_VERBS = {"create", "alter", "drop", "reindex"}
@@ -58,7 +58,7 @@ _EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 _EPOCH_JULIAN_MS = 210_866_760_000_000
 _NOW = {"current_timestamp": "%Y-%m-%d %H:%M:%S", "current_date": "%Y-%m-%d", "current_time": "%H:%M:%S"}
 _formatted = functools.lru_cache(len(_NOW))(dt.datetime.strftime)
-"""The commands of a batch have the same time, and formatting it takes as long as a statement."""
+"""A cached `strftime`: the commands of a batch share one time, and formatting it takes as long as a statement."""
 _REFUSED = {
     "changes": "use RETURNING",
     "total_changes": "use RETURNING",
@@ -70,40 +70,40 @@ _PRAGMAS = {f"pragma_{name}" for name in connect(":memory:").pragma("pragma_list
 """
 The pragmas that can be read as tables.
 
-`check` finds them in the text, since the authorizer isn't asked about a table that is read only for NATURAL JOIN or
-USING.
+`check` looks for them in the SQL text, since the authorizer isn't asked about a table that is read only for NATURAL
+JOIN or USING.
 """
 _WRITES = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
 _numbers = itertools.count()
 
 
 class Statement(NamedTuple):
-    """A statement that has passed the check."""
+    """What `Connection.check` has found out about a statement that it accepted."""
 
     writes: bool
     changes_schema: bool
     columns: tuple[str, ...]
-    tables: frozenset[str] = frozenset()  # Those that it may write, also by triggers and foreign keys.
+    tables: frozenset[str] = frozenset()  # The tables that it may write, including through triggers and foreign keys.
     empties_table: bool = False  # It is a DELETE without WHERE, and writes no other table.
 
 
 class Interrupted(DatabaseError):
-    """`Connection.is_late` has ended a statement."""
+    """A statement was interrupted because `Connection.is_late` returned True."""
 
 
 class Connection:
     """
-    A connection to the database in some pages.
+    A connection to the database that is stored in `pages`.
 
-    :ivar is_late: called now and then while a statement runs. True interrupts the statement. Beware: if that is a
-        write, SQLite rolls the whole transaction back.
-    :ivar sql: the statement that runs, or the last one.
-    :ivar error_offset: the byte at which SQLite has last found a mistake in a statement; 0 if it names none.
-    :ivar hooked: the function or collation that release 0.4 took from a hook for the statement that was checked last;
-        empty if there is none. See `txraft.parts.database.hooks`.
-    :ivar rules: those of the revision that was active when this connection was opened.
-    :param machine: the `Database`, which has `now`, `random` and the active revision. None: use the rules of revision
-        1, which are enough to make tables and to read them.
+    :ivar is_late: called periodically while a statement runs; returning True interrupts the statement. Beware: if a
+        write is interrupted, SQLite rolls back the whole transaction.
+    :ivar sql: the running statement, or the most recent one.
+    :ivar error_offset: the byte offset of the most recent error that SQLite found in a statement; 0 if it gave none.
+    :ivar hooked: the function or collation that release 0.4 would have taken from an apsw hook for the most recently
+        checked statement; empty if there is none. See `txraft.parts.database.hooks`.
+    :ivar rules: the rules of the revision that was active when this connection was opened.
+    :param machine: the `Database`, which provides `now`, `random` and the active revision. With None, the rules of
+        revision 1 apply, which are enough to create tables and to read them.
     """
 
     def __init__(self, pages: Pages, machine: Any = None) -> None:
@@ -112,13 +112,15 @@ class Connection:
         self.checked: dict[str, Statement] = {}
         self.hooked = self._verb = self._refusal = ""
         self.error_offset = 0
-        self._called: set[str] = set()  # The functions in the statement that was compiled last.
+        self._called: set[str] = set()  # The functions that the most recently compiled statement calls.
         self._written: set[str] = set()  # The tables that it may write.
         self.rules = rules_of(1 if machine is None else machine._txraft_revision)
         self._schema_verbs = SCHEMA_VERBS if self.rules.allows_reindex else SCHEMA_VERBS - {"reindex"}
         self._is_now_constant = self._has_changed_schema = False
-        self._modified: set[tuple[str, int]] = set()  # The replaced date functions, with their numbers of arguments.
-        self._fixed: list[dates.Call] = []  # See `txraft.parts.database.dates`.
+        # The date functions that have been overridden, as (name, argument count).
+        self._modified: set[tuple[str, int]] = set()
+        # The schema's date calls that must not use 'now'; see `txraft.parts.database.dates`.
+        self._fixed: list[dates.Call] = []
         self._respelled: dict[str, str] = {}
         self._files = _Files(_Main(pages, self._weakly(Connection._on_reading)), self._weakly(Connection._julian_ms))
         self._dates = dates.Dates(self._files.name)
@@ -132,9 +134,9 @@ class Connection:
 
     def _weakly(self, method: Callable[..., Any], *arguments: Any) -> Callable[..., Any]:
         """
-        Return a callback for apsw.
+        Wrap a method as a callback for apsw that references this connection only weakly.
 
-        It holds this object weakly, since the garbage collector can't see a cycle through apsw.
+        The garbage collector can't see a reference cycle that passes through apsw.
         """
         return functools.partial(method, weakref.proxy(self), *arguments)
 
@@ -147,9 +149,11 @@ class Connection:
         for option, value in {"DEFENSIVE": 1, "ENABLE_QPSG": 1, "DQS_DDL": 0, "DQS_DML": 0}.items():
             raw.config(getattr(apsw, f"SQLITE_DBCONFIG_{option}"), value)
         settings = f"page_size={PAGE_BYTES} locking_mode=EXCLUSIVE synchronous=OFF journal_mode=MEMORY foreign_keys=ON"
-        # A build of SQLite may have another default, but `blanking` knows no pointer maps. This writes nothing.
+        # A build of SQLite may have a different default, but `blanking` doesn't support pointer maps. This setting
+        # writes nothing.
         settings += " auto_vacuum=NONE"
-        # In memory, equal histories give equal bytes, which the simulator compares.
+        # An in-memory database must have identical bytes after identical histories, because the simulator compares
+        # them.
         is_exact = isinstance(self.pages.file, MemoryFile)
         settings += " secure_delete=ON cache_spill=OFF" if is_exact else " secure_delete=OFF"
         for setting in [*settings.split(), f"cache_size=-{CACHE_KIB}"]:
@@ -159,7 +163,7 @@ class Connection:
         raw.set_progress_handler(self._weakly(Connection._on_progress), STEPS)
 
     def close(self) -> None:
-        """Close the connection. An open transaction is lost, so the pages are useless then."""
+        """Close the connection. If a transaction is open, it is lost and the pages become unusable."""
         self._files.main.is_closed = True
         self.raw.close(True)
         self._dates.close()
@@ -169,21 +173,21 @@ class Connection:
 
     @property
     def raws(self) -> list[apsw.Connection | None]:
-        """All connections of apsw that this one uses."""
+        """The underlying apsw connections. The one for date functions is None until it is first used."""
         return [self.raw, self._dates.raw]
 
     @property
     def file_trouble(self) -> DatabaseFailed | None:
-        """What has gone wrong with the database's own file."""
+        """The first error in reading or writing the main database file, or None."""
         return self._files.main.trouble
 
     @property
     def has_broken_keys(self) -> bool:
-        """Whether a row breaks a deferred foreign key."""
+        """Whether a deferred foreign key constraint is currently violated."""
         return bool(self.raw.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 
     def used_pages(self) -> int:
-        """Return how many pages count for the size limit."""
+        """Return the number of pages that count toward the size limit, which excludes free pages."""
         return int(self.own("PRAGMA page_count")[0][0] - self.own("PRAGMA freelist_count")[0][0])
 
     def enforce_keys(self, are_on: bool) -> None:
@@ -191,7 +195,10 @@ class Connection:
         self.raw.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(are_on))
 
     def sort_in_memory(self, is_in_memory: bool) -> None:
-        """Let large sorts use no disk, so that they can't take the space of the log."""
+        """
+        Set whether large sorts use memory instead of temporary files, which could take the disk space that the log
+        needs.
+        """
         self._files.is_in_memory = is_in_memory
 
     def _on_progress(self) -> bool:
@@ -199,21 +206,21 @@ class Connection:
         return self.is_late()
 
     def _on_reading(self) -> None:
-        # `count(*)` reads a whole table in one step.
+        # Check the time limit on reads as well, because `count(*)` reads a whole table in a single VM step.
         if self.is_late():
             self.raw.interrupt()
 
     # -- statements
 
     def do(self, sql: str) -> None:
-        """Like `own`, for a statement without rows."""
+        """Run one of txraft's internal statements that returns no rows. :raises DatabaseFailed: for any error."""
         try:
             self._cursor.execute(sql)
         except Exception as error:
             raise self._failure(error) from error
 
     def own(self, sql: str, parameters: Any = ()) -> list[Any]:
-        """Run a statement of txraft's own. :raises DatabaseFailed: for any error."""
+        """Run one of txraft's internal statements, and return its rows. :raises DatabaseFailed: for any error."""
         try:
             return self._cursor.execute(sql, parameters).fetchall()
         except Exception as error:
@@ -223,8 +230,8 @@ class Connection:
         """
         Run a statement that has passed `check`, and return its rows.
 
-        :raises DatabaseError: every server gets this error, except for `Interrupted`.
-        :raises DatabaseFailed: this server has trouble. The connection is useless.
+        :raises DatabaseError: the statement failed, as it does on every server. Only `Interrupted` is local.
+        :raises DatabaseFailed: a failure local to this server. The connection is no longer usable.
         """
         self.sql = sql
         try:
@@ -237,14 +244,14 @@ class Connection:
         raise problem
 
     def stream(self, sql: str, parameters: Any) -> Generator[Any]:
-        """Like `run`, but yield the rows one by one. Close the iterator."""
+        """Like `run`, but yield the rows one by one. The caller must close the generator."""
         return self.stream_many(sql, [parameters])
 
     def stream_many(self, sql: str, parameters: Iterable[Any]) -> Generator[Any]:
         """Like `stream`, but run the statement with each of several tuples of parameters."""
         self.sql, cursor = sql, self.raw.cursor()
         try:
-            # `yield from` would call the cursor's own `close`, which refuses while parameters are left.
+            # Without `chain`, `yield from` would call the cursor's own `close`, which raises while parameters remain.
             yield from itertools.chain(cursor.executemany(sql, parameters))
         except Exception as error:
             raise self._error(error) from None
@@ -253,9 +260,9 @@ class Connection:
 
     def check(self, sql: str, parameters: Any, may_explain: bool = False) -> Statement:
         """
-        Return what a statement does, without running it. `checked` has the result from then on.
+        Validate a statement without running it, and return what it does. Most results are then cached in `checked`.
 
-        :raises InvalidStatement: it is wrong, or could differ between servers.
+        :raises InvalidStatement: the statement is invalid, or could behave differently on different servers.
         """
         self.sql, self.hooked, tokens = sql, "", words(sql)
         verb = tokens[0] if tokens else ""
@@ -263,13 +270,13 @@ class Connection:
         if verb not in ROW_VERBS | self._schema_verbs and not is_plan:
             raise self._invalid(f"a statement begins with SELECT, INSERT, UPDATE or DELETE{_INSTEAD.get(verb, '')}")
         if "rollback" in tokens:
-            # It would also undo the commands before this one, which share SQLite's transaction.
+            # A rollback would also undo earlier commands, which share SQLite's transaction.
             raise self._invalid('ROLLBACK is not allowed; use ABORT, or write "rollback" in quotes if it is a name')
         for name in sorted(_PRAGMAS.intersection(lower(each.strip("'\"`[]")) for each in tokens)):
             raise self._invalid(f"{name} can differ between servers; read sqlite_schema")
         changes_schema = verb in self._schema_verbs
-        # Clear the cache even if this statement turns out to be wrong. The next statement must go through
-        # `_prepare_dates`, or this server alone would have other query plans.
+        # Clear the cache even if this statement turns out to be invalid. The next statement must go through
+        # `_prepare_dates`, or this server's query plans would differ from the other servers'.
         if changes_schema or len(self.checked) >= 4 * MAX_STATEMENTS:
             self.checked.clear()
             self._respelled.clear()
@@ -290,7 +297,9 @@ class Connection:
         return statement
 
     def _compile(self, sql: str, parameters: Any, verb: str) -> tuple[bool, tuple[str, ...], int]:
-        """Return whether the first statement only reads, its columns, and the length of its text."""
+        """
+        Compile the first statement in `sql`. Return whether it is read-only, its column names, and its text length.
+        """
         found = []
 
         def stop(cursor: apsw.Cursor, text: str, _: object) -> bool:
@@ -346,9 +355,10 @@ class Connection:
 
     def _error(self, error: Exception) -> Exception:
         """
-        Return the exception to raise for an error of apsw.
+        Translate an apsw error into the exception to raise.
 
-        It is a new object, since apsw's traceback has lines of C code, which must not get into a result.
+        The exception is a new object, since apsw's traceback includes lines of C code, which must not get into a
+        result.
         """
         if self._files.main.trouble is not None:
             return self._files.main.trouble
@@ -357,8 +367,8 @@ class Connection:
         if isinstance(error, apsw.ConstraintError):
             return ConstraintError(str(error))
         if isinstance(error, apsw.FullError):
-            # This isn't a full disk, which comes as `DatabaseFailed`: AUTOINCREMENT has run out of ids. Even a row that
-            # OR IGNORE skips uses an id.
+            # AUTOINCREMENT has run out of ids; a full disk would arrive as `DatabaseFailed`. Even a row that OR IGNORE
+            # skips uses an id.
             return ConstraintError(
                 f"AUTOINCREMENT has no id left; pass an id, or replace the table in a migration, in `{shown(self.sql)}`"
             )
@@ -382,8 +392,8 @@ class Connection:
     def _failure(self, error: Exception) -> DatabaseFailed:
         if isinstance(error, DatabaseFailed):
             return error
-        # Pages have checksums, so the disk isn't to blame. The cause may be an index that this host's SQLite or C
-        # library computes differently.
+        # Pages have checksums, so corruption isn't caused by the disk. The cause may be an index that this host's
+        # SQLite or C library computes differently.
         advice = _STALE if isinstance(error, apsw.CorruptError) else ""
         return self._files.main.trouble or failure(
             self.pages.file.directory, f"{type(error).__name__}: {error}", advice
@@ -405,7 +415,7 @@ class Connection:
         for name in _REFUSED:
             define(name, functools.partial(_refuse, name))
         if self.rules.allows_now:
-            # Replace the calls with up to four modifiers in advance, so that these don't depend on `dates.calls_in`
+            # Override the variants with up to four modifiers in advance, so that these don't depend on `dates.calls_in`
             # finding them.
             for name, plain in dates.WITHOUT_MODIFIERS.items():
                 for modifiers in range(1, 5):
@@ -414,9 +424,9 @@ class Connection:
 
     def _define_modified(self, name: str, count: int) -> None:
         """
-        Replace a date function for exactly `count` arguments.
+        Override a date function for calls with exactly `count` arguments.
 
-        A variadic one would also replace calls without modifiers.
+        A variadic override would also apply to calls without modifiers.
         """
         is_valid = name != "timediff" and count <= self.raw.limit(apsw.SQLITE_LIMIT_FUNCTION_ARG)
         if is_valid and (name, count) not in self._modified:
@@ -437,7 +447,7 @@ class Connection:
             self._fixed += dates.fixed_calls(text)
 
     def _prepare_dates(self, tokens: list[str], changes_schema: bool) -> None:
-        """Define the functions for a statement that is about to be compiled."""
+        """Define the date and time functions that a statement needs, just before it is compiled."""
         if self._has_changed_schema:
             self._read_schema()
         self._has_changed_schema = changes_schema
@@ -447,11 +457,11 @@ class Connection:
 
     def _define_now(self, is_constant: bool) -> None:
         """
-        Define CURRENT_TIMESTAMP, CURRENT_DATE and CURRENT_TIME, as constant functions or not.
+        Define CURRENT_TIMESTAMP, CURRENT_DATE and CURRENT_TIME, marked as deterministic if `is_constant`.
 
-        SQLite computes a constant function only once for each statement, and also any call that has it as an argument.
-        But SQLite would accept a constant function in an index or a generated column. So in CREATE and ALTER, these
-        functions aren't constant.
+        SQLite evaluates a deterministic function only once per statement, along with any call that has it as an
+        argument. But SQLite would also accept such a function in an index or a generated column, so they aren't marked
+        in CREATE and ALTER.
         """
         if is_constant != self._is_now_constant:
             self._is_now_constant = is_constant
@@ -482,14 +492,18 @@ class Connection:
         return self._dates.with_clock(name, arguments, self._fixed_calls)
 
     def _fixed_calls(self) -> list[dates.Call]:
-        """Return the calls in which the statement that runs must not use `'now'`."""
+        """
+        Return the schema's date calls that must not use `'now'` during the running statement; none if it only reads.
+        """
         statement = self.checked.get(self.sql)
         return self._fixed if statement is None or statement.writes else []
 
 
 def _is_out_of_memory(error: BaseException | None) -> bool:
     """
-    Return whether an error or its context is a lack of memory. SQLite's error may have a callback's as its context.
+    Return whether an error, or one in its `__context__` chain, is an out-of-memory error.
+
+    When a callback fails, its error may appear only as the context of SQLite's error.
     """
     if isinstance(error, MemoryError | apsw.NoMemError):
         return True
@@ -512,7 +526,7 @@ def _bound(_: object, number: int, value: Any) -> Any:
 
 
 class _Scratch:
-    """A file that SQLite needs for a while, such as for a large sort."""
+    """A VFS file for SQLite's temporary data, such as a large sort."""
 
     def __init__(self, file: File) -> None:
         self._file = file
@@ -536,7 +550,7 @@ class _Scratch:
         return apsw.SQLITE_IOCAP_POWERSAFE_OVERWRITE
 
     def _nothing(self, *_: object) -> bool:
-        """Nobody else has this file, and it needn't survive a crash."""
+        """Do nothing: no locks or syncs are needed, since the file is private and needn't survive a crash."""
         return False
 
     xSync = xLock = xUnlock = xCheckReservedLock = xFileControl = xClose = _nothing
@@ -544,9 +558,9 @@ class _Scratch:
 
 class _Main(_Scratch):
     """
-    The file of the database.
+    The VFS file for the main database, backed by `Pages`.
 
-    :ivar trouble: the first error. SQLite may report another one for it.
+    :ivar trouble: the first read or write error. It is saved because SQLite may report a different error in its place.
     """
 
     def __init__(self, pages: Pages, on_reading: Callable[[], None]) -> None:
@@ -586,7 +600,7 @@ class _Main(_Scratch):
 
 
 class _Files(apsw.VFS):
-    """All files of one connection."""
+    """The virtual file system (VFS) that provides all files of one connection."""
 
     def __init__(self, main: _Main, julian_ms: Callable[[], int]) -> None:
         self.name, self.main, self._julian_ms = f"txraft-{next(_numbers)}", main, julian_ms
@@ -594,7 +608,7 @@ class _Files(apsw.VFS):
         super().__init__(self.name, "")
 
     def release(self) -> None:
-        """Let go of the pages at once. The garbage collector may never come."""
+        """Unregister this VFS and drop its reference to the pages now, since the garbage collector may never run."""
         self.unregister()
         self.main.pages = Pages(MemoryFile())
 
@@ -614,4 +628,4 @@ class _Files(apsw.VFS):
         return False
 
     def xDelete(self, filename: str, syncdir: bool) -> None:
-        """A file goes when it is closed."""
+        """Do nothing: a file is deleted when it is closed."""

@@ -1,4 +1,4 @@
-"""Keeps the AUTOINCREMENT counter of a table that a migration replaces. SQLite drops a counter with its table."""
+"""Preserves the AUTOINCREMENT counter of a table that a migration replaces. SQLite drops a counter with its table."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from txraft.parts.database.tokens import lower, words
 
 
 class Counters:
-    """The highest id that a table of each name has given, as far as one migration has seen it."""
+    """Remembers the highest AUTOINCREMENT id seen for each table name during one migration."""
 
     def __init__(self) -> None:
         self._highest: dict[str, int] = {}
@@ -18,7 +18,9 @@ class Counters:
     @contextlib.contextmanager
     def kept(self, connection: Connection) -> Iterator[None]:
         """
-        Keep the counters while the body changes the schema. A table with an earlier table's name continues its ids.
+        Preserve the counters while the `with` body changes the schema.
+
+        A new table that has an earlier table's name continues that table's ids.
         """
         for name, count in _counts(connection).items():
             self._highest[lower(name)] = max(count, self._highest.get(lower(name), 0))
@@ -33,7 +35,7 @@ class Counters:
 
 
 def _counts(connection: Connection) -> dict[str, int]:
-    """Return the counter of each table that has one."""
+    """Return the current counter of each AUTOINCREMENT table, by table name."""
     tables = connection.own("SELECT name, sql FROM sqlite_schema WHERE type = 'table' AND sql LIKE '%autoincrement%'")
     names = sorted(name for name, sql in tables if "autoincrement" in words(sql))
     known = dict(connection.own("SELECT name, seq FROM sqlite_sequence")) if names else {}

@@ -1,13 +1,13 @@
 """
-SQL's date functions, with the cluster's clock and without the host's time zone.
+Makes SQL's date functions use the cluster's clock, and never the host's time zone.
 
-From revision 3 on, `'now'` is `self.now`: SQLite asks the connection's virtual file system for the time. SQLite itself
-refuses `'now'` in a *fixed* place, where the result must never change: an index, a generated column or a CHECK.
+From revision 3 on, `'now'` is `self.now`, because SQLite asks the connection's virtual file system for the time. SQLite
+itself rejects `'now'` in a *fixed* place, where the result must never change: an index, a generated column or a CHECK.
 
-Only a modifier, such as `'localtime'`, can ask for the host's time zone. So txraft replaces only the calls with
-modifiers. A replaced function can't know whether it is called from a fixed place. So during a write, it refuses `'now'`
-if its arguments match a call in a fixed place of the schema. A literal `'now'` in the statement itself is first
-rewritten to an equal expression, so that it can't match by mistake.
+Only a modifier, such as `'localtime'`, can use the host's time zone, so txraft overrides only the calls with modifiers.
+An overriding function can't tell whether it is called from a fixed place. So during a write, it rejects `'now'` if its
+arguments match a call in a fixed place of the schema. A literal `'now'` in the statement itself is first rewritten to
+an equivalent expression, so that it can't match by mistake.
 """
 
 from __future__ import annotations
@@ -21,7 +21,7 @@ from txraft.parts.database.engine import apsw, connect
 from txraft.parts.database.tokens import lower, spans, words
 
 WITHOUT_MODIFIERS = {"date": 1, "time": 1, "datetime": 1, "julianday": 1, "unixepoch": 1, "strftime": 2, "timediff": 2}
-"""The functions, and how many arguments each has before its modifiers. The last of these is the time."""
+"""For each date function, the number of arguments before its modifiers. The last of these is the time value."""
 
 FIXED = "'now' is not allowed in an index, a generated column or a CHECK, also as a row's value; store a time"
 
@@ -30,10 +30,10 @@ _NOW = "strftime('%Y-%m-%d %H:%M:%f')"
 
 class Call(NamedTuple):
     """
-    A call with modifiers in the text of a statement.
+    A date function call with modifiers, as found in the text of a statement.
 
-    :ivar texts: for each argument, its value if it is a literal text, and else None.
-    :ivar time_at: the number of the token with which the time begins.
+    :ivar texts: for each argument, its value if it is a string literal, and otherwise None.
+    :ivar time_at: the index of the first token of the time argument.
     """
 
     name: str
@@ -41,7 +41,7 @@ class Call(NamedTuple):
     time_at: int
 
     def may_get(self, name: str, arguments: Sequence[object]) -> bool:
-        """Return whether a function that is called with these arguments may have been called from this place."""
+        """Return whether a run-time call of the function `name` with `arguments` could come from this call site."""
         if (name, len(arguments)) != (self.name, len(self.texts)):
             return False
         return all(text in (None, value) for text, value in zip(self.texts, arguments, strict=True))
@@ -49,10 +49,10 @@ class Call(NamedTuple):
 
 class Dates:
     """
-    Computes the replaced functions for one connection.
+    Evaluates the overridden date functions for one connection, using a separate in-memory connection.
 
-    :param vfs: the name of the virtual file system that tells SQLite the time.
-    :ivar has_read_clock: the connection sets this whenever SQLite asks for the time.
+    :param vfs: the name of the virtual file system from which SQLite gets the time.
+    :ivar has_read_clock: set by the connection whenever SQLite asks for the time.
     """
 
     def __init__(self, vfs: str) -> None:
@@ -69,7 +69,11 @@ class Dates:
         return self.raw.execute(sql, arguments).fetchall()[0][0]
 
     def without_clock(self, name: str, arguments: Sequence[Any], advice: str) -> Any:
-        """Let SQLite compute a date in a generated column. There it refuses whatever needs a clock or a time zone."""
+        """
+        Evaluate a date function, and raise `DatabaseError` with `advice` if it would use the clock or the time zone.
+
+        The call is evaluated in a generated column, where SQLite itself rejects such uses.
+        """
         try:
             return self._value(_in_generated_column(name, len(arguments)), arguments)
         except apsw.SQLError as error:
@@ -78,7 +82,11 @@ class Dates:
         raise DatabaseError(f"{name}() would use {advice}")
 
     def with_clock(self, name: str, arguments: Sequence[Any], fixed: Callable[[], Iterable[Call]]) -> Any:
-        """Compute a date with modifiers. `fixed` returns the calls that must not read the clock."""
+        """
+        Evaluate a date function with modifiers, allowing the cluster's clock but not the host's time zone.
+
+        `fixed` returns the schema's calls that must not read the clock.
+        """
         if any(map(may_be_zone, arguments[WITHOUT_MODIFIERS[name] :])):
             advice = "the time zone of one server; leave out 'localtime' and 'utc', since 'now' is self.now in UTC"
             return self.without_clock(name, arguments, advice)
@@ -92,7 +100,7 @@ class Dates:
 
 
 def may_be_zone(modifier: object) -> bool:
-    """Return whether a modifier may ask for the host's time zone."""
+    """Return whether a date modifier may use the host's time zone, as `'localtime'` and `'utc'` do."""
     text = modifier[:9].decode("latin-1") if isinstance(modifier, bytes) else modifier
     return isinstance(text, str) and text[:9].lower().startswith(("utc", "localtime"))
 
@@ -112,16 +120,20 @@ def _in_generated_column(name: str, count: int) -> str:
     )
 
 
-# -- calls in the text of SQL
+# -- finding date calls in SQL text
 
 
 def fixed_calls(sql: str) -> list[Call]:
-    """Return the calls that a CREATE or ALTER statement puts into an index, a generated column or a CHECK."""
+    """Return the date calls with modifiers that a CREATE or ALTER puts into an index, a generated column or a CHECK."""
     return [*calls_in(_fixed_words(sql))]
 
 
 def fixed_clocks(sql: str) -> Iterator[str]:
-    """Yield the function of each call in a fixed place that always reads the clock, also one without modifiers."""
+    """
+    Yield the name of each date function that always reads the clock in an index, a generated column or a CHECK.
+
+    Unlike `fixed_calls`, this includes calls without modifiers.
+    """
     tokens = _fixed_words(sql)
     for at, name in enumerate(tokens[:-1]):
         if tokens[at + 1] == "(" and (plain := WITHOUT_MODIFIERS.get(name)):
@@ -143,7 +155,7 @@ def _fixed_words(sql: str) -> list[str]:
 
 
 def with_plain_now(sql: str, fixed: Sequence[Call]) -> str:
-    """Return a statement that means the same, in which no literal `'now'` can be mistaken for a call in `fixed`."""
+    """Rewrite literal `'now'` arguments to an equivalent expression, so that they can't match a call in `fixed`."""
     names, places = {call.name for call in fixed}, spans(sql)
     calls = [call for call in calls_in(words(sql)) if call.name in names]
     found = [call.time_at for call in calls if lower(call.texts[WITHOUT_MODIFIERS[call.name] - 1] or "") == "now"]
@@ -153,7 +165,7 @@ def with_plain_now(sql: str, fixed: Sequence[Call]) -> str:
 
 
 def calls_in(tokens: list[str]) -> Iterator[Call]:
-    """Yield the calls with modifiers in the `words` of a text."""
+    """Yield the date function calls with modifiers in `tokens`, which is a result of `words`."""
     for at, token in enumerate(tokens[:-1]):
         if tokens[at + 1] == "(" and (plain := WITHOUT_MODIFIERS.get(name := token.strip('"`[]'))):
             arguments = _arguments(tokens, at + 1)
@@ -162,7 +174,7 @@ def calls_in(tokens: list[str]) -> Iterator[Call]:
 
 
 def _arguments(tokens: list[str], opening: int) -> list[slice]:
-    """Return where the items are in the parentheses that begin at this token."""
+    """Return a slice of `tokens` for each comma-separated item in the parentheses that open at index `opening`."""
     found, start, depth = [], opening + 1, 0
     for at in range(opening, len(tokens)):
         depth += (tokens[at] == "(") - (tokens[at] == ")")

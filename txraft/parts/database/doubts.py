@@ -1,4 +1,4 @@
-"""Finds what SQLite accepts in a schema, but txraft refuses as soon as a statement computes it."""
+"""Schema warnings: finds date calls that SQLite accepts in a schema, but that fail when a statement evaluates them."""
 
 from __future__ import annotations
 
@@ -9,7 +9,11 @@ from txraft.parts.database.tokens import canonical, words
 
 
 def about(text: str) -> Iterator[str]:
-    """Yield a sentence for each such call in a default, a CHECK, a generated column, an index, a view or a trigger."""
+    """
+    Yield a warning for each date function call in the schema `text` that will fail when it is evaluated.
+
+    This covers defaults, CHECKs, generated columns, indexes, views and triggers.
+    """
     for sql in schema.statements(text):
         kind, name, *_ = (each for each in words(sql)[1:] if each not in ("unique", "if", "not", "exists"))
         for what, advice in dict.fromkeys(_calls_in(sql)):

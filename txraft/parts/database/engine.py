@@ -1,10 +1,10 @@
 """
-txraft's own instance of apsw, and so of SQLite. Import `apsw` from here, and nowhere else in this package.
+txraft's private instance of apsw, and so of SQLite. The rest of this package must import `apsw` from here.
 
-apsw and SQLite have state for the whole process: hooks for new connections, limits of memory, the meaning of a missing
-parameter, and mutexes. The program around an embedded server may use apsw, too. Its settings would change the results
-of commands, and a mutex that one of its threads holds would stay locked in a forked child. A second copy of the library
-shares none of that, unless apsw was built to use the system's SQLite.
+apsw and SQLite have process-wide state: hooks for new connections, memory limits, the treatment of a missing parameter,
+and mutexes. An application that embeds a server may use apsw, too. Its settings would change the results of commands,
+and a mutex held by one of its threads would stay locked in a forked child. A second copy of the library shares none of
+that state, unless apsw was built to use the system's SQLite.
 """
 
 from __future__ import annotations
@@ -27,7 +27,11 @@ from txraft.util.system import IS_WINDOWS
 
 
 def _load() -> Any:
-    """Return a new instance of apsw, or the program's if this host loads no copy. :raises ModuleNotFoundError:"""
+    """
+    Load a private copy of apsw. If this host can't load a copy, return the application's shared module.
+
+    :raises ModuleNotFoundError: apsw isn't installed.
+    """
     spec = importlib.util.find_spec("apsw")
     # Windows can't delete a loaded library, so each process would leave its copy behind.
     if spec is not None and isinstance(spec.loader, ExtensionFileLoader) and not IS_WINDOWS:
@@ -39,7 +43,7 @@ def _load() -> Any:
 
 def _load_from_memory(library: str) -> Any:
     """
-    Load a copy from a file in memory, which only Linux has.
+    Load a copy of the library from a memfd, which only Linux supports.
 
     The descriptor stays open. If its number were reused, the loader would mistake the next library at that path for
     this one.
@@ -75,7 +79,7 @@ _forking, _opening = threading.RLock(), threading.RLock()
 
 
 def connect(name: str, **options: Any) -> apsw.Connection:
-    """Open a connection. It gets none of the program's hooks, even if this instance is the program's."""
+    """Open a connection without running `apsw.connection_hooks`, even if apsw is shared with the application."""
     _threads.add(threading.current_thread())
     if not apsw.connection_hooks:
         return apsw.Connection(name, **options)
@@ -90,7 +94,9 @@ def connect(name: str, **options: Any) -> apsw.Connection:
 
 def own_parameter(value: object) -> object:
     """
-    Convert a `zeroblob`, `pyobject` or `carray` of the program's apsw for this instance. None for any other value.
+    Convert a `zeroblob`, `pyobject` or `carray` from the application's apsw into one of txraft's private instance.
+
+    Return None for any other value.
     """
     theirs: Any = sys.modules.get("apsw")
     if isinstance(value, getattr(theirs, "zeroblob", ())):
@@ -106,7 +112,7 @@ def own_parameter(value: object) -> object:
 
 
 def _rows_in(instance: Any, sql: str, parameter: object) -> list[Any]:
-    """Run a statement in the instance of apsw that has made the parameter, since no other instance can read it."""
+    """Run a statement in the apsw instance that created `parameter`, since no other instance can read that object."""
     with contextlib.closing(instance.Connection(":memory:")) as connection:
         connection.row_trace = None
         return [*instance.Cursor(connection).execute(sql, (parameter,))]
@@ -115,15 +121,19 @@ def _rows_in(instance: Any, sql: str, parameter: object) -> list[Any]:
 @contextlib.contextmanager
 def forking(own: Collection[apsw.Connection | None]) -> Iterator[Callable[[], None] | None]:
     """
-    Prepare for a fork in the body. Yield a function with which the child tests its locks, or None; see `Forker.run`.
+    Make it safe to fork in the `with` body.
 
-    Another thread may use this instance, as for `load_backup`. It stops at its next `wait_for_fork`, where it holds no
-    global mutex. If the fork comes before that, the child fails its test of the locks, and the server forks again.
+    Yield a function that the child calls to test for inherited locked mutexes, or None if no test is needed; see
+    `Forker.run`.
+
+    Another thread may be using this apsw instance, for example in `load_backup`. It pauses at its next `wait_for_fork`,
+    where it holds no global mutex. If the fork happens before that, the child fails its mutex test, and the server
+    forks again.
 
     :param own: the connections that this thread uses.
     """
     this = threading.current_thread()
-    # Any thread may be in the system's SQLite, such as by Python's `sqlite3`.
+    # Any thread may be running in the system's SQLite, for example through Python's `sqlite3`.
     is_shared = not apsw.using_amalgamation
     has_others = is_shared or any(each in _threads for each in threading.enumerate() if each is not this)
     with _forking:
@@ -131,13 +141,13 @@ def forking(own: Collection[apsw.Connection | None]) -> Iterator[Callable[[], No
 
 
 def wait_for_fork() -> None:
-    """Call this now and then while a statement runs."""
+    """Block while another thread is forking. Call this periodically while a statement runs."""
     with _forking:
         pass
 
 
 def _unlock() -> None:
-    """Make new locks in a forked child. The thread that held the old ones doesn't exist there."""
+    """Replace this module's locks in a forked child, where the thread that held them no longer exists."""
     global _forking, _opening
     _forking, _opening = threading.RLock(), threading.RLock()
 
@@ -147,7 +157,9 @@ if hasattr(os, "register_at_fork"):
 
 
 def take_all_locks() -> None:
-    """Take and release each of SQLite's global mutexes. In a forked child, this hangs if a thread has held one."""
+    """
+    Acquire and release each of SQLite's global mutexes. In a forked child, this hangs if one was held at the fork.
+    """
     with contextlib.closing(connect(":memory:")) as connection:
         connection.execute("CREATE TABLE t AS SELECT random()")
     apsw.vfs_names()

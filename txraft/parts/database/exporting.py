@@ -1,4 +1,8 @@
-"""Turns the database in a backup into an ordinary SQLite file, for `raftctl export`. It needs no class and no apsw."""
+"""
+Converts the database in a backup to an ordinary SQLite file, for `raftctl export`.
+
+This needs neither the user's class nor apsw.
+"""
 
 from __future__ import annotations
 
@@ -14,22 +18,23 @@ from txraft.storage.files import sync
 from txraft.typed.replica.chunks import has_database
 
 _FREE_PAGES = slice(36, 40)
-"""Where the file's header has the number of free pages."""
+"""The bytes of the SQLite file header that hold the number of free pages."""
 _KEEPS_ROWIDS = (3, 35)
 """From this version of SQLite on, `VACUUM INTO` is known to keep all rowids, unlike `VACUUM`."""
 
 
 def export(backup: str, path: str) -> int:
     """
-    Write the database in a backup to `path`, without deleted content and free pages. Return the size of the file.
+    Write the database in a backup to `path`, without deleted content and free pages. Return the file size.
 
-    Only its owner can read the file. It appears whole or not at all.
+    The file is created atomically, and only its owner can read it.
 
-    :raises FileExistsError: `path` exists, or a file that SQLite would take for a part of it.
+    :raises FileExistsError: `path` exists, or a `-wal`, `-journal` or `-shm` file for it does.
     :raises StorageError: the backup is damaged.
     :raises WrongVersion: the backup has no database.
     """
-    # The backup first. If the names are swapped or equal, the advice to remove `path` would cost the backup.
+    # Open the backup first. If the two names are swapped or equal, the advice to remove `path` would destroy the
+    # backup.
     with open_backup(backup) as reader:
         if os.path.exists(path) and os.path.samefile(backup, path):
             raise FileExistsError(f"{path} exists, and is the backup itself; choose another name for the SQLite file")
@@ -76,7 +81,9 @@ def _pages_in(backup: str, directory: str) -> Pages:
 
 def _write(pages: Pages, path: str) -> bool:
     """
-    Write the pages to a file, and return whether some are free. Blank them, since release 0.4 didn't in its backups.
+    Write the pages to a file, and return whether any of them are free pages.
+
+    Unused bytes are zeroed here, because backups of release 0.4 still contain them.
     """
     chunks = pages.chunks()
     next(chunks)
@@ -86,7 +93,11 @@ def _write(pages: Pages, path: str) -> bool:
 
 
 def _compact(path: str, compact: str) -> bool:
-    """Copy a file without its free pages. Return False if Python's own SQLite can't: the schema may be too new."""
+    """
+    Copy the SQLite file `path` to `compact` without its free pages.
+
+    Return False if Python's `sqlite3` can't do that, for example because it is too old for the schema.
+    """
     try:
         import sqlite3
     except ImportError:

@@ -1,7 +1,7 @@
 """
-The changes of a schema that need no migration.
+Schema changes that need no migration.
 
-Each server makes these changes at the entry that activates their version. A committed entry must succeed, so only
+Each server makes these changes at the entry that activates the new version. A committed entry must succeed, so only
 changes that can't fail on any existing row are allowed. `plan` proves that from the two schemas alone, before a server
 starts with the new class.
 """
@@ -21,14 +21,15 @@ from txraft.parts.database.pages import MemoryFile, Pages
 from txraft.parts.database.tokens import canonical, listed, lower, quoted, words
 
 _RULES = {"check": "CHECK", "references": "REFERENCES", "as": "a generated value"}
-"""What a new column can't have, by the word that shows it."""
+"""The clauses that a new column must not have: a description for error messages, by SQL keyword."""
 
 
 class Plan(NamedTuple):
     """
-    The way from one schema to another.
+    The statements that change one schema into another.
 
-    :ivar obstacles: a text for each difference that needs a migration. The statements are only valid without any.
+    :ivar obstacles: a description of each difference that needs a migration. The statements are valid only if this is
+        empty.
     """
 
     statements: tuple[str, ...]
@@ -45,12 +46,12 @@ class _Object(NamedTuple):
 
 
 class _NeedsMigration(Exception):
-    """The message describes one difference."""
+    """A schema difference needs a migration. The message describes the difference."""
 
 
 @functools.cache
 def plan(old: str, new: str) -> Plan:
-    """Return how the tables of one schema become those of another. Replays rely on the result, so never change it."""
+    """Return the plan that changes the schema `old` into `new`. Replays rely on the result, so it must never change."""
     if schema.declared(old) == schema.declared(new):
         return Plan((), ())
     with _empty(old) as before, _empty(new) as after:
@@ -61,9 +62,11 @@ def plan(old: str, new: str) -> Plan:
 @functools.cache
 def merged(present: str, new: str, declared: str) -> tuple[str, tuple[str, ...]]:
     """
-    Return the schema `new` with what scripts have made, and the obstacles on the way there. Replays rely on the result.
+    Merge the changes made by operators' scripts into the schema `new`.
 
-    :param declared: the schema that scripts have turned into `present`.
+    Return the merged schema, and the obstacles to reaching it without a migration. Replays rely on the result.
+
+    :param declared: the previously declared schema, which the scripts have changed into `present`.
     """
     if present == declared:
         return new, plan(present, new).obstacles
@@ -87,7 +90,11 @@ def merged(present: str, new: str, declared: str) -> tuple[str, tuple[str, ...]]
 
 @functools.cache
 def elements(text: str) -> frozenset[str]:
-    """See `Store.elements`. A trigger with a corrected body is another one, but a table with a new column isn't."""
+    """
+    Return a string that identifies each table, column, index, view and trigger of a schema. See `Store.elements`.
+
+    A trigger whose body changes counts as a different element, but a table that gains a column doesn't.
+    """
     with _empty(text) as connection:
         found = {name if name.startswith("table ") else sql for name, sql in schema.objects(connection).items()}
         for table in (name for kind, name in _objects(connection) if kind == "table"):
@@ -97,10 +104,10 @@ def elements(text: str) -> frozenset[str]:
 
 
 def extend(connection: Connection, found: Plan) -> None:
-    """Run the statements of a plan, on a connection that the caller must then close. :raises DatabaseFailed:"""
-    # An entry of an index may be longer than the longest row.
+    """Run the statements of a plan. The caller must close the connection afterwards. :raises DatabaseFailed:"""
+    # Lift the length limit, since an index entry may be longer than the longest row.
     connection.raw.limit(apsw.SQLITE_LIMIT_LENGTH, (1 << 31) - 1)
-    # For a new column of a STRICT table, some versions of SQLite check all rows again. A CHECK may use the time.
+    # When a STRICT table gains a column, some SQLite versions recheck all rows, and a CHECK may depend on the time.
     connection.own("PRAGMA ignore_check_constraints=ON")
     connection.own("BEGIN")
     for sql in found.statements:
@@ -116,7 +123,7 @@ def _empty(text: str) -> Iterator[Connection]:
 
 
 def _objects(connection: Connection) -> dict[tuple[str, str], _Object]:
-    """Return the objects in their declared order, by kind and name."""
+    """Return the schema objects in their declared order, keyed by kind and name."""
     sql = "SELECT type, name, tbl_name, sql FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!'"
     return {(row[0], lower(row[1])): _Object(*row) for row in connection.own(f"{sql} ORDER BY rowid")}
 
@@ -126,7 +133,7 @@ def _compare(before: Connection, after: Connection) -> Plan:
     same = {key for key in old.keys() & new if canonical(old[key].sql) == canonical(new[key].sql)}
     statements, obstacles = [], []
     for key, each in old.items():
-        # The order in which triggers were made decides in which order they fire. So all of them are made again.
+        # Triggers fire in an order that depends on their creation order, so all of them are recreated.
         if each.kind == ("trigger" if key in same else "index"):
             statements.append(f"DROP {each.kind} {quoted(each.name)}")
         elif key not in new:
@@ -145,7 +152,11 @@ def _compare(before: Connection, after: Connection) -> Plan:
 def _statements_for(
     new: _Object, objects: Mapping[tuple[str, str], _Object], before: Connection, after: Connection
 ) -> list[str]:
-    """Return what makes a new or changed object. `objects` are the old ones. :raises _NeedsMigration:"""
+    """
+    Return the statements that create or alter the schema object `new`. `objects` are those of the old schema.
+
+    :raises _NeedsMigration: the change isn't possible without a migration.
+    """
     if new.kind == "index" and ("table", lower(new.table)) in objects:
         _require_plain(new, after)
     old = objects.get((new.kind, lower(new.name)))
@@ -163,7 +174,7 @@ def _statements_for(
 
 
 def _require_plain(index: _Object, connection: Connection) -> None:
-    """:raises _NeedsMigration: a row that exists could break this index."""
+    """Check that a new index can be built on any rows. :raises _NeedsMigration: it could fail on an existing row."""
     table = quoted(index.table)
     [about] = [row for row in connection.own(f"PRAGMA index_list({table})") if row[1] == index.name]
     stored = {row[0] for row in connection.own(f"PRAGMA table_xinfo({table})") if row[6] != schema.VIRTUAL}
@@ -199,7 +210,7 @@ def _new_column(table: str, column: str, is_strict: bool) -> str:
 
 
 def _rehearse(connection: Connection, found: Plan, new: str) -> Iterator[str]:
-    """Run a plan on the old schema's empty tables. Yield a text unless they become those of the new schema."""
+    """Dry-run a plan on the old schema's empty tables, and yield an obstacle unless the result is the schema `new`."""
     try:
         extend(connection, found)
         schema.require_migrated(connection, new)

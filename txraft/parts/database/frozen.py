@@ -1,4 +1,8 @@
-"""The rows at one moment, for snapshots and digests. Their children use this, and never the server's connection."""
+"""
+A point-in-time image of a database, for snapshots and digests.
+
+The forked children that compute these read the image, and never use the server's connection.
+"""
 
 import contextlib
 import hashlib
@@ -23,12 +27,16 @@ hash_of = xxhash.xxh3_128_intdigest
 
 
 def sum_as_bytes(total: int) -> bytes:
-    """Return the digest of a table whose rows' hashes have this sum. See docs/formats.md."""
+    """Convert the sum of a table's row hashes into the table's 16-byte digest. See docs/formats.md."""
     return (total % (1 << 128)).to_bytes(16)
 
 
 class DatabaseImage(msgspec.Struct, frozen=True):
-    """The result of `Store.freeze`. Drop it soon: until then, changed pages take space twice."""
+    """
+    A read-only, point-in-time image of a database, as returned by `Store.freeze`.
+
+    Release it soon: while it exists, each changed page is stored twice.
+    """
 
     pages: Pages
     rules: Rules
@@ -39,7 +47,8 @@ class DatabaseImage(msgspec.Struct, frozen=True):
         """Yield the chunks for a snapshot."""
         with self.guarded():
             chunks = self.pages.chunks(self.rules.has_sparse_snapshots)
-            # In memory, equal histories must give equal bytes, and servers may know different sums.
+            # An in-memory database omits the sums: identical histories must give identical bytes, and servers may
+            # differ in which sums they know.
             if self.sums and self.rules.has_sums and not isinstance(self.pages.file, MemoryFile):
                 yield next(chunks) + msgspec.msgpack.encode(self.sums)
             yield from chunks
@@ -49,7 +58,7 @@ class DatabaseImage(msgspec.Struct, frozen=True):
         return {name: digest for name, digest, _ in self.scan(progress)}
 
     def scan(self, progress: Callable[[int], None], skipped: Collection[str] = ()) -> Iterator[tuple[str, bytes, bool]]:
-        """Read the tables. Yield each one's name, its digest, and whether all its texts are UTF-8."""
+        """Scan each table that isn't in `skipped`. Yield its name, its digest, and whether all its texts are UTF-8."""
         with self.guarded(), contextlib.closing(Connection(self.pages)) as connection:
             for table in tables(connection):
                 if (name := lower(table.name)) in skipped:
@@ -76,7 +85,7 @@ class DatabaseImage(msgspec.Struct, frozen=True):
 
 
 def _batches(rows: Iterable[Any], width: int, progress: Callable[[int], None]) -> Iterator[list[bytes]]:
-    """Yield the encoded rows, a few at a time."""
+    """Yield the encoded rows in batches of about `_STEP_BYTES`, and report progress for each batch."""
     batch, size = [], 0
     for data in map(encode_row, rows):
         batch.append(data)

@@ -1,8 +1,8 @@
 """
-Finds what the program's `apsw.connection_hooks` add to SQL.
+Detects statements that depend on a function or collation from the application's `apsw.connection_hooks`.
 
-By accident, release 0.4 ran these hooks for its own connections. Later releases don't. So an entry of 0.4 that has used
-such a function would now fail or give another value, and its acknowledged write would be lost. The server stops
+Release 0.4 accidentally ran these hooks for its own connections, and later releases don't. An entry from 0.4 that used
+such a function would now fail or produce a different value, and its acknowledged write would be lost. The server stops
 instead.
 """
 
@@ -26,10 +26,10 @@ _ADDED = "SELECT name FROM pragma_function_list WHERE NOT builtin UNION SELECT n
 
 def needed(functions: Collection[str], error: str) -> str:
     """
-    Return the name of a function or a collation that a statement would get from a hook; empty if there is none.
+    Return the name of a function or collation that a statement would get from a hook; empty if there is none.
 
-    :param functions: those that the statement calls. A hook may replace a built-in one.
-    :param error: why SQLite can't compile the statement; empty if it can.
+    :param functions: the functions that the statement calls. A hook may override a built-in function.
+    :param error: SQLite's error from compiling the statement; empty if it compiled.
     """
     theirs: Any = sys.modules.get("apsw")
     missing = {*map(lower, _MISSING.findall(error))}
@@ -40,7 +40,7 @@ def needed(functions: Collection[str], error: str) -> str:
 
 
 def refusal(sql: str, name: str) -> DatabaseFailed:
-    """Return the error for a statement that needs a hook."""
+    """Return the fatal error for a statement that needs the function or collation `name` from an apsw hook."""
     return DatabaseFailed(
         f"`{shown(sql)}` gets {name} from apsw.connection_hooks, which only txraft 0.4 runs. Without the hook, "
         "acknowledged writes would change, so this server stops. No data is lost. Start it with txraft 0.4 again, "
@@ -51,7 +51,7 @@ def refusal(sql: str, name: str) -> DatabaseFailed:
 def _added(theirs: Any) -> set[str] | None:
     """Return the functions and collations that the hooks define; None if a hook fails."""
     try:
-        # A hook may look at the file's name, so use that of release 0.4.
+        # A hook may look at the file name, so use the name that release 0.4 used.
         with contextlib.closing(theirs.Connection("database", vfs="memdb")) as hooked:
             hooked.row_trace = None
             names = {lower(name) for (name,) in theirs.Cursor(hooked).execute(_ADDED)}

@@ -1,8 +1,8 @@
 """
 Copies the rows of an SQLite file into the declared tables of a `Database`, for `raftctl import`.
 
-Each row is inserted, so the indexes and the pages are made here, and the class's constraints hold. Tables and columns
-are matched by name. The file's own definitions, indexes, views and triggers don't matter.
+The rows are inserted one by one, so indexes and pages are built anew and the class's constraints are enforced. Tables
+and columns are matched by name. The file's own definitions, indexes, views and triggers are ignored.
 """
 
 from __future__ import annotations
@@ -24,11 +24,12 @@ STEP_ROWS = 2000
 
 class _Copy(NamedTuple):
     """
-    How one table is copied.
+    The statements and metadata for copying one table.
 
-    :ivar key: what a message calls a row's first value. That is its rowid, if the file's table has one.
-    :ivar skipped: how many values at the start of a row aren't inserted.
-    :ivar columns: those of the values at the end of a row.
+    :ivar key: the name of a selected row's first value, which identifies the row in error messages. It is the rowid, if
+        the source table has one.
+    :ivar skipped: the number of leading values in a selected row that aren't inserted.
+    :ivar columns: a checker for each copied column. These columns are the trailing values of a selected row.
     :ivar integer_key: the table's INTEGER PRIMARY KEY, if it has one.
     """
 
@@ -43,9 +44,9 @@ class _Copy(NamedTuple):
 
 class Import:
     """
-    Replaces all rows of a store by those of a file. After an error, the store is useless.
+    Replaces all rows of a store with those of an SQLite file. After an error, the store is unusable.
 
-    :ivar lacking: the declared tables and columns that the file lacks, such as `the table orders`.
+    :ivar lacking: the declared tables and columns that are missing from the file, such as `the table orders`.
     :raises DatabaseError: the file has a table or a column that the class doesn't declare.
     """
 
@@ -73,7 +74,7 @@ class Import:
         name, columns = quoted(table.name), f"PRAGMA table_xinfo({quoted(table.name)})"
         theirs = {lower(row[1]): row for row in self._source.execute(columns)}
         ours = {lower(row[1]): row for row in self._target.own(columns)}
-        # The last value of a row is 0 unless the column is generated.
+        # The last field of a `table_xinfo` row is 0 unless the column is generated.
         settable = {key: row[1] for key, row in ours.items() if not row[-1]}
         self._undeclared += [
             f"the column {table.name}.{row[1]}{' (it only generates one)' if key in ours else ''}"
@@ -101,7 +102,7 @@ class Import:
 
     @property
     def warnings(self) -> list[str]:
-        """A sentence for each column and kind of value that was copied, but may not mean the same here."""
+        """Warnings about copied values whose meaning may have changed: one for each column and kind of problem."""
         return [warning for copy in self._copies for column in copy.columns for warning in column.warnings()]
 
     def count(self) -> int:
@@ -110,9 +111,11 @@ class Import:
 
     def run(self, progress: Callable[[int], None]) -> dict[str, int]:
         """
-        Copy the rows, and return their number for each table. `progress` gets the number of further rows.
+        Copy the rows, and return the row count of each table.
 
-        :raises DatabaseError: a row breaks a constraint or a foreign key, or the rows exceed `max_bytes`.
+        `progress` is called with the number of rows copied since its previous call.
+
+        :raises DatabaseError: a row violates a constraint or a foreign key, or the rows exceed `max_bytes`.
         """
         # Temporary triggers still fire, and only `schema.guard_rowids` makes those.
         self._target.raw.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
@@ -175,7 +178,7 @@ class Import:
 
 
 def copy_counters(source: apsw.Connection, target: Connection) -> None:
-    """Keep AUTOINCREMENT from giving the id of a deleted row again."""
+    """Copy the AUTOINCREMENT counters from `source` to `target`, so that the id of a deleted row isn't reused."""
     if not source.table_exists("main", "sqlite_sequence"):
         return
     counters = source.execute("SELECT name, seq FROM sqlite_sequence WHERE typeof(seq) = 'integer'")
@@ -187,7 +190,7 @@ def copy_counters(source: apsw.Connection, target: Connection) -> None:
 
 
 def users_tables(connection: Connection) -> dict[str, schema.Table]:
-    """Return the tables without SQLite's own, by their names in lower case."""
+    """Return the tables, except for SQLite's internal ones, keyed by lower-case name."""
     return {lower(each.name): each for each in schema.tables(connection) if not _is_sqlites(each.name)}
 
 
@@ -196,7 +199,11 @@ def _is_sqlites(table: str) -> bool:
 
 
 def alias_of_rowid(connection: Connection, table: schema.Table) -> str | None:
-    """Return the INTEGER PRIMARY KEY of a table with rowids, in lower case. Any other primary key has an index."""
+    """
+    Return the lower-case name of a table's INTEGER PRIMARY KEY column (the rowid alias), or None.
+
+    It is the only kind of primary key that has no index.
+    """
     if any(row[3] == "pk" for row in connection.own(f"PRAGMA index_list({quoted(table.name)})")):
         return None
     return next((lower(row[1]) for row in connection.own(f"PRAGMA table_info({quoted(table.name)})") if row[5]), None)

@@ -1,15 +1,18 @@
 """
-Finds and rebuilds indexes that no longer fit their rows.
+Finds and rebuilds indexes that no longer match their rows.
 
-An index stores what an expression gave when the row was written. Another version of SQLite or of the C library may give
-another value, such as more digits for `1.0 / 3 || ''`. Then queries miss the row, UNIQUE takes a duplicate, and a
-DELETE may stop the server. Digests cover only rows, so no comparison finds that.
+An index stores the value that an expression had when the row was written. A different version of SQLite or of the C
+library may compute a different value, such as more digits for `1.0 / 3 || ''`. Then queries miss the row, UNIQUE
+accepts a duplicate, and a DELETE may stop the server. Digests cover only rows, so comparing replicas doesn't detect
+this.
 
-A server that restores the snapshot of another SQLite calls `mend` before the next entry, also on standby. Servers do so
-at different entries, and a new index has fewer pages than one that has grown. But all must reach `max_bytes` at the
-same command. So all call `rebuild` at the entry that activates the other SQLite.
+A server that restores a snapshot written by a different SQLite version calls `mend` before it applies the next entry,
+even as a standby. Servers do so at different entries, and a rebuilt index has fewer pages than one that has grown over
+time. But all servers must reach `max_bytes` at the same command, so they all call `rebuild` at the entry that activates
+the new SQLite version.
 
-Nothing records the C library. `stale` finds its effects in the background, for the server's health.
+The C library's version isn't recorded anywhere. `stale` detects its effects in the background, for the server's health
+report.
 """
 
 from __future__ import annotations
@@ -27,13 +30,17 @@ _EXPRESSION = -2
 
 
 def writer_of(pages: Pages) -> str:
-    """Return the version of SQLite that has last changed a database, from its header."""
+    """Return the version of SQLite that last wrote to a database, according to the file header."""
     number = int.from_bytes(pages.read(0)[96:100])
     return f"{number // 1_000_000}.{number // 1000 % 1000}.{number % 1000}"
 
 
 def computing(connection: Connection, only_partial: bool = False) -> dict[str, list[str]]:
-    """Return the indexes on an expression or a virtual column, and those with a WHERE, by table."""
+    """
+    Return the names of the indexes that depend on computed values, by table.
+
+    These are the indexes on an expression or a virtual column, and the partial indexes (those with a WHERE).
+    """
     found: dict[str, list[str]] = {}
     for table in schema.tables(connection):
         name = quoted(table.name)
@@ -47,10 +54,10 @@ def computing(connection: Connection, only_partial: bool = False) -> dict[str, l
 
 
 def mend(connection: Connection) -> None:
-    """Rebuild the stale indexes. :raises DatabaseFailed: with this SQLite, the rows don't fit one."""
+    """Rebuild the stale indexes. :raises DatabaseFailed: this SQLite version can't build one from the existing rows."""
     writer = writer_of(connection.pages)
-    # Earlier releases went on with a stale index, and their entries must give the same results. Only a partial one
-    # stopped them.
+    # Earlier releases kept running with a stale index, and their entries must replay with the same results. Only a
+    # stale partial index stopped them.
     for table, names in computing(connection, only_partial=not connection.rules.rebuilds_indexes).items():
         for name in names if stale(connection, [table], bool) else ():
             if problem := _reindex(connection, name):
@@ -62,15 +69,19 @@ def mend(connection: Connection) -> None:
 
 
 def rebuild(connection: Connection) -> None:
-    """Rebuild each index that `mend` may have rebuilt on some server. One that fails stays, and `stale` names it."""
+    """
+    Rebuild every index that `mend` may have rebuilt on some server.
+
+    An index that can't be rebuilt is left as it is, and `stale` reports it.
+    """
     for names in computing(connection).values():
         for name in names:
             _reindex(connection, name)
 
 
 def _reindex(connection: Connection, index: str) -> str:
-    """Rebuild an index. Return why that has failed; empty if it hasn't."""
-    # A large index must not need its size in memory.
+    """Rebuild an index. Return the error message, or an empty string on success."""
+    # Keep the journal out of memory, since the index may be large.
     connection.own("PRAGMA journal_mode=TRUNCATE")
     try:
         connection.run(f"REINDEX main.{quoted(index)}", ())
@@ -80,7 +91,11 @@ def _reindex(connection: Connection, index: str) -> str:
 
 
 def stale(connection: Connection, tables: Sequence[str], is_late: Callable[[], bool]) -> list[str]:
-    """Return each of these tables that has a stale index, with what SQLite says. Stop if `is_late` returns True."""
+    """
+    Check `tables` for stale indexes, and return a "table (SQLite's message)" string for each affected table.
+
+    The check stops early if `is_late` returns True.
+    """
     found = []
     connection.own("PRAGMA ignore_check_constraints=ON")
     connection.is_late = is_late

@@ -1,8 +1,8 @@
 """
-Notices imported values that SQLite accepts, but that no longer mean what they meant in the file.
+Detects imported values that SQLite accepts, but that no longer mean what they meant in the source file.
 
-A column's type converts what it can, and silently keeps the rest. And other programs spell UUIDs and times differently
-from `values.stored`, so a parameter would never equal them.
+A column's type affinity converts the values that it can, and silently stores the rest unchanged. Also, other programs
+format UUIDs and times differently from `values.stored`, so a parameter would never compare equal to them.
 """
 
 from __future__ import annotations
@@ -15,7 +15,7 @@ from typing import Any
 from txraft.parts.database.tokens import lower
 
 _NUMBER = re.compile(r"\s*[-+]?(?=\.?\d)(\d*)(\.\d*)?([eE][-+]?\d+)?\s*", re.ASCII)
-# Only versions that are in use, so that few hashes look like a UUID.
+# Match only the UUID versions that are in use, so that few hashes look like a UUID.
 _UUID = re.compile(r"(?:\{|urn:uuid:)?[\da-f]{8}-?[\da-f]{4}-?[1-8][\da-f]{3}-?[89ab][\da-f]{3}-?[\da-f]{12}\}?", re.I)
 _HEX = re.compile(r"[\da-f]{32}", re.I)
 _TIME = re.compile(r"\d{4}-\d\d-\d\d[T ]\d\d:\d\d(:\d\d(\.\d+)?)?(Z|[-+]\d\d(:?\d\d)?)?")
@@ -31,7 +31,7 @@ _HASH = "hash"
 
 
 class Column:
-    """Judges the values for one declared column. `name` is what a warning calls it."""
+    """Checks the values imported into one declared column, and collects warnings. `name` is used in the warnings."""
 
     def __init__(self, name: str, declared_type: str, is_strict: bool) -> None:
         kind = lower(declared_type)
@@ -52,15 +52,15 @@ class Column:
             self._judges[float] = lambda value: "" if float(f"{value:.15g}") == value else _SHORTENED
 
     def check(self, value: object) -> None:
-        """Look at a value as the file has it."""
+        """Check one value from the source file, before any conversion, and record any problem for `warnings`."""
         judge = self._judges.get(type(value))
         if judge is not None and (problem := judge(value)):
             self._found.setdefault(problem, [0, f"{value!r:.80}"])[0] += 1
 
     def warnings(self) -> list[str]:
-        """Return a sentence for each kind of problem, with its first value."""
+        """Return a warning for each kind of problem found, quoting the first affected value."""
         found = dict(self._found)
-        # One of eight MD5 hashes looks like a UUID.
+        # One in eight MD5 hashes looks like a UUID, so don't warn about UUIDs if the column seems to hold hashes.
         if found.pop(_HASH, [0])[0] >= found.get(_OTHER_UUID, [0])[0]:
             found.pop(_OTHER_UUID, None)
         return [
@@ -97,7 +97,7 @@ class Column:
                 is_kept = exact in (Decimal(repr(rounded)), Decimal(f"{rounded:.{digits}g}"))
             if not is_kept:
                 return _ROUNDED
-        # Such as a postal code or a phone number, but not the month 07, or +1.
+        # Warn about values such as a postal code or a phone number, but not about the month 07, or +1.
         return _ZEROS if is_integer and text[0] in "0+" and len(whole or "") > (2 if text[0] == "0" else 6) else ""
 
     def _judge_blob(self, blob: bytes) -> str:

@@ -1,8 +1,8 @@
 """
-What `raftctl sql` and the dashboard need. These names aren't public.
+The database functions behind `raftctl sql` and the dashboard. These names aren't public.
 
-The functions take a node's machine. They aren't its queries, so no client's request can reach them. Call them on the
-reactor's thread, once `RaftNode.read_many(())` has fired.
+The functions take a node's state machine. They aren't queries of that machine, so no client request can reach them.
+Call them on the reactor thread, once `RaftNode.read_many(())` has fired.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ MAX_BYTES = 4 << 20
 
 
 class Rows(msgspec.Struct, frozen=True):
-    """The result of `select`. Values are None, int, float, str or bytes. `is_cut`: there are more rows."""
+    """The result of `select`. Values are None, int, float, str or bytes. `is_cut` is true if rows were omitted."""
 
     columns: list[str]
     rows: list[tuple[Any, ...]]
@@ -37,7 +37,7 @@ class Rows(msgspec.Struct, frozen=True):
 
 
 class Table(msgspec.Struct, frozen=True):
-    """A table or a view. `rows` is None for a view, and if there are too many to count them quickly."""
+    """A table or a view. `rows` is the row count, or None for a view or if counting took too long."""
 
     name: str
     kind: Literal["table", "view"]
@@ -47,7 +47,7 @@ class Table(msgspec.Struct, frozen=True):
 
 
 def database_path(machine: object) -> str | None:
-    """Return the path of the active version's `Database`, such as `db`; None if there is none."""
+    """Return the attribute path of the active version's `Database`, such as `db`; None if it has no database."""
     transactions = getattr(machine, "transactions", None) if getattr(machine, "txraft_files", None) else None
     return None if transactions is None else str(transactions.path)
 
@@ -64,7 +64,9 @@ def store_of(machine: Any) -> Store:
 
 def select(machine: object, sql: str, parameters: Any = (), max_rows: int = MAX_ROWS) -> Rows:
     """
-    Run a statement that only reads, or EXPLAIN QUERY PLAN. It has a query's time limit, and returns up to `MAX_BYTES`.
+    Run a read-only statement or EXPLAIN QUERY PLAN, subject to the query time limit.
+
+    The result is truncated at `max_rows` rows or `MAX_BYTES`.
 
     :raises DatabaseError: with a message for the operator.
     """
@@ -86,7 +88,7 @@ def select(machine: object, sql: str, parameters: Any = (), max_rows: int = MAX_
 
 
 def tables(machine: object) -> list[Table]:
-    """Return the tables and views, by name. All counts together have a query's time limit."""
+    """Return the tables and views, sorted by name. Counting the rows of all tables shares one query time limit."""
     store, found = store_of(machine), []
     listed = "SELECT name, type, sql FROM sqlite_schema WHERE type IN ('table', 'view') ORDER BY name"
     for name, kind, sql in store.connection.own(listed):
@@ -103,10 +105,10 @@ def tables(machine: object) -> list[Table]:
 
 def script_of(machine: Any, text: str, rows: str = "", first_row: int = 1) -> Script:
     """
-    Return a script for `tried`.
+    Parse an operator's SQL text into a `Script`, which can be passed to `tried`.
 
     :param rows: `Script.rows` as msgpack in Base64; empty if there are none.
-    :raises DatabaseError: the text is no script.
+    :raises DatabaseError: the text isn't a valid script.
     """
     store_of(machine)
     from txraft.parts.database import scripts
@@ -129,7 +131,12 @@ def script_of(machine: Any, text: str, rows: str = "", first_row: int = 1) -> Sc
 
 
 def tried(machine: object, script: Script, limit_s: float, is_child: bool = False, counts: bool = False) -> Tried:
-    """Try a script. Outside of a child, it has at most a query's time. Propose the result, and call `scripted`."""
+    """
+    Dry-run a SQL script for at most `limit_s` of CPU time.
+
+    Unless it runs in a forked child, it is also subject to the query time limit. The caller proposes the result's
+    `script`, and passes the outcome to `scripted`.
+    """
     original = store_of(machine)
     from txraft.parts.database import query_timer, trial
 
@@ -139,18 +146,23 @@ def tried(machine: object, script: Script, limit_s: float, is_child: bool = Fals
 
 
 def scripted(outcome: bytes) -> tuple[int, int]:
-    """Like `repaired`, for a script. Also return the index of its entry."""
+    """
+    Decode the outcome of a script's entry into the number of changed rows and the entry's index.
+
+    :raises DatabaseError: the script failed, and changed nothing.
+    """
     count, _, index = outcome.partition(b" ") if outcome[:1] == b"=" else (outcome, b"", b"")
     return repaired(count), int(index)
 
 
 def repair_entry(machine: object, sql: str) -> bytes:
     """
-    Return an entry with an INSERT, UPDATE or DELETE that release 0.5 knows, too. Propose it, and call `repaired`.
+    Return a log entry that runs one INSERT, UPDATE or DELETE, in a format that release 0.5 also understands.
 
-    An entry has no time limit. So this tries the statement here first, with a query's limit, and undoes it.
+    The caller proposes the entry, and passes the outcome to `repaired`. Applying an entry has no time limit, so the
+    statement is first run here under the query time limit, and rolled back.
 
-    :raises DatabaseError: the statement is wrong, fails, or takes too long.
+    :raises DatabaseError: the statement is invalid, fails, or takes too long.
     """
     with store_of(machine).reading(may_try=True) as connection:
         statement = connection.check(sql, ())
@@ -165,7 +177,11 @@ def repair_entry(machine: object, sql: str) -> bytes:
 
 
 def repaired(outcome: bytes) -> int:
-    """Return how many rows a repair has changed. :raises DatabaseError: it has failed, and changed nothing."""
+    """
+    Decode the outcome of a `repair_entry` into the number of changed rows.
+
+    :raises DatabaseError: the statement failed, and changed nothing.
+    """
     if outcome[:1] != b"=":
         raise DatabaseError(error_in(outcome).partition(": ")[2])
     return int(outcome[1:])

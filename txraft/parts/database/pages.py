@@ -1,14 +1,14 @@
 """
-The bytes of a database: pages in a file without a name, or in memory.
+The storage of a database: copy-on-write pages, in an anonymous file or in memory.
 
-A forked child reads the database as it was at the fork, while the server goes on writing. So a table says where each
-page is in the file. `Pages.freeze` copies that table. As long as the copy lives, a changed page goes to a new place.
-There is no write-ahead log, and so no checkpoint that could block the server.
+A forked child reads the database as it was at the fork, while the server keeps writing. To allow that, a page table
+maps each page to its location in the file, and `Pages.freeze` copies that table. As long as the copy exists, a changed
+page is written to a new location. There is no write-ahead log, and so no checkpoint that could block the server.
 
-The table also has a checksum of each page. So if the file is damaged, this server stops before wrong data gets into a
-result or into a snapshot.
+The table also holds a checksum of each page. So if the file is corrupted, this server stops before wrong data gets into
+a result or a snapshot.
 
-The file keeps deleted content until SQLite uses its place again. `Pages.chunks` leaves that out.
+Deleted content stays in the file until SQLite reuses its space. `Pages.chunks` omits it.
 """
 
 from __future__ import annotations
@@ -35,21 +35,25 @@ from txraft.util.space import with_space
 from txraft.util.system import IS_WINDOWS, fcntl
 
 CHUNK_PAGES = 256
-"""A chunk of a snapshot has this many pages."""
+"""The number of pages in one snapshot chunk."""
 
 MAX_MEMORY_BYTES = 64 << 20
-"""Outside of a server, a larger snapshot is restored to a temporary file."""
+"""Outside of a server, a database larger than this is restored to a temporary file instead of to memory."""
 
 _COUNT_BYTES = 8
 _SPARSE = b"\2"
-"""Follows the number of pages if the chunks leave out blank pages. Each chunk then begins with a bit for each page."""
+"""
+Follows the page count in the first chunk if blank pages are omitted. Each later chunk then starts with a page bitmap.
+"""
 _MAP_BYTES = CHUNK_PAGES // 8
 _FIRST_DESCRIPTOR = 10
-"""A forked child needs the lowest numbers for itself."""
+"""The lowest file descriptor that a `DiskFile` may use. A forked child needs the lower ones for itself."""
 _SLOW_CLOSE_BYTES = 16 << 20
 
 descriptors: set[int] = set()
-"""The descriptors of all open `DiskFile` objects. A forked child must keep them, since the files have no names."""
+"""
+The descriptors of all open `DiskFile` objects. A forked child must keep them, since it can't reopen anonymous files.
+"""
 
 
 class MemoryFile:
@@ -77,7 +81,9 @@ class MemoryFile:
 
 class DiskFile:
     """
-    A file without a name. It is deleted with this object, or when the process ends. All errors are `DatabaseFailed`.
+    An anonymous temporary file, which is deleted with this object or when the process exits.
+
+    All I/O errors are raised as `DatabaseFailed`.
     """
 
     def __init__(self, directory: str) -> None:
@@ -123,12 +129,12 @@ File = MemoryFile | DiskFile
 
 
 def new_file(directory: str | None) -> File:
-    """Return an empty file. None: in memory, as always on Windows."""
+    """Return an empty file in `directory`. The file is in memory if `directory` is None, and always on Windows."""
     return MemoryFile() if directory is None or IS_WINDOWS else DiskFile(directory)
 
 
 def failure(directory: str | None, problem: str, advice: str = "") -> DatabaseFailed:
-    """Return the error for trouble with a database's file."""
+    """Return the fatal error that reports a problem with a database's working file."""
     return DatabaseFailed(
         f"the database's working copy in {directory or 'memory'} has failed: {problem}. "
         f"{advice or 'Check the disk and the memory of this host'}, and start the server again. "
@@ -141,8 +147,8 @@ def _close(descriptor: int) -> None:
     if os.fstat(descriptor).st_size < _SLOW_CLOSE_BYTES or sys.is_finalizing():
         os.close(descriptor)
     else:
-        # Close it in a thread, since freeing a gigabyte takes longer than an election timeout. Not with `threading`,
-        # which takes locks: a finalizer must not.
+        # Close the file in a thread, since freeing a gigabyte takes longer than an election timeout. Avoid `threading`,
+        # because it acquires locks, which a finalizer must not do.
         _thread.start_new_thread(os.close, (descriptor,))
 
 
@@ -151,13 +157,14 @@ class Pages:
 
     def __init__(self, file: File) -> None:
         self.file = file
-        self.places = array("i")  # Where each page is in the file, in pages. -1: it was never written.
+        self.places = array("i")  # Each page's offset in the file, in pages; -1 if it was never written.
         self._sums = array("I")
         self._end = 0
         self._free = array("i")
-        self._frozen: Pages | None = None  # In a view: what it is a view of.
-        # Views are numbered. `_moved` says which pages have moved since the newest view. `_retired` has the old places
-        # of pages, under the number of the newest view that may still read them.
+        self._frozen: Pages | None = None  # In a frozen view, the original `Pages`; otherwise None.
+        # Frozen views are numbered. `_moved` marks the pages that have been relocated since the newest view was
+        # created. `_retired` holds the pages' old locations, each under the number of the newest view that may still
+        # read it.
         self._views: set[int] = set()
         self._newest = 0
         self._moved = bytearray()
@@ -167,7 +174,7 @@ class Pages:
         return len(self.places)
 
     def read(self, number: int) -> bytes:
-        """Return a page. :raises DatabaseFailed: it isn't what was written."""
+        """Return a page. :raises DatabaseFailed: its checksum is wrong."""
         place = self.places[number]
         if place < 0:
             return ZEROS
@@ -211,7 +218,9 @@ class Pages:
         return self._end - 1
 
     def freeze(self) -> Pages:
-        """Return a read-only view that never changes. Drop it soon: until then, changed pages take space twice."""
+        """
+        Return a read-only view that never changes. Release it soon: while it exists, changed pages are stored twice.
+        """
         if self._frozen is not None:
             return self
         view = Pages(self.file)
@@ -229,20 +238,23 @@ class Pages:
 
     def chunks(self, is_sparse: bool = False) -> Iterator[bytes]:
         """
-        Yield the number of pages, and then the pages without deleted content. See docs/formats.md.
+        Yield the snapshot chunks: first the page count, and then the pages with deleted content zeroed.
 
-        :param is_sparse: leave out free pages. Release 0.4 can't read that.
+        See docs/formats.md.
+
+        :param is_sparse: omit free pages. Release 0.4 can't read that format.
         """
         yield len(self).to_bytes(_COUNT_BYTES) + _SPARSE * is_sparse
         blanker = Blanker(lambda number: self.read(number - 1), len(self))
         for count, _ in enumerate(blanker.survey(), 1):
             if is_sparse and not count % CHUNK_PAGES:
-                # Between two chunks, a child shows that it is alive, and a server does its other work.
+                # Yield an empty chunk, so that a forked child can signal that it is alive, or a server can do other
+                # work.
                 yield b""
         for numbers in self._ranges():
             pages = [blanker.page(number + 1) for number in numbers]
             if not numbers.start:
-                # The header has the number of commits in two places. Set both to 1, since servers commit at different
+                # The header holds the commit counter in two places. Set both to 1, since servers commit at different
                 # moments.
                 pages[0] = b"".join([pages[0][:24], b"\0\0\0\1", pages[0][28:92], b"\0\0\0\1", pages[0][96:]])
             if is_sparse:
@@ -254,7 +266,9 @@ class Pages:
         return (range(first, min(first + CHUNK_PAGES, len(self))) for first in range(0, len(self), CHUNK_PAGES))
 
     def extend(self, chunk: bytes | memoryview, are_present: Sequence[bool] | None = None) -> None:
-        """Add whole pages at the end. Where `are_present` is false, add a blank page that takes no space."""
+        """
+        Append the whole pages in `chunk`. For each False in `are_present`, insert a blank page that uses no space.
+        """
         self.file.write(chunk, self._end * PAGE_BYTES)
         sums = starmap(checksum, iter_unpack(f"{PAGE_BYTES}s", chunk))
         for is_present, run in groupby([True] * (len(chunk) // PAGE_BYTES) if are_present is None else are_present):
@@ -264,7 +278,9 @@ class Pages:
             self._end += is_present * count
 
     def copy_to(self, file: File, alive: Callable[[], None] = lambda: None) -> Pages:
-        """Return a copy in another file. `alive` is called after each step."""
+        """
+        Copy the pages to another file, and return the copy. `alive` is called after each chunk, to signal progress.
+        """
         copy = Pages(file)
         for numbers in self._ranges():
             written = [self.read(number) for number in numbers if self.places[number] >= 0]
@@ -273,13 +289,15 @@ class Pages:
         return copy
 
     def describe(self) -> bytes:
-        """Return what `adopt` needs to use these pages in the process that has forked this one."""
+        """
+        In a forked child, serialize the page table, so that the parent process can take over the pages with `adopt`.
+        """
         content = self.file.data if isinstance(self.file, MemoryFile) else b""
         return b"".join([len(self).to_bytes(_COUNT_BYTES), self.places.tobytes(), self._sums.tobytes(), content])
 
     @classmethod
     def adopt(cls, file: File, description: bytes) -> Pages:
-        """Return the pages that a child has written to this file."""
+        """Take over the pages that a forked child has written to `file`. `description` is the child's `describe()`."""
         pages, at = cls(file), _COUNT_BYTES
         for table in (pages.places, pages._sums):
             size = int.from_bytes(description[:_COUNT_BYTES]) * table.itemsize
@@ -294,7 +312,7 @@ class Pages:
 
 
 class Draft(Pages):
-    """Pages for one connection that begin as those of a view. Changes go to another file."""
+    """A writable overlay on a frozen view, for one connection. Changes go to a separate file."""
 
     def __init__(self, view: Pages, file: File) -> None:
         super().__init__(file)
@@ -306,7 +324,7 @@ class Draft(Pages):
 
 
 class Receiver:
-    """Makes pages from `Pages.chunks`."""
+    """Rebuilds `Pages` from the chunks that `Pages.chunks` produced."""
 
     def __init__(self, directory: str | None) -> None:
         self._directory = directory
@@ -316,11 +334,11 @@ class Receiver:
 
     @property
     def is_done(self) -> bool:
-        """Whether all chunks have come."""
+        """Whether all chunks have been received."""
         return self._pages is not None and len(self._pages) == self._count
 
     def add(self, chunk: bytes) -> None:
-        """:raises ValueError: the chunk doesn't fit."""
+        """Add the next chunk. :raises ValueError: the chunk is malformed."""
         if self._pages is None:
             if len(chunk) < _COUNT_BYTES or chunk[_COUNT_BYTES:] not in (b"", _SPARSE):
                 raise ValueError("the snapshot is malformed, or of a later release: its database has no size")
@@ -340,7 +358,7 @@ class Receiver:
         self._pages.extend(content, are_present)
 
     def finish(self) -> Pages:
-        """:raises ValueError: chunks are missing."""
+        """Return the received pages. :raises ValueError: chunks are missing."""
         if self._pages is None or not self.is_done:
             raise ValueError("the snapshot is truncated")
         return self._pages

@@ -9,36 +9,43 @@ from txraft.parts.database.tokens import shown
 from txraft.util.breakpoints import running_s
 
 QUERY_S = 0.05
-"""A query is interrupted after this much processor time in SQL. That is a third of the default election timeout."""
+"""A query is interrupted after this much CPU time in SQL, which is a third of the default election timeout."""
 QUERY_WALL_S = 1.0
-"""A query is also interrupted after this much real time, as when it waits for the disk or for the processor."""
+"""A query is also interrupted after this much wall-clock time, for example when it waits for the disk or the CPU."""
 FORKING_WALL_S = 0.1
-"""The limit of real time on a server that can run an interrupted query again in a child process."""
+"""The lower wall-clock limit that applies if the server can rerun an interrupted query in a forked child."""
 SLOW_S = 0.1
-"""A command that takes longer is logged, at most once in `LOG_PAUSE_S`."""
+"""A command that takes longer than this is logged, at most once per `LOG_PAUSE_S`."""
 LOG_PAUSE_S = 10.0
 
-_log = Logger("txraft.parts.database.store")  # Users may filter by this name of earlier releases.
+_log = Logger("txraft.parts.database.store")  # The name from earlier releases, which users may filter by.
 
 
 class QueryTimer:
-    """Times the running query or command from its first `is_late`, so a quick one never reads a clock."""
+    """
+    Times the running query or command.
+
+    Timing starts at the first call of `is_late`, so a quick statement never reads a clock.
+    """
 
     def __init__(self) -> None:
         self.is_query = False
-        self.began: tuple[float, float] | None = None  # In processor time and in real time. None: not yet.
-        self.patient_until: float | None = None  # A deadline that replaces the limits of queries.
+        # The start, as (CPU time, wall-clock time). None until timing starts.
+        self.began: tuple[float, float] | None = None
+        self.patient_until: float | None = None  # If set, a deadline that replaces the usual query limits.
         self._may_retry = False
         self._log_at = 0.0
 
     def begin_query(self, may_retry: bool) -> None:
-        """Start timing a query. See `wall_limit_s` for the argument."""
+        """Start timing a query. `may_retry` means that a forked child can rerun it; see `wall_limit_s`."""
         self.is_query = True
         self.began = None
         self._may_retry = may_retry
 
     def is_late(self, sql: str) -> bool:
-        """Return whether to interrupt the running query, and log a slow command."""
+        """
+        Return whether to interrupt the running query. For a command, return False, but log a warning if it is slow.
+        """
         cpu_s, wall_s = time.thread_time(), running_s()
         self.began = self.began or (cpu_s, wall_s)
         if self.is_query and self.patient_until is not None:
@@ -65,5 +72,9 @@ class QueryTimer:
 
 
 def wall_limit_s(may_retry: bool) -> float:
-    """Return the real time for which a query or a trial may stop a server. `may_retry`: a child may run it again."""
+    """
+    Return the wall-clock time for which a query or a script's dry run may block the server.
+
+    The limit is lower with `may_retry`, which means that a forked child can rerun it.
+    """
     return FORKING_WALL_S if may_retry and hasattr(os, "fork") else QUERY_WALL_S

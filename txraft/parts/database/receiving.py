@@ -1,4 +1,4 @@
-"""Reads the database in a snapshot. `raftctl export` uses this, so it needs no apsw."""
+"""Reads the database from a snapshot. `raftctl export` uses this module, so it must not need apsw."""
 
 from typing import NamedTuple
 
@@ -7,11 +7,11 @@ import msgspec
 from txraft.parts.database.pages import Pages, Receiver
 
 _HEAD_BYTES = 9
-"""The length of the first of `Pages.chunks`. In a snapshot, the known sums follow in the same chunk."""
+"""The length of the first chunk of `Pages.chunks`. In a snapshot, the known table sums follow in the same chunk."""
 
 
 class Content(NamedTuple):
-    """A database as a snapshot has it."""
+    """A database as read from a snapshot: its pages, and the known digests by table."""
 
     pages: Pages
     sums: dict[str, bytes]

@@ -1,24 +1,28 @@
-"""What differs between the revisions of `Database`. See `txraft.typed.model.revisions`."""
+"""The behavior that differs between the revisions of `Database`. See `txraft.typed.model.revisions`."""
 
 import functools
 
 
 class Rules:
-    """The rules of one revision. Old entries must replay as they first ran, so add rules, and never change one."""
+    """
+    The behavior flags of one revision. Old entries must replay as they first ran, so add flags, but never change one.
+    """
 
     def __init__(self, revision: int) -> None:
         self.revision = revision
 
-        self.stops_for_hooks = revision < 3  # Release 0.4 ran the program's hooks; see `hooks`.
+        self.stops_for_hooks = revision < 3  # Release 0.4 ran the application's apsw hooks; see `hooks`.
         self.allows_now = revision >= 3  # In a date function, 'now' is the cluster's time; see `dates`.
         self.allows_reindex = revision >= 3
-        self.keeps_counters = revision >= 3  # AUTOINCREMENT goes on in a table that a migration replaces.
+        self.keeps_counters = revision >= 3  # A table that a migration replaces keeps its AUTOINCREMENT counter.
         self.has_sparse_snapshots = revision >= 3  # Snapshots leave out free pages.
-        self.refuses_misread_texts = revision >= 3  # `into` reads no text as Base64 or as None.
+        self.refuses_misread_texts = revision >= 3  # `into` doesn't decode a text as Base64, or as None.
 
         self.allows_unambiguous_texts = revision >= 4  # `into` does read "" as bytes, and JSON's `null` as None.
-        self.converts_all_attrs = revision >= 4  # For `into`, msgspec alone makes only simple classes of attrs.
-        self.rebuilds_indexes = revision >= 4  # Another SQLite rebuilds all computed indexes; see `indexes`.
+        # For `into`, txraft converts attrs classes, since msgspec alone handles only simple ones.
+        self.converts_all_attrs = revision >= 4
+        # A change of SQLite version rebuilds all computed indexes; see `indexes`.
+        self.rebuilds_indexes = revision >= 4
 
         self.has_sums = revision >= 9  # A table's digest is the sum of its rows' hashes; see `sums`.
 

@@ -1,4 +1,4 @@
-"""The tables of a database: how they are made, and whether they are as declared."""
+"""Creates and inspects the tables of a database, and checks that they match the declared schema."""
 
 from __future__ import annotations
 
@@ -17,18 +17,18 @@ VIRTUAL = 2
 """How `PRAGMA table_xinfo` marks a column that is computed when it is read."""
 ROWID_NAMES = ("rowid", "_rowid_", "oid")
 LAST_ROWID = (1 << 63) - 1
-"""After a row with this id, SQLite would choose ids at random. So it is refused."""
+"""The largest rowid. It is rejected, because SQLite would choose ids at random once a row has it."""
 _TOO_LARGE = f"the id {LAST_ROWID} is too large; use a smaller one"
 
 
 class Table(NamedTuple):
     """
-    A table.
+    The structure of a table.
 
-    :ivar rowid: a name of its rowid; empty if it has none.
-    :ivar stored: the columns that aren't computed when they are read.
-    :ivar order: the terms of an ORDER BY for the order in which it is stored.
-    :ivar key: without a rowid, the columns of its primary key, and their collations.
+    :ivar rowid: a name by which its rowid can be selected; empty for a WITHOUT ROWID table.
+    :ivar stored: its columns, except for virtual generated ones.
+    :ivar order: the ORDER BY terms that return its rows in storage order.
+    :ivar key: for a WITHOUT ROWID table, the collation of each primary key column, by column name.
     """
 
     name: str
@@ -39,12 +39,12 @@ class Table(NamedTuple):
 
     @property
     def hashed(self) -> list[str]:
-        """The terms of a SELECT for what a digest covers."""
+        """The SELECT terms for the values that the table's digest covers: the rowid, if any, and the stored columns."""
         return [*filter(None, [self.rowid]), *map(quoted, self.stored)]
 
 
 def create(connection: Connection, schema: str) -> None:
-    """Make the tables in an empty database. :raises DatabaseError: the schema is wrong."""
+    """Create the schema's tables in an empty database. :raises DatabaseError: the schema is invalid."""
     connection.own("BEGIN")
     for sql in statements(schema):
         tokens = words(sql)
@@ -58,7 +58,7 @@ def create(connection: Connection, schema: str) -> None:
 
 
 def statements(script: str) -> Iterator[str]:
-    """Yield the statements of a text, each with the comments before it."""
+    """Split SQL text into statements, and yield each one with the comments that precede it."""
     start = 0
     for stop in [*semicolons(script), len(script)]:
         # The body of a trigger has semicolons, too.
@@ -70,7 +70,7 @@ def statements(script: str) -> Iterator[str]:
 
 @functools.cache
 def declared(schema: str) -> Mapping[str, str]:
-    """Return the `objects` that a schema makes. :raises DatabaseError: it is wrong."""
+    """Return the `objects` that a schema text creates. :raises DatabaseError: the schema is invalid."""
     with contextlib.closing(Connection(Pages(MemoryFile()))) as connection:
         create(connection, schema)
         if not tables(connection):
@@ -101,20 +101,20 @@ def objects(connection: Connection) -> dict[str, str]:
 
 
 def text_of(connection: Connection) -> str:
-    """Return a schema that declares the tables as they are."""
+    """Return the database's current schema as CREATE statements."""
     sql = "SELECT type, sql FROM sqlite_schema WHERE name NOT LIKE 'sqlite!_%' ESCAPE '!' ORDER BY rowid"
     return joined(connection.own(sql))
 
 
 def joined(definitions: Iterable[tuple[str, str]]) -> str:
-    """Return a schema with these objects, each given as its kind and its SQL. Those of one kind keep their order."""
+    """Join (kind, SQL) definitions into a schema text, sorted by kind. Objects of the same kind keep their order."""
     ordered = sorted(definitions, key=lambda each: ["table", "view", "index", "trigger"].index(each[0]))
     # SQLite may have kept a comment at the end.
     return "".join(f"{sql[: spans(sql)[-1][1]]};\n" for _, sql in ordered)
 
 
 def tables(connection: Connection) -> list[Table]:
-    """Return all tables, by name. :raises InvalidStatement: the columns of one hide its rowid."""
+    """Return all tables, sorted by name. :raises InvalidStatement: a table's columns shadow all names of its rowid."""
     found = []
     for _, name, kind, _, has_no_rowid, _ in sorted(connection.own("PRAGMA main.table_list")):
         if kind != "table" or name == "sqlite_schema":
@@ -135,10 +135,10 @@ def tables(connection: Connection) -> list[Table]:
 
 def guard_rowids(connection: Connection) -> None:
     """
-    Let statements fail that would store `LAST_ROWID`.
+    Create temporary triggers that abort any statement that would store `LAST_ROWID`.
 
-    The triggers also give each INSERT a statement journal. So if AUTOINCREMENT runs out of ids, SQLite undoes only that
-    statement, and not the whole transaction.
+    The triggers also give each INSERT a statement journal. So if AUTOINCREMENT runs out of ids, SQLite rolls back only
+    that statement, and not the whole transaction.
     """
     for number, table in enumerate(tables(connection)):
         for event in ("INSERT", "UPDATE") if table.rowid and table.name != "sqlite_sequence" else ():
@@ -154,7 +154,11 @@ def has_deferred_keys(connection: Connection) -> bool:
 
 
 def require_migrated(connection: Connection, schema: str) -> None:
-    """:raises ValueError: the tables aren't as this schema declares them, or a row breaks a rule."""
+    """
+    Check that the database matches `schema` after a migration.
+
+    :raises ValueError: the tables differ from the schema, or a row violates a foreign key or has `LAST_ROWID`.
+    """
     wanted, found = declared(schema), objects(connection)
     problems = [
         _difference(found.get(name), wanted.get(name))

@@ -1,4 +1,4 @@
-"""An operator's script: how its text becomes statements, and how they run."""
+"""Parses and runs the SQL scripts that an operator submits with `raftctl sql --write`."""
 
 from __future__ import annotations
 
@@ -17,7 +17,7 @@ from txraft.typed.versions.scripts import Keys, Script, Step
 Execute = Callable[[str, Any], Statement]
 
 KEYS_ARE_OFF = "ON DELETE does nothing while foreign keys are off, so change that row, too"
-"""Ends an error that can be an entry's outcome, so replays need the same words."""
+"""The end of an error message that can be an entry's outcome, so replays need it to stay unchanged."""
 
 _CLOCK_ROWS = 16
 _BEGIN = re.compile(r"begin( deferred| immediate| exclusive)?( transaction)?|start transaction")
@@ -32,14 +32,16 @@ _INSTEAD = {
 }
 
 
-# -- reading
+# -- parsing
 
 
 def statements_in(text: str) -> list[Step]:
     """
-    Return `Script.statements`. Leave out BEGIN, COMMIT and `foreign_key_check`, since txraft does all that anyway.
+    Parse a script's text into `Script.statements`.
 
-    :raises InvalidStatement: the text is no script.
+    BEGIN, COMMIT and `foreign_key_check` are dropped, since txraft does all of that anyway.
+
+    :raises InvalidStatement: the text isn't a valid script.
     """
     if "\0" in text:
         raise InvalidStatement("the script has a NUL character; save it as UTF-8")
@@ -105,7 +107,11 @@ def _at(line: int) -> str:
 
 
 def run(connection: Connection, script: Script, steps: Iterable[Step], execute: Execute) -> int:
-    """Pass each statement to `execute`. Return the number of changed rows. An error names the line or the row."""
+    """
+    Run a script's steps through `execute`, and return the number of changed rows.
+
+    An error is prefixed with the line or row number.
+    """
     changed = 0
     for line, sql in steps:
         if isinstance(sql, Keys):
@@ -122,14 +128,15 @@ def run(connection: Connection, script: Script, steps: Iterable[Step], execute: 
                 where = f"row {number}: " if script.rows else _at(line + within)
                 raise type(error)(f"{where}{error}") from None
             changed += 0 if statement.changes_schema else connection.raw.changes()
-            # SQLite asks only during a long statement. Reading the clocks costs more than a row.
+            # SQLite calls `is_late` only during a long statement, so check here too. Don't check every row, since
+            # reading the clocks costs more than a row.
             if number % _CLOCK_ROWS == 1 and connection.is_late():
                 raise DatabaseError("the trial was interrupted")
     return changed
 
 
 def _set_keys(connection: Connection, keys: Keys, line: int) -> None:
-    # SQLite forgets the broken keys when it stops deferring them.
+    # SQLite forgets foreign key violations when it stops deferring them.
     if keys is not Keys.DEFERRED and connection.has_broken_keys:
         raise ConstraintError(f"{_at(line)}a deferred FOREIGN KEY constraint has failed before this statement")
     connection.enforce_keys(keys is not Keys.OFF)
@@ -138,11 +145,16 @@ def _set_keys(connection: Connection, keys: Keys, line: int) -> None:
 
 @contextlib.contextmanager
 def altering(connection: Connection, are_keys_on: bool) -> Iterator[Execute]:
-    """Run the body in a transaction with a migration's rules. Yield `execute` for `run`. Then close the connection."""
+    """
+    Run the `with` body in a transaction in which, as in a migration, the schema may change.
+
+    Yield the `execute` function to pass to `run`. The caller must close the connection afterwards.
+    """
     counters = Counters()
 
     def execute(sql: str, row: Any) -> Statement:
-        # The guards of the rowids name tables and columns, so they exist only while rows change.
+        # The triggers of `schema.guard_rowids` refer to tables and columns, so drop them for DDL, and recreate them for
+        # statements that change rows.
         guards = connection.own("SELECT name FROM sqlite_temp_schema")
         is_ddl = words(sql)[0] in SCHEMA_VERBS
         for (name,) in guards if is_ddl else ():
@@ -159,7 +171,7 @@ def altering(connection: Connection, are_keys_on: bool) -> Iterator[Execute]:
     connection.own("BEGIN")
     try:
         yield execute
-        # This fails if a deferred foreign key is broken.
+        # This fails if a deferred foreign key is violated.
         connection.run("COMMIT", ())
     except DatabaseError:
         if connection.raw.in_transaction:
@@ -169,9 +181,10 @@ def altering(connection: Connection, are_keys_on: bool) -> Iterator[Execute]:
 
 def require_sound(connection: Connection, expected: str) -> None:
     """
-    Check the end of a script with DDL. `expected` is `Script.after`, which is empty in the trial.
+    Validate the database after a script with DDL. `expected` is `Script.after`, which is empty in the dry run.
 
-    :raises DatabaseError: no class could declare these tables, or a row breaks a foreign key.
+    :raises DatabaseError: no class could declare these tables, they differ from `expected`, or a row violates a foreign
+        key.
     """
     try:
         objects = schema.declared(expected or schema.text_of(connection))

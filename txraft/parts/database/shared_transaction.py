@@ -1,8 +1,8 @@
 """
-A commit of SQLite costs more than a command. So commands share a transaction of SQLite, and each has a savepoint in it.
+Groups commands into one SQLite transaction, with a savepoint for each, because a commit costs more than a command.
 
-Only `SharedTransaction` may end it: `Connection.check` refuses ROLLBACK in all its forms, and a write is never
-interrupted. If it ends all the same, this server stops.
+Only `SharedTransaction` may end the transaction: `Connection.check` rejects ROLLBACK in all its forms, and a write is
+never interrupted. If the transaction ends anyway, this server stops.
 """
 
 from txraft.errors import ConstraintError, DatabaseError
@@ -14,29 +14,36 @@ from txraft.parts.database.pages import PAGE_BYTES, MemoryFile
 SHARED_ROWS = 1000
 SHARED_BYTES = 8 << 20
 """
-Commands share a transaction until they have changed this many rows, or SQLite needs this much more memory.
+The shared transaction is committed after `SHARED_ROWS` changed rows, or when SQLite's memory has grown by this much.
 
-Each row may change a page of each index, and the server answers nothing while a commit writes these pages.
+Each row may change a page of each index, and the server is blocked while a commit writes these pages.
 """
 
 _UNWRITTEN_PAGES = 2 * (CACHE_KIB << 10) // PAGE_BYTES
-"""A database on disk has fewer pages than this that are only in SQLite's cache."""
+"""An upper bound on the pages of an on-disk database that exist only in SQLite's cache."""
 
 
 class SharedTransaction:
-    """Keeps or undoes each command's rows, and decides when SQLite commits them. It outlives a store's connections."""
+    """
+    Manages each command's savepoint, enforces the size limit, and decides when SQLite commits.
+
+    A store keeps the same instance when it reconnects.
+    """
 
     def __init__(self) -> None:
-        self.savepoints = 0  # Those of the running command that SQLite knows. It learns of them at a write.
-        self.has_commands = False  # Whether finished commands wait for SQLite's commit.
+        # How many of the running command's savepoints exist in SQLite. They are created lazily, at a write.
+        self.savepoints = 0
+        self.has_commands = False  # Whether the transaction holds finished commands that aren't committed yet.
         self._shared_rows = 0
         self._commit_at_rows = 0
         self._commit_at_bytes = 0
         self._has_deferred_keys = False
-        self._had_broken_keys: dict[int, bool] = {}  # At each savepoint.
+        # By savepoint depth: whether a deferred foreign key was already violated there.
+        self._had_broken_keys: dict[int, bool] = {}
         self._max_bytes = 0
         self._safe_pages = 0  # With fewer pages than this, the database is surely within its limit.
-        self._used_pages = 0  # Before this command. It may be too low while the database is within its limit.
+        # The pages in use before this command. It may be too low while the database is within its limit.
+        self._used_pages = 0
 
     def attach(self, connection: Connection, max_bytes: int) -> None:
         """Prepare for commands on a new connection."""
@@ -45,7 +52,7 @@ class SharedTransaction:
         self.limit(connection, max_bytes)
 
     def forget(self) -> None:
-        """Note that the transaction is gone, as when its connection is closed."""
+        """Reset the state because the transaction is gone, for example when its connection is closed."""
         self.savepoints = 0
         self.has_commands = False
 
@@ -71,7 +78,12 @@ class SharedTransaction:
             self.release(connection, is_undone=True)
 
     def release(self, connection: Connection, is_undone: bool = False) -> None:
-        """End the last savepoint. :raises DatabaseError: its changes, unless undone, break a key or the size limit."""
+        """
+        Release the innermost savepoint. If that finishes a command, commit when enough changes have accumulated.
+
+        :raises DatabaseError: the savepoint's changes violate a deferred foreign key or the size limit. With
+            `is_undone`, they have been rolled back, and aren't checked.
+        """
         if not is_undone:
             if self._has_deferred_keys and connection.has_broken_keys and not self._had_broken_keys[self.savepoints]:
                 raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
@@ -95,8 +107,8 @@ class SharedTransaction:
         connection.raw.set_last_insert_rowid(0)
         self.has_commands = False
         if type(connection.pages.file) is MemoryFile:
-            # After a rollback, the cache keeps old data in free pages. Drop it, or the file's bytes would depend on
-            # when the server has restarted.
+            # After a rollback, the cache keeps old data in free pages. Drop the cache, or the file's bytes would depend
+            # on when the server last restarted.
             connection.raw.release_memory()
 
     def limit(self, connection: Connection, max_bytes: int) -> None:
@@ -107,7 +119,11 @@ class SharedTransaction:
         self._safe_pages = max_bytes // PAGE_BYTES - _UNWRITTEN_PAGES if is_on_disk else 0
 
     def require_space(self, connection: Connection) -> int:
-        """Return the next `_used_pages`. :raises DatabaseError: the database has grown beyond its limit."""
+        """
+        Enforce the size limit. Return the number of used pages, or 0 if even the total page count is within the limit.
+
+        :raises DatabaseError: the database has grown, and exceeds its limit.
+        """
         if connection.own("PRAGMA page_count")[0][0] * PAGE_BYTES <= self._max_bytes:
             return 0
         used = connection.used_pages()

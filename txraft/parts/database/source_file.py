@@ -1,9 +1,9 @@
 """
-Reads somebody's SQLite file for `raftctl import`, and never changes it or its directory.
+Opens a user's SQLite file for `raftctl import`, without ever changing the file or its directory.
 
-Even a connection that only reads would create a `-shm` file, or fail at a journal that a crash has left. So a file
-with a `-wal` or a `-journal` is copied with these, and SQLite recovers the copy. Any other file is read as immutable.
-Neither way takes a lock, so a file that changes meanwhile is refused.
+Even a read-only connection would create a `-shm` file, or fail on a journal left by a crash. So a file that has a
+`-wal` or a `-journal` is copied along with them, and SQLite recovers the copy. Any other file is opened as immutable.
+Neither way takes a lock, so the import fails if the file changes while it is being read.
 """
 
 from __future__ import annotations
@@ -25,10 +25,10 @@ _COMPANIONS = ("-wal", "-journal")
 @contextlib.contextmanager
 def opened(path: str, scratch: str) -> Iterator[apsw.Connection]:
     """
-    Yield a connection that sees all committed rows of a file.
+    Open an SQLite file for reading, as a context manager. The connection sees all committed rows.
 
-    :param scratch: a directory for the copy.
-    :raises DatabaseError: it is no intact SQLite file, or it has changed by the end of the block.
+    :param scratch: a directory for the copy of the file, if one is needed.
+    :raises DatabaseError: the file isn't an intact SQLite file, or it has changed by the end of the block.
     """
     real = os.path.realpath(path)
     _require_database(path)
@@ -40,7 +40,7 @@ def opened(path: str, scratch: str) -> Iterator[apsw.Connection]:
     except apsw.Error as error:
         raise DatabaseError(f"{path} can't be read: {error}. Check it with `PRAGMA integrity_check`") from None
     finally:
-        # A change of the file may have caused any other error, so this error replaces that one.
+        # A concurrent change to the file may be the cause of any other error, so this error takes precedence.
         if _versions(real) != before:
             raise DatabaseError(f"{path} has changed during the import; stop the programs that write to it")
 
@@ -62,14 +62,14 @@ def _require_database(path: str) -> None:
         raise DatabaseError(
             f"{path} is {'no SQLite file' if start else 'empty'}; to make one from CSV or a dump, see docs/import.md"
         )
-    # SQLite would read zeros for the missing end of a page. The largest size of a page is written as 1.
+    # SQLite would read zeros for the missing end of a page. The header encodes the page size 65,536 as 1.
     page_bytes = int.from_bytes(start[len(_MAGIC) :])
     if found.st_size % (page_bytes if page_bytes > 1 else 1 << 16):
         raise DatabaseError(f"{path} is cut off in the middle of a page; copy it again")
 
 
 def _versions(path: str) -> dict[str, tuple[int, int, int]]:
-    """Return inode, size and time of change of the file and its companions, by ending. Leave out empty files."""
+    """Return (inode, size, mtime) of the file and of its `-wal` and `-journal`, by suffix. Empty files are omitted."""
     versions = {}
     for ending in ("", *_COMPANIONS):
         with contextlib.suppress(FileNotFoundError):

@@ -1,4 +1,4 @@
-"""`Database`: the class that a machine has as a part. `txraft.parts.database.store` does the work."""
+"""`Database`, the public class that a machine uses as a part. `txraft.parts.database.store` implements it."""
 
 from __future__ import annotations
 
@@ -21,18 +21,18 @@ MIN_BYTES = 64 << 10
 
 class Database(Machine):
     """
-    SQL tables in a machine. It needs `pip install 'txraft[sql]'` on the servers.
+    SQL tables as a part of a state machine. The servers need `pip install 'txraft[sql]'`.
 
         class Shop(Machine):
             db: Database = Database("CREATE TABLE orders (id INTEGER PRIMARY KEY, amount INTEGER)")
 
-    Each command of such a machine is a transaction: if it raises an exception, nothing has changed. So that this can be
-    undone, the machine's other attributes must be immutable values, or txraft's parts. Clients can't send SQL.
+    Each command of such a machine is a transaction: if it raises an exception, all its changes are rolled back. To make
+    that possible, the machine's other attributes must be immutable values, or txraft's parts. Clients can't send SQL.
 
     :param schema: CREATE statements for the tables, indexes, views and triggers. To change them in a cluster, run a
         script with `raftctl sql --write`, and then deploy the class that declares the result.
-    :param max_bytes: a command fails if it makes the database larger than this. A change needs a new `version` of the
-        machine.
+    :param max_bytes: a command fails if it makes the database larger than this. Changing it needs a new `version` of
+        the machine.
     """
 
     _txraft_revision = 9
@@ -50,14 +50,14 @@ class Database(Machine):
     def execute(self, sql: str, parameters: Sequence[object] | dict[str, Any] = (), *, into: type[T]) -> list[T]: ...
     def execute(self, sql: str, parameters: Any = (), *, into: Any = None) -> list[Any]:
         """
-        Run one statement, and return all its rows. A query can only read.
+        Run one statement, and return all its rows. In a query, the statement must be read-only.
 
-        :param parameters: a tuple for `?`, or a dict for `:name`. Dates, times, decimals and UUIDs become texts, and
-            members of enums become their values.
-        :param into: a dataclass, a class of attrs or a struct. Each row becomes an object of it, with a field for
-            each column's name.
-        :raises ConstraintError: the statement would break a constraint.
-        :raises InvalidStatement: the SQL is wrong, or not allowed here.
+        :param parameters: a tuple for `?`, or a dict for `:name`. Dates, times, decimals and UUIDs are converted to
+            text, and enum members to their values.
+        :param into: a dataclass, an attrs class or a struct. Each row is converted to an instance of it, with columns
+            matched to fields by name.
+        :raises ConstraintError: the statement would violate a constraint.
+        :raises InvalidStatement: the SQL is invalid, or not allowed here.
         :raises DatabaseError: the statement has failed for another reason, or a query has taken too long.
         """
         if type(sql) is not str or type(parameters) is not tuple:
@@ -77,7 +77,7 @@ class Database(Machine):
             self.execute(sql, each)
 
     def _outside(self, sql: str, parameters: Any) -> Any:
-        """Run a statement outside of a command. In a test, it is a transaction of its own."""
+        """Run a statement while no command is running. In a test without a server, it runs as its own transaction."""
         store = vars(self).get("txraft store")
         if store is None:
             raise TypeError("a Database works only as a part; write `db: Database = Database(...)` in a Machine")
@@ -89,7 +89,7 @@ class Database(Machine):
         return dict(vars(self)["txraft store"].sizes())
 
     def _txraft_new_store(self) -> Store:
-        """See `txraft.typed.model.stores`."""
+        """Create the `Store` that implements this part. See `txraft.typed.model.stores`."""
         try:
             from txraft.parts.database.store import Store
         except ModuleNotFoundError as error:

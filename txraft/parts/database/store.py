@@ -1,4 +1,8 @@
-"""One machine's database: its connection, and all that runs on it. See `txraft.typed.model.stores.Store`."""
+"""
+`Store`: owns the connection to one machine's database, and runs statements, scripts and migrations on it.
+
+See `txraft.typed.model.stores.Store`.
+"""
 
 from __future__ import annotations
 
@@ -26,16 +30,19 @@ from txraft.util.breakpoints import running_s
 
 CALLBACK_FRAMES = 16
 """
-How many stack frames must be left before a statement runs, for SQLite's callbacks. A `RecursionError` in a callback
-would look like a failed disk. So a query that recurses without end could stop one server after the other.
+The number of stack frames that must be available for SQLite's callbacks before a statement runs.
+
+A `RecursionError` in a callback would look like a disk failure, so a query with infinite recursion could otherwise stop
+one server after another.
 """
 
 
 class Store:
     """
-    See `txraft.typed.model.stores.Store`. The tables are made at the first use.
+    The SQLite implementation of `txraft.typed.model.stores.Store`. The tables are created on first use.
 
-    :param part: has `now` and `random`, and `_txraft_declared` with the schema and the limit of the class.
+    :param part: the `Database`. It provides `now`, `random`, and `_txraft_declared` with the class's schema and size
+        limit.
     """
 
     libraries = (("SQLite", VERSION),)
@@ -54,7 +61,7 @@ class Store:
         self._part = part
         self._connection: Connection | None = None
         self._max_bytes: int | None = None
-        self._depth = 0  # How many savepoints the running command has. 0: no command runs.
+        self._depth = 0  # The running command's savepoint depth; 0 if no command is running.
         self._is_migrating = False
         self._transaction = SharedTransaction()
         self._sums = Sums()
@@ -79,7 +86,7 @@ class Store:
 
     @property
     def connection(self) -> Connection:
-        """:raises DatabaseFailed: this server has had trouble with the database."""
+        """The connection, opened on first use. :raises DatabaseFailed: the database has failed on this server."""
         if self.trouble is not None:
             raise self.trouble.with_traceback(None)
         if self._connection is None:
@@ -102,7 +109,8 @@ class Store:
             pages = Pages(new_file(self.directory))
             with contextlib.closing(Connection(pages)) as connection:
                 schema.create(connection, text)
-        # Each server reads the schema from the file, as after a restart. The order of indexes may decide a plan.
+        # Reconnect, so that every server reads the schema from the file, as it does after a restart. The order of
+        # indexes can affect a query plan.
         self.install(pages)
 
     def obstacles(self, old: str, new: str, declared: str) -> tuple[str, ...]:
@@ -116,7 +124,9 @@ class Store:
             self._rework(lambda connection: extending.extend(connection, plan), machine=None)
 
     def _rework(self, how: Callable[[Connection], None], machine: Any) -> None:
-        """Change the pages on a connection of its own, and then connect again. See `Connection` for `machine`."""
+        """
+        Call `how` with a temporary connection to the pages, and then reconnect. `machine` is passed to `Connection`.
+        """
         pages = self.detach()
         with self._guarded(), contextlib.closing(Connection(pages, machine)) as connection:
             how(connection)
@@ -159,9 +169,9 @@ class Store:
     @contextlib.contextmanager
     def _guarded(self) -> Iterator[None]:
         """
-        Run txraft's own statements in the body.
+        Context manager for txraft's internal statements: a `DatabaseFailed` in the body stops the server.
 
-        Any error in one stops the server, so a query's time limit doesn't apply.
+        Since any error in such a statement is fatal, the query time limit is suspended.
         """
         is_query, self._timer.is_query = self._timer.is_query, False
         try:
@@ -175,7 +185,7 @@ class Store:
     # -- statements
 
     def execute(self, sql: str, parameters: Any) -> tuple[list[Any], Statement]:
-        """Run a statement of the machine's. Return its rows, and what is known of it."""
+        """Run a statement for the user's machine. Return its rows, and the `Statement` that describes it."""
         _require_stack(CALLBACK_FRAMES)
         connection = self._connection
         if connection is None or self.trouble is not None:
@@ -252,7 +262,7 @@ class Store:
                 self._transaction.rollback(self.connection)
 
     def _flushed(self) -> Connection:
-        """Return the connection after all commands are in its pages, and in the sums."""
+        """Commit the shared transaction, bring the table sums up to date, and return the connection."""
         connection = self.connection
         with self._guarded():
             if self._transaction.has_commands:
@@ -262,21 +272,21 @@ class Store:
 
     @property
     def max_bytes(self) -> int:
-        """The limit of the active version."""
+        """The size limit of the active version."""
         return int(self._max_bytes or self._part._txraft_declared[1])
 
     def limit(self, max_bytes: int) -> None:
         self._max_bytes = max_bytes
         if self._connection is not None and self._connection.rules.revision != self._part._txraft_revision:
-            # Connect again for the new revision's rules. A connection can't get back a built-in function that was
-            # replaced.
+            # Reconnect to apply the new revision's rules. A connection can't restore a built-in function once it has
+            # been overridden.
             self.install(self.detach())
         if self._connection is not None:
             with self._guarded():
                 self._transaction.limit(self.connection, self.max_bytes)
 
     def sizes(self) -> dict[str, float]:
-        """Return the bytes that count for the limit, that limit, and outside of a command the size of the file."""
+        """Return the used `bytes`, the limit `max_bytes` and, outside of a command, the file size `file_bytes`."""
         if self._connection is None or self.trouble is not None:
             return {}
         _require_stack(CALLBACK_FRAMES)
@@ -285,7 +295,7 @@ class Store:
         sizes["max_bytes"] = self.max_bytes
         return sizes if self._depth else sizes | {"file_bytes": self._connection.pages.file.size}
 
-    # -- time
+    # -- time limits
 
     def begin_query(self) -> None:
         self.interrupted = ""
@@ -297,15 +307,15 @@ class Store:
     @contextlib.contextmanager
     def patient(self, limit_s: float) -> Iterator[None]:
         """
-        Let queries take this long in all. See `Store`.
+        Replace the query time limit with a total of `limit_s` for the `with` body. See `Store`.
 
-        A forked child goes on with the server's connection. SQLite forbids that with its own VFS, where the child lacks
-        the parent's file locks, and may roll back or delete the parent's journal. It is safe with ours:
+        A forked child keeps using the server's connection. SQLite forbids that with its own VFS, where the child
+        doesn't hold the parent's file locks, and may roll back or delete the parent's journal. It is safe with our VFS:
 
-        - There are no file locks, no shared memory, and no files with names. `pread` shares no offset with the server.
+        - There are no file locks, no shared memory, and no named files. `pread` shares no offset with the server.
         - The child writes to no file: `freeze` has ended the transaction, a query only reads, and sorts stay in memory.
         - The server overwrites no page that the child may read, as long as it holds the frozen view.
-        - `engine.forking` sees to it that the child inherits no locked mutex.
+        - `engine.forking` ensures that the child inherits no locked mutex.
         """
         connection = self.connection
         connection.sort_in_memory(True)
@@ -313,7 +323,8 @@ class Store:
         try:
             yield
         except (Stopped, DatabaseFailed) as error:
-            # Only damage concerns the server. A child that is short of memory may fail in any way.
+            # Only an error in the database file is fatal for the server. A child that is short of memory may fail in
+            # any way.
             raise connection.file_trouble or DatabaseError(f"a slow query has failed: {error}") from None
         finally:
             self._timer.patient_until = None
@@ -327,9 +338,9 @@ class Store:
     @contextlib.contextmanager
     def reading(self, may_try: bool = False) -> Iterator[Connection]:
         """
-        Give an operator the connection, with the time limit of a query.
+        Yield the connection for an operator's statements, subject to the query time limit.
 
-        :param may_try: allow writes, and undo them all at the end.
+        :param may_try: allow writes, and roll them all back at the end.
         """
         connection = self._flushed() if may_try else self.connection
         with self._guarded():
@@ -367,7 +378,11 @@ class Store:
         return changed
 
     def _alter(self, script: Script) -> int:
-        """Run a script on a connection of its own. Then read the schema from the file, as after a restart."""
+        """
+        Run a script that changes the schema or the foreign key mode, on a temporary connection.
+
+        Then reconnect, so that the schema is read from the file, as it is after a restart.
+        """
         pages = self.detach()
         try:
             with self._guarded(), contextlib.closing(Connection(pages, self._part)) as connection:
@@ -383,7 +398,7 @@ class Store:
         return changed
 
     def _steps(self, connection: Connection, script: Script) -> Iterable[Step]:
-        """Return what to run. An entry runs as it is written; only a `Trial` adds steps."""
+        """Return the script's steps to run. An entry runs exactly as written; only a `Trial` adds steps."""
         return script.statements
 
     # -- forks, indexes and images

@@ -1,11 +1,12 @@
 """
-Keeps each table's digest up to date, so that a comparison of the replicas needn't read the rows.
+Updates each table's digest incrementally, so that comparing replicas doesn't require reading the rows.
 
-The digest is the sum of the rows' hashes. SQLite's preupdate hook subtracts a row at its first change, and notes its
-key. Between two commands, `settle` adds whatever those keys hold. So rollbacks, triggers and cascades need no code.
+The digest is the sum of the rows' hashes. When a row first changes, SQLite's preupdate hook subtracts its hash and
+records its key. Between two commands, `settle` adds the hashes of the rows that now have those keys. So rollbacks,
+triggers and cascades need no special handling.
 
-Where that would be slow or has failed, the sum becomes unknown, and the next digest scans the table. Servers may differ
-in which sums they know, since a scan gives the same value.
+If that would be slow or has failed, the table's sum becomes unknown, and the next digest scans the table. Servers may
+differ in which sums they know, since a scan gives the same value.
 """
 
 from __future__ import annotations
@@ -28,11 +29,15 @@ from txraft.parts.database.tokens import lower, quoted
 
 BULK_ROWS = 4000
 BULK_BYTES = 16 << 20
-"""A command that changes more of a table makes its sum unknown, and goes on at nearly full speed."""
+"""
+If a command changes more of a table than `BULK_ROWS` or `BULK_BYTES`, tracking stops and the sum becomes unknown.
+
+The command then continues at nearly full speed.
+"""
 
 BATCH_ROWS = 256
 BATCH_BYTES = 1 << 20
-"""Changed rows are added in batches of about this size, while SQLite's cache still has them."""
+"""Changed rows are hashed in batches of about `BATCH_ROWS` or `BATCH_BYTES`, while they are still in SQLite's cache."""
 
 HAS_HOOK = hasattr(apsw.Connection, "preupdate_hook")
 
@@ -43,18 +48,19 @@ _epochs = itertools.count()
 
 
 def _picker(places: list[int]) -> Callable[[Any], tuple[Any, ...]]:
-    """Return a function that takes the values at these places from a row, always as a tuple."""
+    """Like `itemgetter(*places)`, but the returned function produces a tuple even for a single index."""
     return itemgetter(*places) if len(places) > 1 else itemgetter(slice(places[0], places[0] + 1))
 
 
 class _TableSum:
     """
-    The digest of one table is `base + change`, once the rows of `keys` are added.
+    The running sum of one table's row hashes. Once the rows in `keys` are added, the digest is `base + change`.
 
-    :ivar epoch: names the time since the last change that `change` lacks.
+    :ivar epoch: identifies the current period of uninterrupted tracking. A new epoch starts when a change is missed.
     :ivar base: the sum at the start of the epoch; None if it is unknown.
-    :ivar keys: of the rows that were changed since `settle`. None: a new epoch starts at the next `settle`.
-    :ivar rows: how many changes the hook has seen since `settle`. `size` counts the bytes that it has hashed.
+    :ivar keys: the keys of the rows changed since `settle`. None means that tracking has stopped, and a new epoch
+        starts at the next `settle`.
+    :ivar rows: the number of changes that the hook has seen since `settle`. `size` counts the bytes that it has hashed.
     """
 
     def __init__(self, table: schema.Table, columns: list[Any], base: bytes | None) -> None:
@@ -79,12 +85,14 @@ class _TableSum:
         self.rows = self.size = 0
 
     def learn_if_empty(self, connection: Connection) -> None:
-        """At the start of an epoch, spare a new or emptied table its scan."""
+        """At the start of an epoch, set an unknown sum to 0 if the table is empty, so that it needs no scan."""
         if self.base is None and not connection.own(self._select_any):
             self.base = self.change = 0
 
     def note(self, update: apsw.PreUpdate, keys: set[tuple[Any, ...]]) -> None:
-        """Put the keys of a row that is about to change into `keys`. At its first change, subtract it."""
+        """
+        Add the old and new keys of a row that is about to change to `keys`. On its first change, subtract its hash.
+        """
         opcode = update.opcode
         if opcode != apsw.SQLITE_INSERT:
             key = self._key_in(update.old) if self._key_in else (update.rowid,)
@@ -96,7 +104,7 @@ class _TableSum:
 
     def _subtract(self, rowid: tuple[int, ...], values: Any) -> None:
         for at in self._reals:
-            # After ADD COLUMN x REAL DEFAULT 1, the hook gives 1, and SELECT 1.0.
+            # After ADD COLUMN x REAL DEFAULT 1, the hook reports 1, whereas SELECT returns 1.0.
             if type(values[at]) is int:
                 values = (*values[:at], float(values[at]), *values[at + 1 :])
         data = encode_row(rowid + values)
@@ -104,7 +112,11 @@ class _TableSum:
         self.size += len(data)
 
     def settle(self, connection: Connection) -> int:
-        """Add the rows that the noted keys hold now. Return the bytes of the old or the new rows, whichever is more."""
+        """
+        Add the hashes of the rows that now have the recorded keys.
+
+        Return the total size in bytes of the old rows or of the new rows, whichever is larger.
+        """
         size = 0
         try:
             with contextlib.closing(connection.stream_many(self._select, self.keys or ())) as rows:
@@ -127,9 +139,11 @@ class _TableSum:
 
 class Sums:
     """
-    The running sums of a store. It outlives the store's connections. See `txraft.machine_extras.TableSums`.
+    The running sums of all tables in a store. See `txraft.machine_extras.TableSums`.
 
-    :ivar rows_left: how many more rows may change until `settle` is due.
+    A store keeps the same instance when it reconnects.
+
+    :ivar rows_left: how many more rows may change before `settle` should be called.
     """
 
     def __init__(self) -> None:
@@ -144,38 +158,41 @@ class Sums:
         self.rows_left = self._batch_rows = 1
         self._raw: apsw.Connection | None = None
         self._tables: dict[str, _TableSum] = {}
-        self._changed: dict[str, _TableSum | None] = {}  # Since `settle`, by the name that SQLite gives.
+        # The tables changed since `settle`, by name as SQLite reports it.
+        self._changed: dict[str, _TableSum | None] = {}
         self._statement: Statement | None = None
         self._is_hooked = False
 
     def attach(self, connection: Connection, known: Mapping[str, bytes]) -> None:
-        """Follow the changes on a new connection, beginning with the sums that a snapshot has carried."""
+        """Start tracking changes on a new connection. `known` has the initial sums, such as those from a snapshot."""
         if not (connection.rules.has_sums and HAS_HOOK):
             return
         for table in schema.tables(connection):
             name = lower(table.name)
             columns = connection.own(f"PRAGMA table_xinfo({quoted(table.name)})")
-            # If a key repeats a column with other collations, the hook may give defaults for a row's last values.
+            # If a primary key repeats a column with different collations, the hook may report defaults for a row's last
+            # values.
             repeats_column = len(connection.own(f"PRAGMA index_xinfo({quoted(table.name)})")) > len(columns)
-            # The hook can't read a row with a virtual column, and isn't called for SQLite's own table.
+            # The hook can't read a row with a virtual column, and isn't called for `sqlite_sequence`.
             if len(columns) == len(table.stored) and not repeats_column and name != "sqlite_sequence":
                 self._tables[name] = _TableSum(table, columns, known.get(name))
                 self._tables[name].learn_if_empty(connection)
         self._raw = connection.raw
         self._set_hook(True)
 
-    # -- following changes
+    # -- tracking changes
 
     def before(self, statement: Statement, parameters: Any) -> None:
         """Prepare for a statement that writes."""
         self._statement = statement
-        # The hook doesn't read new rows. Without this, large ones after small ones would fill a whole batch.
+        # The hook doesn't read new rows, so estimate their size from the parameters. Otherwise a batch that was sized
+        # for small rows could fill up with large ones.
         for value in parameters.values() if type(parameters) is dict else parameters:
             if type(value) in _LONG and len(value) > _ROW_BYTES:
                 self.rows_left -= len(value) // _ROW_BYTES
         if statement.empties_table:
-            # SQLite takes its quick way only if there is no hook when it compiles the statement. So this one always
-            # runs without the hook, and all others begin with it.
+            # SQLite uses its truncate optimization only if no hook is set when it compiles the statement. So this kind
+            # of statement always runs without the hook, and all others start with it.
             self._let_go()
         elif not self._is_hooked:
             self._set_hook(True)
@@ -183,7 +200,7 @@ class Sums:
     def _set_hook(self, is_on: bool) -> None:
         if self._raw is not None and is_on != self._is_hooked:
             self._is_hooked = is_on
-            # The id keeps this hook apart from that of a script's trial.
+            # The id distinguishes this hook from the one that a script's dry run sets.
             self._raw.preupdate_hook(self._hook if is_on else None, id=__name__)
 
     def _on_update(self, update: apsw.PreUpdate) -> None:
@@ -203,11 +220,14 @@ class Sums:
             try:
                 table.note(update, table.keys)
             except Exception:
-                # A text may not be UTF-8. Whatever it is, the statement must do the same as on the other servers.
+                # For example, a text isn't UTF-8. Whatever the error, the statement must behave as it does on the other
+                # servers.
                 self._forget([lower(name)])
 
     def _let_go(self) -> None:
-        """Let the running statement go on without the hook. Each table that it may write gets an unknown sum."""
+        """
+        Remove the hook for the rest of the statement, and mark the sums of the tables that it may write as unknown.
+        """
         self._set_hook(False)
         self._forget(self._statement.tables if self._statement else self._tables)
 
@@ -218,7 +238,7 @@ class Sums:
             self._tables[name].forget()
 
     def settle(self, connection: Connection) -> None:
-        """Bring the sums up to date. No change that the connection has made so far may be undone afterwards."""
+        """Bring the sums up to date. The changes made so far must not be rolled back afterwards."""
         if changed := {*filter(None, self._changed.values())}:
             rows = sum(table.rows for table in changed)
             size = sum(table.settle(connection) for table in changed)
@@ -251,7 +271,7 @@ class Sums:
             self._reading = None
 
     def digests(self, image: DatabaseImage, progress: Callable[[int], None]) -> dict[str, bytes]:
-        """Return a digest of each table, given an image of the present rows. Outside of `reading`, scan them all."""
+        """Return each table's digest, given an image of the current rows. Outside of `reading`, scan every table."""
         if self._reading is None:
             return image.digests(progress)
         scans, cpu_s, scanned = self._reading

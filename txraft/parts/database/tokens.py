@@ -1,4 +1,4 @@
-"""The words of SQL text, as far as txraft needs them. SQLite does the parsing."""
+"""A minimal SQL tokenizer, with helpers for quoting and normalizing SQL. SQLite does the actual parsing."""
 
 from __future__ import annotations
 
@@ -22,17 +22,17 @@ _SHOWN = 200
 
 
 def lower(name: str) -> str:
-    """Return a name in lower case. SQLite knows only the case of ASCII."""
+    """Return a name in lower case. Like SQLite, this folds only ASCII letters."""
     return name.translate(_LOWER)
 
 
 def words(sql: str) -> list[str]:
-    """Return the tokens without comments, in lower case. Texts keep their case, and all keep their quotes."""
+    """Return the tokens in lower case, without comments. String literals keep their case, and no quotes are removed."""
     return [each[0] if each[0][0] == "'" else lower(each[0]) for each in _TOKEN.finditer(sql) if not each["comment"]]
 
 
 def spans(sql: str) -> list[tuple[int, int]]:
-    """Return where each of the `words` begins and ends."""
+    """Return the (start, stop) offsets of each token that `words` returns."""
     return [each.span() for each in _TOKEN.finditer(sql) if not each["comment"]]
 
 
@@ -42,7 +42,7 @@ def semicolons(sql: str) -> Iterator[int]:
 
 
 def listed(sql: str) -> tuple[str, list[str], str]:
-    """Divide a text at its first parentheses: what comes before them, the items in them, and what comes after them."""
+    """Split SQL at its first parenthesized list into (text before, comma-separated items, text after)."""
     head, items, depth = "", list[list[re.Match[str]]]([[]]), 0
     for each in _TOKEN.finditer(sql):
         depth -= each[0] == ")"
@@ -60,9 +60,9 @@ def listed(sql: str) -> tuple[str, list[str], str]:
 
 def canonical(sql: str) -> str:
     """
-    Return a text that stays the same if only spaces, comments, case or the quotes of names change.
+    Normalize SQL, so that the result doesn't depend on whitespace, comments, case or the quoting of names.
 
-    Schemas store this text, so never change its form.
+    Schemas store the result, so its format must never change.
     """
     text = ""
     for word in map(_unquoted, words(sql)):
@@ -78,11 +78,11 @@ def _unquoted(word: str) -> str:
 
 
 def quoted(name: str) -> str:
-    """Return a name as SQL."""
+    """Quote a name as an SQL identifier."""
     return '"{}"'.format(name.replace('"', '""'))
 
 
 def shown(sql: str) -> str:
-    """Return a statement for a message: one short line."""
+    """Abbreviate a statement to one short line, for use in a message."""
     line = " ".join(sql[: 10 * _SHOWN].split())
     return line if len(line) <= _SHOWN else f"{line[:_SHOWN]}..."

@@ -1,8 +1,8 @@
 """
-Tries a script before it becomes an entry, since an entry can't be interrupted.
+Dry-runs an operator's script before it is proposed, since applying an entry can't be interrupted.
 
-The trial runs the entry's code on a draft of the pages. So it can be given up at any moment, and a forked child can run
-it without writing to the server's file.
+The dry run, or *trial*, runs the same code as the entry, but on a `Draft` overlay of the pages. So it can be abandoned
+at any moment, and a forked child can run it without writing to the server's file.
 """
 
 from __future__ import annotations
@@ -27,21 +27,23 @@ from txraft.typed.versions.scripts import Keys, Script, Step
 _CHANGES = {"INSERT": "inserted", "UPDATE": "updated", "DELETE": "deleted"}
 _TURN_KEYS_ON = ". Or begin with `PRAGMA foreign_keys=ON;`, before any BEGIN"
 _SIDE_EFFECTS = {"trigger", "cascade", "set", "replace"}
-"""Without these words, a schema has no trigger, no action of a foreign key, and no ON CONFLICT REPLACE."""
+"""A schema with none of these keywords has no triggers, no foreign key actions, and no ON CONFLICT REPLACE."""
 
 
 class Tried(msgspec.Struct, frozen=True):
     """
-    The result of a trial.
+    The result of a script's dry run.
 
-    :ivar script: as it has run, with its `after`. This is what to propose.
-    :ivar problem: why it has failed; empty if it hasn't.
-    :ivar is_late: it was interrupted, so nothing else is known.
-    :ivar removed: what the schema no longer has, such as `column orders.note`.
-    :ivar is_count_complete: whether `changed` is known to have all rows, so that no `CountingTrial` would find more.
-    :ivar tables: from a `CountingTrial`, such as `{"orders": {"deleted": 700}}`.
-    :ivar skipped: from a `CountingTrial`: the line and the text of each statement that has run without foreign keys,
-        and the tables that its cascades would have changed.
+    :ivar script: the script as it was run, with `after` filled in. This is the script to propose.
+    :ivar problem: the reason for the failure; empty on success.
+    :ivar is_late: whether the run was interrupted by its time limit, in which case nothing else is known.
+    :ivar removed: the objects and columns that the script removed, such as `column orders.note`.
+    :ivar is_count_complete: whether `changed` is known to count all changed rows, so that a `CountingTrial` wouldn't
+        find more.
+    :ivar tables: from a `CountingTrial`: the changed rows by table and operation, such as
+        `{"orders": {"deleted": 700}}`.
+    :ivar skipped: from a `CountingTrial`: the line and the text of each statement that ran with foreign keys off, and
+        the tables that its cascades would have changed.
     """
 
     script: Script
@@ -56,7 +58,11 @@ class Tried(msgspec.Struct, frozen=True):
 
 
 class Trial(Store):
-    """A store for one trial. Its failure doesn't stop the server. The limits are processor time and real time."""
+    """
+    A throwaway store for one dry run of a script. Its failure doesn't stop the server.
+
+    `limit_s` limits the CPU time, and `wall_s` the wall-clock time.
+    """
 
     def __init__(self, store: Store, limit_s: float, wall_s: float = math.inf) -> None:
         super().__init__(store._part)
@@ -66,7 +72,7 @@ class Trial(Store):
         self._ran: list[Step] = []
 
     def run(self, script: Script) -> Tried:
-        """Try the script, and close this store."""
+        """Dry-run the script, and then close this store."""
         try:
             self.install(Draft(self._view, new_file(self.directory)))
             before, had = self._schema() if script.before else ("", {})
@@ -81,20 +87,24 @@ class Trial(Store):
             advice = _TURN_KEYS_ON * (str(error).endswith(scripts.KEYS_ARE_OFF) and not script.sets_keys)
             return Tried(script, problem=f"{error}{advice}", is_late=self._was_late)
         except DatabaseFailed as error:
-            # The rest of the text is for a server that stops.
+            # Keep only the first sentence. The rest is advice for a server that stops.
             return Tried(script, problem=f"in the trial, {str(error).partition('. ')[0]}", is_late=self._was_late)
         finally:
             self.close()
             del self._view
 
     def _is_plain(self, script: Script) -> bool:
-        """Return whether a script changes only rows, and no trigger, foreign key or REPLACE can change other ones."""
+        """
+        Return whether a script has no DDL, and no trigger, foreign key action or REPLACE can change additional rows.
+        """
         if script.before or any("replace" in words(str(sql)) for _, sql in script.statements):
             return False
         return _SIDE_EFFECTS.isdisjoint(words(schema.text_of(self.connection)))
 
     def _schema(self) -> tuple[str, dict[str, str]]:
-        """Return the schema, and the names of its objects and stored columns. A column's value is its table."""
+        """
+        Return the schema text, and a dict of object and stored column names. A column maps to its table, others to "".
+        """
         names = dict.fromkeys(schema.objects(self.connection), "")
         for table in schema.tables(self.connection):
             names |= {lower(f"column {table.name}.{each}"): lower(f"table {table.name}") for each in table.stored}
@@ -105,14 +115,17 @@ class Trial(Store):
         return self._was_late
 
     def _steps(self, connection: Connection, script: Script) -> Iterator[Step]:
-        """Yield the script's steps. Turn foreign keys off for a DROP TABLE, so that the rows that refer to it stay."""
+        """
+        Yield the script's steps, turning foreign keys off around a DROP TABLE so that the referencing rows are kept.
+        """
         keys = Keys.OFF if script.before else Keys.ON
         for line, sql in script.statements:
             steps = [(line, sql)]
             if isinstance(sql, Keys):
                 keys = sql
             elif keys is Keys.OFF:
-                # That a DROP TABLE doesn't cascade is only worth a note if the script has turned the keys on.
+                # Don't report the skipped cascade of a DROP TABLE here, but only if the script has turned foreign keys
+                # on.
                 if not scripts.changes_schema(steps):
                     self._before_unenforced(connection, line, sql)
             elif words(sql)[:2] == ["drop", "table"] and _needs_keys_off(connection, sql):
@@ -122,15 +135,15 @@ class Trial(Store):
             yield from steps
 
     def _before_unenforced(self, connection: Connection, line: int, sql: str) -> None:
-        """Let a `CountingTrial` look at a statement that will run without foreign keys."""
+        """Called before a statement runs with foreign keys off. `CountingTrial` overrides this."""
 
 
 class CountingTrial(Trial):
     """
-    Counts all changed rows, also those of triggers, foreign keys and REPLACE, and finds the cascades that are skipped.
+    A dry run that also counts the rows changed by triggers, foreign keys and REPLACE, and finds skipped cascades.
 
-    That takes longer than the entry. The entry can't count them itself: replays must give its outcome as it was, and
-    SQLite runs some statements in another way while it has a hook.
+    This takes longer than applying the entry. The entry can't count these rows itself, because replays must reproduce
+    its original outcome, and SQLite runs some statements differently while a hook is set.
     """
 
     def run(self, script: Script) -> Tried:
@@ -145,7 +158,7 @@ class CountingTrial(Trial):
             yield step
 
     def _before_unenforced(self, connection: Connection, line: int, sql: str) -> None:
-        # Otherwise, a key without a cascade could end the probe. The next `Keys` resets this.
+        # Otherwise, a foreign key without a cascade could abort the probe. The next `Keys` step resets this.
         connection.own("PRAGMA defer_foreign_keys=ON")
         if tables := _cascades(connection, sql):
             self._skipped.append((line, shown(sql), tables))
@@ -155,7 +168,12 @@ class CountingTrial(Trial):
 
 
 def _needs_keys_off(connection: Connection, drop: str) -> bool:
-    """Return whether to turn foreign keys off for a DROP TABLE. That fails the script if a deferred key is broken."""
+    """
+    Return whether to turn foreign keys off for a DROP TABLE.
+
+    Turning them off fails the script while a deferred key is violated, so in that case it is done only if the drop
+    would cascade.
+    """
     if not connection.has_broken_keys:
         return True
     would_cascade = bool(_cascades(connection, drop))
@@ -164,14 +182,14 @@ def _needs_keys_off(connection: Connection, drop: str) -> bool:
 
 
 def _cascades(connection: Connection, sql: str) -> list[str]:
-    """Return the tables in which a statement changes more rows if foreign keys are on. Leave the keys off."""
+    """Return the tables in which a statement changes more rows with foreign keys on. This leaves foreign keys off."""
     if _subprograms(connection, sql, True) <= _subprograms(connection, sql, False):
         return []
     return sorted(_side_effects(connection, sql, True) - _side_effects(connection, sql, False))
 
 
 def _subprograms(connection: Connection, sql: str, are_keys_on: bool) -> int:
-    """Return how many triggers and actions of foreign keys a statement may call. 0 if it is invalid."""
+    """Return how many triggers and foreign key actions a statement may invoke; 0 if the statement is invalid."""
     connection.enforce_keys(are_keys_on)
     with _probing():
         connection.check(sql, ())
@@ -181,7 +199,11 @@ def _subprograms(connection: Connection, sql: str, are_keys_on: bool) -> int:
 
 @contextlib.contextmanager
 def _probing() -> Iterator[None]:
-    """Ignore a failure in the body. A statement may fail only with foreign keys on, as for SET NULL in NOT NULL."""
+    """
+    Suppress any `DatabaseError` in the `with` body, except for `Interrupted`.
+
+    A statement may fail only when foreign keys are on, for example with SET NULL on a NOT NULL column.
+    """
     try:
         yield
     except Interrupted:
@@ -191,7 +213,7 @@ def _probing() -> Iterator[None]:
 
 
 def _side_effects(connection: Connection, sql: str, are_keys_on: bool) -> Counter[str]:
-    """Run a statement, and undo it. Return how many rows its subprograms have changed, by table."""
+    """Run a statement and roll it back. Return how many rows its triggers and foreign key actions changed, by table."""
     tables, rowid = Counter[str](), connection.raw.last_insert_rowid()
     connection.enforce_keys(are_keys_on)
     connection.raw.preupdate_hook(lambda change: tables.update([change.table_name]) if change.depth else None)

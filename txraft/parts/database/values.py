@@ -1,4 +1,4 @@
-"""How values of Python become parameters, and how rows become objects. Clients import this, so it needs no apsw."""
+"""Converts Python values to SQL parameters, and rows to objects. Clients import this, so it must not need apsw."""
 
 from __future__ import annotations
 
@@ -24,7 +24,9 @@ from txraft.typed.values.stand_ins import Source, convert, has_attrs
 _NATIVE = frozenset([type(None), bool, int, float, str, bytes])
 _OF_THE_CALLER = (KeyError, TypeError, OverflowError, ValueError, DatabaseError)
 """
-The errors that `Connection` blames on the statement. Their texts are in the results of old entries, so they must stay.
+The errors that `Connection` attributes to the statement rather than to the server.
+
+Their messages are in the results of old entries, so they must not change.
 """
 _OF_THE_SERVER = (MemoryError, RecursionError)
 _BINARY = (kinds.BytesType, kinds.ByteArrayType, kinds.MemoryViewType)
@@ -34,14 +36,14 @@ _BINARY = (kinds.BytesType, kinds.ByteArrayType, kinds.MemoryViewType)
 
 
 class _Unfit(NamedTuple):
-    """Takes the place of a parameter that can't be read. It is an error only if the statement uses it."""
+    """A placeholder for a parameter that can't be read. It causes an error only if the statement uses it."""
 
     kind: str
     problem: str
 
 
 def checked(parameters: Any) -> Any:
-    """Return the parameters, with an `_Unfit` for each one whose error would look like a failure of this server."""
+    """Return the parameters, substituting an `_Unfit` for any whose binding error would look like a server failure."""
     if type(parameters) is dict:
         if _NATIVE.issuperset(map(type, parameters.values())):
             return parameters
@@ -52,7 +54,7 @@ def checked(parameters: Any) -> Any:
 def _checked(value: Any) -> Any:
     try:
         if not isinstance(value, int | float | str | dt.date | None):
-            # This asks for the bytes as apsw does, and reads none.
+            # This requests the value's buffer as apsw does, without reading any bytes.
             struct.unpack_from("", value)
     except _OF_THE_SERVER:
         raise
@@ -64,19 +66,19 @@ def _checked(value: Any) -> Any:
 
 
 def stored(number: int, value: object) -> Any:
-    """Convert a parameter to a type that SQLite has. :raises TypeError: there is no such conversion."""
+    """Convert parameter `number` to a type that SQLite supports. :raises TypeError: there is no such conversion."""
     try:
         return _stored(number, value)
     except (*_OF_THE_SERVER, *_OF_THE_CALLER):
         raise
     except Exception as error:
-        # The value's own code has raised it, such as that of its time zone.
+        # The error came from the value's own code, such as its time zone object.
         return _stored(number, _Unfit(type(value).__name__, f"{type(error).__name__}: {error}"))
 
 
 def _stored(number: int, value: object) -> Any:
     if isinstance(value, dt.datetime):
-        # In UTC, the order of the texts is that of the times. With a space, they compare with CURRENT_TIMESTAMP.
+        # In UTC, the strings sort in time order. The space makes them comparable with CURRENT_TIMESTAMP.
         try:
             return (value if value.utcoffset() is None else value.astimezone(dt.UTC)).isoformat(" ")
         except OverflowError:
@@ -96,7 +98,12 @@ def _stored(number: int, value: object) -> Any:
 
 
 def converted(rows: list[Any], columns: tuple[str, ...], into: Any, rules: Rules) -> list[Any]:
-    """Return an object for each row. Left alone, msgspec would read a text as Base64, or `null` in any case as None."""
+    """
+    Convert each row to an instance of `into`, matching columns to fields by name.
+
+    Depending on `rules`, this rejects texts that msgspec would misread: it would decode a text as Base64 for a bytes
+    field, and `null` in any letter case as None.
+    """
     if len({*columns}) < len(columns):
         raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
     is_of_attrs = rules.converts_all_attrs and bool(rows) and _has_attrs(into)
@@ -122,9 +129,10 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, rules: Rules
 @functools.lru_cache(maxsize=1024)
 def _misread_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, bool, str | None]]:
     """
-    Return each column whose field takes bytes or None, but no `str`.
+    Return the columns in which msgspec could misread a text, because the field accepts bytes or None, but not `str`.
 
-    An item has its number, whether it takes bytes, and the text that has no other meaning there.
+    Each item has the column index, whether the field accepts bytes, and the one text that is unambiguous there (or
+    None).
     """
     found = []
     records = _choices(type_info(into) if _has_attrs(into) else kinds.type_info(into))
@@ -149,7 +157,7 @@ def _has_attrs(into: Any) -> bool:
 
 @functools.lru_cache(maxsize=1024)
 def _without_aliases(into: Any, columns: tuple[str, ...]) -> tuple[str, ...]:
-    """Return the field for each column. As in the constructor of a class of attrs, `id` may stand for `_id`."""
+    """Return the field name for each column. As in an attrs constructor, `id` may stand for `_id`."""
     fields = fields_of(class_of(into))
     names = {each.of_attrs.alias: each.name for each in fields if each.of_attrs and each.name not in columns}
     names |= {each.name: each.name for each in fields}
@@ -157,7 +165,7 @@ def _without_aliases(into: Any, columns: tuple[str, ...]) -> tuple[str, ...]:
 
 
 def _has_null(kind: Any) -> bool:
-    """Return whether the text `null` is a value of an enum or a `Literal`."""
+    """Return whether `kind` is an enum or a `Literal` that has the string `null` as a value."""
     if isinstance(kind, kinds.EnumType):
         return any(member.value == "null" for member in kind.cls)
     return isinstance(kind, kinds.LiteralType) and "null" in kind.values

@@ -1,15 +1,15 @@
 """
-Job queues. `state` is replicated, and `working` is the client's side.
+Job queues. `state` is the replicated state machine, and `working` is the client side.
 
-To save a round trip, a worker may get a job before its loop asks for it: with the answer to a finish, or in a batch
-(`prefetching`). The servers can't know whether such a job has begun. So a job's last attempt is never prefetched, and
-an expired lease uses an attempt. There is one exception: the first time that a job's lease expires in a batch, the
+To save a round trip, a worker may receive a job before its loop asks for it: in the response to a finish, or in a batch
+(`prefetching`). The servers can't know whether such a job has started. So a job's last attempt is never prefetched, and
+an expired lease uses up an attempt. There is one exception: the first time that a job's lease expires in a batch, the
 attempt doesn't count, and the job then runs alone. A worker reads the payloads of a batch with a query, so the state
 never depends on their encoded size.
 
 Idle workers have no leases, since renewing them would write entries all day. Instead, a queue without jobs holds a
-*roll call*: it asks its workers to claim, and is forgotten if none does. An idle worker may be dead, so `put` starts no
-job for it. With a short lease, such a job could run twice, and with a full lease it could be delayed.
+*roll call*: it asks its workers to claim, and is deleted if none does. An idle worker may be dead, so `put` doesn't
+assign a job to it. With a short lease, such a job could run twice, and with a full lease it could be delayed.
 """
 
 from txraft.compat.moved import also_has_names_of

@@ -1,9 +1,10 @@
 """
-`Batch`: the jobs that a worker's loop has claimed ahead, and those that it has done but not yet reported.
+`Batch`: the jobs that a worker loop has prefetched, and those that it has finished but not yet reported.
 
-A loop without `batch` has a batch of one job. The servers know a loop by a worker name, under which they record its
-jobs. If a batch takes too long, the keeper's thread reports the finished jobs, and gives back those that haven't begun.
-The loop then takes a new name. Otherwise, that command could arrive late, and give back the jobs of the next batch.
+A loop without `batch` has a batch of one job. The servers record a loop's jobs under a worker name. If a batch takes
+too long, the keeper thread (see `leases.Keeper`) reports the finished jobs, and gives back those that haven't started.
+The loop then switches to a new name. Otherwise, that command could arrive late, and give back the jobs of the next
+batch.
 """
 
 from __future__ import annotations
@@ -27,14 +28,14 @@ T = TypeVar("T")
 Call = tuple[Any, ...]
 """A command and its arguments."""
 Done = tuple[tuple[int, int], ...]
-"""The ids and tokens of jobs."""
+"""An (id, token) pair for each finished job."""
 
 
 class Batch(Generic[T]):
     """
-    The jobs that the servers have given to one loop. The loop and the keeper's thread share this object.
+    The jobs that the servers have assigned to one worker loop. The loop and the keeper thread share this object.
 
-    :ivar name: the loop's name at the servers.
+    :ivar name: the worker name under which the servers know the loop.
     """
 
     def __init__(self, jobs: Jobs[T], queue: str, lease: timedelta, keeper: leases.Keeper) -> None:
@@ -42,29 +43,31 @@ class Batch(Generic[T]):
         self._jobs, self._queue, self._lease, self._keeper = jobs, queue, lease, keeper
         self._lock = leases.real_lock()
         self._waiting: deque[Job[T]] = deque()
-        self._current: int | None = None  # The id of the job that the program has.
-        self._is_single = True  # Whether the servers have only one job under the name.
+        self._current: int | None = None  # The id of the job that the application is working on.
+        self._is_single = True  # Whether the servers have assigned only one job to `name`.
         self._done: list[tuple[int, int]] = []
-        self._reported: Done = ()  # The finished jobs that the keeper has reported, until an answer confirms that.
-        self._is_reported_once = True  # False: the loop has reported the same jobs, so one report will be refused.
-        self._old_name: str | None = None  # The servers may still have jobs under it.
+        self._reported: Done = ()  # Finished jobs that the keeper has reported, but that aren't confirmed yet.
+        # False if the loop has reported the same jobs too, so that one of the reports will be refused.
+        self._is_reported_once = True
+        self._old_name: str | None = None  # The previous worker name. The servers may still have jobs assigned to it.
         self._timer: leases.Timer | None = None
-        self._round: object = None  # Identifies the current timer. None: there is nothing to give back.
+        self._round: object = None  # Identifies the current give-back timer; None if there is nothing to give back.
         self._is_closed = False
 
     @property
     def is_pending(self) -> bool:
-        """Whether there is something to give back or to report, apart from the program's current job."""
+        """Whether any job needs to be given back or reported, apart from the application's current job."""
         return self._round is not None or bool(self._reported)
 
-    # -- the program's thread
+    # -- the application's thread
 
     def hold(self, waiting: Iterable[Job[T]], current: Job[T] | None, held: int, patience_s: float) -> None:
         """
-        Keep jobs for the next steps of the loop, but not for longer than `patience_s`.
+        Queue prefetched jobs for the loop's next iterations, and give them back if they haven't started in
+        `patience_s`.
 
-        :param current: the job that the program gets now. It isn't among `waiting`.
-        :param held: how many jobs the servers have under the name. Some may not have been delivered.
+        :param current: the job that is handed to the application now. It isn't among `waiting`.
+        :param held: how many jobs the servers have assigned to `name`. Some may not have been delivered.
         """
         with self._lock:
             self._waiting.extend(waiting)
@@ -75,7 +78,7 @@ class Batch(Generic[T]):
         self._timer = self._keeper.call_later(patience_s, partial(self.give_back, this_round))
 
     def take(self) -> Job[T] | None:
-        """Return the next job for the program, or None."""
+        """Remove and return the next prefetched job, or None if there is none."""
         with self._lock:
             if not self._waiting:
                 return None
@@ -86,7 +89,10 @@ class Batch(Generic[T]):
             return job
 
     def finish(self, job: Job[T], may_wait: bool) -> bool:
-        """Record that a job is done. Return True if its report can wait. Otherwise the caller must send `done`."""
+        """
+        Record that a job is done. Return True if reporting it can be deferred; otherwise, the caller must report
+        `done()`.
+        """
         with self._lock:
             self._done.append((job.id, job.token))
             self._current = None
@@ -96,30 +102,36 @@ class Batch(Generic[T]):
             return False
 
     def done(self) -> Done:
-        """Forget the jobs that wait, and return those to report. Call `confirm` when the servers have answered."""
+        """
+        Discard the prefetched jobs, and return the finished jobs to report. Call `confirm` once the servers respond.
+        """
         with self._lock:
             self._disarm()
             self._is_reported_once = False
             return (*self._reported, *self._done)
 
     def finishing(self) -> Call | None:
-        """Return the command that reports `done` without a claim, or None if nothing is done."""
+        """Return the command that reports the finished jobs without claiming more, or None if no job is finished."""
         done = self.done()
         if len(done) > 1:
             return self._jobs._txraft_report, self.name, done
         return (self._jobs.finish, *done[0]) if done else None
 
     def confirm(self, refused: Iterable[int] = ()) -> None:
-        """Record that the servers have got `done`, and have refused the jobs with these ids."""
+        """
+        Record that the servers have received the report of `done()`. `refused` has the ids of the jobs they rejected.
+        """
         with self._lock:
             done, self._done, self._reported = self._done, [], ()
         if refused:
-            # Don't warn of jobs that the keeper has reported, too. They may have been refused only because its report
-            # came first.
+            # Don't warn about jobs that the keeper has also reported. They may have been refused only because its
+            # report arrived first.
             warn_of({*refused} & {job_id for job_id, _ in done})
 
     def goodbyes(self) -> list[Call]:
-        """Return the commands that report what is done, and then give back all other jobs, also the current one."""
+        """
+        Return the commands that report the finished jobs, and then give back all others, including the current job.
+        """
         finishing = self.finishing()
         with self._lock:
             names, self.name, self._old_name = [self.name, self._old_name], _new_name(), None
@@ -127,7 +139,7 @@ class Batch(Generic[T]):
         return leaving if finishing is None else [finishing, *leaving]
 
     def close(self) -> None:
-        """Stop the keeper's thread from repeating a command that has failed."""
+        """Stop the keeper thread from retrying a failed command."""
         self._is_closed = True
 
     def _disarm(self) -> None:
@@ -141,7 +153,9 @@ class Batch(Generic[T]):
 
     def give_back(self, of_round: object = None) -> Call | None:
         """
-        Report what is done, and give back all but the current job. Don't wait, but return the command, if there is one.
+        Report the finished jobs, and give back all others except the current job.
+
+        Return the command that was sent, without waiting for its result, or None if there was nothing to send.
 
         :param of_round: identifies the timer that calls this. If that timer was replaced or cancelled, do nothing.
         """
@@ -160,7 +174,9 @@ class Batch(Generic[T]):
         return call
 
     def _send(self, call: Call, done: Done, until: float, is_repeated: bool = False) -> None:
-        """Send a command. During an outage, repeat it until the leases may have ended by themselves."""
+        """
+        Send a command, and retry it after transient errors up to `until`, when the leases may have expired anyway.
+        """
 
         def answered(refused: list[int] | None, error: Exception | None) -> None:
             if error is None:
@@ -177,7 +193,7 @@ class Batch(Generic[T]):
 
 
 def warn_of(ids: Iterable[int]) -> None:
-    """Log that the servers haven't accepted the finish of these jobs."""
+    """Log a warning for each job whose completion the servers have rejected."""
     for job_id in sorted(ids):
         log.warning("job %d may run again: its lease has ended, or the answer to its finish was lost", job_id)
 

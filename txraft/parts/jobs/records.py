@@ -1,8 +1,8 @@
 """
-The records of `Jobs`: those that its methods return, and those of its state.
+The records of `Jobs`: those that its methods return, and those that make up its state.
 
-These classes are a stored format, so their fields can't change. Users' methods may have them as parameters, and servers
-of release 0.3 read them in snapshots.
+These classes are a stored format, so their fields can't change. Users' methods may take them as parameters, and servers
+of release 0.3 read them from snapshots.
 """
 
 from __future__ import annotations
@@ -48,13 +48,13 @@ class Failed(Generic[T]):
 @dataclass(frozen=True)
 class JobInfo:
     """
-    A job, as an operator sees it. Each job can be shown like this, whatever its payload is.
+    A description of a job for operators. It can represent any job, whatever the type of its payload.
 
-    :ivar payload: its first 500 characters, as text.
-    :ivar attempt: how many of its `attempts` have begun.
-    :ivar due: if it waits, the time from the last entry until it is due. Negative: it is overdue.
-    :ivar worker: if it runs, the worker's name.
-    :ivar error: if it has failed, the error of its last attempt. `time` is the end of that attempt.
+    :ivar payload: the first 500 characters of the payload, as text.
+    :ivar attempt: how many of the job's `attempts` have started.
+    :ivar due: for a waiting job, the time from the last log entry until the job is due. Negative if it is overdue.
+    :ivar worker: for a running job, the worker's name.
+    :ivar error: for a failed job, the error of its last attempt. `time` is the end of that attempt.
     """
 
     id: int
@@ -73,11 +73,11 @@ class JobInfo:
 @dataclass(frozen=True)
 class QueueInfo:
     """
-    The numbers of jobs in a queue.
+    The job counts of one queue.
 
     :ivar waiting: all waiting jobs, whether they are due or delayed.
-    :ivar ready: the waiting jobs that are due, and only need a worker. The count stops at 1,000.
-    :ivar due: the time from the last entry until the first waiting job is due. Negative: it is overdue.
+    :ivar ready: the waiting jobs that are due, and only need a worker. The count is capped at 1,000.
+    :ivar due: the time from the last log entry until the first waiting job is due. Negative if it is overdue.
     """
 
     name: str
@@ -91,9 +91,9 @@ class QueueInfo:
 @dataclass(frozen=True)
 class Totals:
     """
-    How many jobs were ever put, have finished and have failed, in all queues.
+    Cumulative counts over all queues: how many jobs have been put, have finished and have failed.
 
-    :ivar queues: how many queues there are now.
+    :ivar queues: the current number of queues.
     """
 
     put: int
@@ -104,7 +104,11 @@ class Totals:
 
 @dataclass(slots=True)
 class _Job(Generic[T]):
-    """:ivar attempt: how many attempts have begun."""
+    """
+    The stored state of one job.
+
+    :ivar attempt: how many attempts have started.
+    """
 
     payload: T
     queue: str
@@ -117,9 +121,7 @@ class _Job(Generic[T]):
 
 @dataclass(slots=True)
 class _Run:
-    """
-    The lease of a running job. After `Jobs.complete`, the job is gone, but its lease stays until the worker is done.
-    """
+    """The lease of a running job. `Jobs.complete` removes the job, but its lease remains until the worker is done."""
 
     worker: str
     token: int
@@ -129,11 +131,14 @@ class _Run:
 @dataclass(slots=True)
 class _Queue:
     """
-    :ivar waiting: a heap of due time and id. It may have cancelled jobs, but not in the first place.
-    :ivar alarm: the due time of the first job, if that is in the future. Without jobs, the next step of the roll call.
-    :ivar keys: the ids of the waiting and running jobs that have keys.
-    :ivar failed: error and time by id, the oldest first.
-    :ivar idle: the workers that found nothing to claim, the most recent first.
+    The stored state of one queue.
+
+    :ivar waiting: a heap of (due time, job id). It may contain cancelled jobs, but never at the top.
+    :ivar alarm: the due time of the first job, if that is in the future. In a queue without jobs, the time of the next
+        step of the roll call (see `txraft.parts.jobs`).
+    :ivar keys: the ids of the waiting and running jobs that have keys, by key.
+    :ivar failed: the error and time of each failed job, by id, oldest first.
+    :ivar idle: the workers that found nothing to claim, most recent first.
     """
 
     waiting: list[tuple[timedelta, int]]

@@ -1,36 +1,37 @@
 """
-`Jobs`: the replicated state of job queues. `working` is the client's side.
+`Jobs`: the replicated state of job queues. `working` is the client side.
 
-A job waits, runs or has failed. A finished job is forgotten.
+A job is waiting, running or failed. A finished job is deleted.
 
-Each queue has one heap of its waiting jobs, by due time. So nothing moves when jobs become due, however many they are.
-Only the first job has a timer. It makes the leader append an entry, so that the workers' watches see the new time.
+Each queue has one heap of its waiting jobs, ordered by due time. So nothing has to move when jobs become due, however
+many there are. Only the first job has a timer. It makes the leader append an entry, so that the workers' watches see
+the new time.
 
-A cancelled job stays in that heap until it comes first, or until the heap is rebuilt. Searching the heap for it would
-take too long.
+A cancelled job stays in that heap until it reaches the top, or until the heap is rebuilt, because searching the heap
+for it would take too long.
 
-All idle workers watch `turn`, but after a put only one of them should claim, since each claim is a write. So a queue
-lists its idle workers, the most recent first, and `turn` tells each how many are ahead of it. The list needs no leases:
-a dead worker only delays the next one a little, and moves down as the others become idle again. A queue without jobs
-holds a roll call from time to time: `turn` answers as if one job were due. If no worker claims then, the queue is
-forgotten.
+All idle workers watch the query `turn`, but after a put only one of them should claim, since each claim is a write. So
+a queue lists its idle workers, most recent first, and `turn` tells each worker how many are ahead of it. The list needs
+no leases: a dead worker only delays the next one a little, and moves down as the others become idle again. A queue
+without jobs periodically holds a *roll call*: `turn` answers as if one job were due. If no worker claims then, the
+queue is deleted.
 
-A job is prefetched if the worker's loop gets it before it asks: with a finish, or in a batch. The servers can't know
-whether such a job has begun. So a last attempt is never prefetched, and a lease that expires uses an attempt. The one
-exception is a job's first lost lease in a batch, where another job may have killed the worker. Each job has its own
-lease and token, also in a batch.
+A job is *prefetched* if the worker's loop receives it before asking for it: in the response to a finish, or in a batch.
+The servers can't know whether such a job has started. So a last attempt is never prefetched, and an expired lease uses
+up an attempt. The one exception is the first time that a job's lease expires in a batch, where a different job may have
+killed the worker. Each job has its own lease and token, even in a batch.
 
-Revision 2 made that exception for each prefetched job, also in its last attempt. Its `put` also started jobs for idle
-workers, with a short lease. That code stays, for its entries and for a cluster that still has a server of 0.4.
+Revision 2 made that exception for every prefetched job, even in its last attempt. Its `put` also started jobs for idle
+workers, with a short lease. That code remains to replay its entries, and for a cluster that still has a server of 0.4.
 
-The classes in `records` are a stored format, and can't change. So what revision 2 adds is in attributes of its own,
-which stay empty while revision 1 is active. `txraft.typed.model.revisions` explains revisions, and the names with two
-underscores.
+The classes in `records` are a stored format, and can't change. So the state that revision 2 adds is in separate
+attributes, which stay empty while revision 1 is active. `txraft.typed.model.revisions` explains revisions, and the
+names with two leading underscores.
 
 A subclass may override a public method, so code that calls such a method must keep calling it. If a subclass overrides
 how jobs are claimed, each job goes through its method.
 
-Each change of a container or a record is first recorded for undoing, since a machine with a `Database` rolls back a
+Each change to a container or a record is first recorded in the undo log, since a machine with a `Database` rolls back a
 command that raises.
 """
 
@@ -78,43 +79,45 @@ State = Literal["waiting", "running", "failed"]
 ATTEMPTS = 10
 BACKOFF = timedelta(seconds=1)
 MAX_BACKOFF = timedelta(hours=1)
-"""The pause between attempts doubles up to this."""
+"""The backoff between attempts doubles up to this limit."""
 
 MAX_ATTEMPTS = 1_000_000
 MAX_JOBS = 1_000_000_000
 MAX_FAILED = 100_000
 MAX_IDLE = 1000
-"""How many idle workers a queue lists. Further ones share the last place."""
+"""The maximum length of a queue's list of idle workers. Any further workers share the last position."""
 MAX_READY = 1000
-"""Up to how many due jobs `overview` counts."""
+"""The cap on the number of due jobs that `overview` counts in a queue."""
 
 QUIET = timedelta(seconds=50)
 ROLL_CALL = timedelta(seconds=10)
 """
-A roll call begins when a queue has had neither a job nor a claim for `QUIET`. Its workers have this long to claim.
+How long the workers have to claim during a roll call, before their empty queue is deleted.
+
+A roll call starts when a queue has had neither a job nor a claim for `QUIET`.
 """
 
 MAX_BATCH = 1000
 MAX_DELIVERY_BYTES = 1 << 20
-"""How many bytes of payloads `_txraft_jobs_of` returns at most."""
+"""The maximum total size of the payloads that `_txraft_jobs_of` returns."""
 FIRST_LEASE = timedelta(seconds=10)
-"""In revision 2, the lease of a job that `put` starts."""
+"""In revision 2, the maximum lease of a job that `put` assigns directly to an idle worker."""
 
 CANCELLED_SHARE = 8
-"""A heap is rebuilt when more than one in this many of its jobs are cancelled."""
+"""A queue's heap is rebuilt when more than 1 / `CANCELLED_SHARE` of its jobs are cancelled."""
 SMALL_INDEX = 1000
-"""A rollback keeps the order of a dict with at most this many items, since that is cheap. See `Jobs.__remove`."""
+"""A rollback restores the order of a dict with at most this many items, since that is cheap. See `Jobs.__remove`."""
 
 
 class Jobs(Machine, Generic[T]):
     """
     Queues of jobs with payloads of the type `T`. Commands and clients use `put`, and workers use `work`.
 
-    A job is recorded once, and run at least once. Queues have names, and the default one has the name "". Every command
-    may be repeated after `OutcomeUnknown`, except `put`.
+    A job is recorded once, and run at least once. Queues have names, and the default queue is named "". Every command
+    except `put` is safe to retry after `OutcomeUnknown`.
 
-    :param max_jobs: how many jobs may wait or run in each queue. None: any number.
-    :param max_failed: how many failed jobs each queue keeps, 10,000 by default. It drops the oldest.
+    :param max_jobs: how many jobs may be waiting or running in each queue. None means no limit.
+    :param max_failed: how many failed jobs each queue retains, 10,000 by default. The oldest are dropped first.
     """
 
     _txraft_revision = 3
@@ -127,8 +130,8 @@ class Jobs(Machine, Generic[T]):
     _queues: dict[str, _Queue]
     _runs: dict[int, _Run]
     _workers: dict[str, int]  # The first job of each worker.
-    _ends: list[tuple[timedelta, int]]  # Timers: end and job of each lease.
-    _alarms: list[tuple[timedelta, str]]  # Timers: alarm and name of each queue that has one.
+    _ends: list[tuple[timedelta, int]]  # Timers: (expiry time, job id) of each lease.
+    _alarms: list[tuple[timedelta, str]]  # Timers: (alarm time, queue name) of each queue that has an alarm.
     _last_id: int
     _last_token: int
     _finished: int
@@ -136,14 +139,14 @@ class Jobs(Machine, Generic[T]):
 
     # Since revision 2.
     __prefetched: set[int]  # Running jobs whose lease may expire without using an attempt.
-    __singles: set[int]  # Jobs whose prefetched lease has expired once. They join no further batch.
-    __cancelled: dict[str, int]  # By queue: how many cancelled jobs its heap still has.
-    __quiet: dict[str, timedelta]  # By queue: since when it has had neither a job nor a claim.
-    __has_roll_calls: bool  # False while there may be queues of revision 1 that lack their timer.
+    __singles: set[int]  # Jobs whose lease has expired once while prefetched. They are never batched again.
+    __cancelled: dict[str, int]  # By queue: how many cancelled jobs are still in its heap.
+    __quiet: dict[str, timedelta]  # By queue: the time since which it has had neither a job nor a claim.
+    __has_roll_calls: bool  # False while queues from revision 1 may still be missing their roll call timer.
     __skipped_ids: int
     __batches: dict[str, list[int]]  # By worker: its jobs after the first one.
-    # For revision 2: the idle workers for which `put` may start a job. Each has its queue, the time until which this
-    # holds, and the duration of the job's first lease.
+    # For revision 2: the idle workers to which `put` may directly assign a job. Each has its queue, the time until
+    # which this is allowed, and the duration of the job's first lease.
     __watchers: dict[str, tuple[str, timedelta, timedelta]]
 
     def __init__(self, max_jobs: int | None = None, max_failed: int | None = None) -> None:
@@ -167,13 +170,14 @@ class Jobs(Machine, Generic[T]):
         """
         Add a job with a copy of the payload, and return its id.
 
-        :param delay: how long the job waits at least, in the cluster's elapsed time.
-        :param key: if a job with this key waits or runs in the queue, add nothing and return the id of that job.
-        :param attempts: how often the job is tried before it has failed for good.
-        :param backoff: the pause after the first failed attempt. With exponential back-off, it doubles after each
-            further one, up to an hour.
+        :param delay: the minimum time before the job runs, in the cluster's elapsed time.
+        :param key: if a job with this key is waiting or running in the queue, add nothing and return the id of that
+            job.
+        :param attempts: how many times the job is tried before it fails permanently.
+        :param backoff: the delay after the first failed attempt. With exponential back-off, it doubles after each
+            further failure, up to an hour.
         :raises QueueFull: the queue has `max_jobs` jobs. See `require_space`.
-        :raises TypeError: a client passes a payload that would arrive as another value.
+        :raises TypeError: a client passes a payload that would arrive as a different value.
         """
         require_valid_job(queue, attempts, backoff)
         require_duration("delay", delay)
@@ -183,7 +187,8 @@ class Jobs(Machine, Generic[T]):
                 return self._queues[queue].keys[key]
         if self.max_jobs is not None:
             self.require_space(1, queue)
-        # A copy, since the owner's command may pass a part of its state, and change that later.
+        # Copy the payload, since a command of the owning machine may pass an object from its state, and mutate it
+        # later.
         kept = payload if type(payload) in (str, int, bytes) else copy.deepcopy(payload)
         job = _Job(kept, queue, key, attempts, backoff, self.elapsed + delay, 0)
         vars(self)["_last_id"] += 1  # Quicker than an assignment, which `Machine.__setattr__` checks.
@@ -197,7 +202,7 @@ class Jobs(Machine, Generic[T]):
     @command
     def cancel(self, id: int | None = None, *, key: str | None = None, queue: str = "") -> bool:
         """
-        Forget a waiting job. Pass its id, or its key and its queue.
+        Delete a waiting job. Pass its id, or its key and its queue.
 
         Return False, and change nothing, if no such job is waiting. The job may be running, or have finished or failed.
         """
@@ -229,13 +234,13 @@ class Jobs(Machine, Generic[T]):
 
     def set_limits(self, max_jobs: int | None, max_failed: int | None = None) -> None:
         """
-        Change the limits of all queues. Jobs above `max_jobs` stay.
+        Change the limits of all queues. Jobs in excess of `max_jobs` are kept.
 
-        Call this in a command of yours. Clients can't call it, since a lower limit could make your commands raise
+        Call this from one of your commands. Clients can't call it, since a lower limit could make your commands raise
         `QueueFull` where they don't expect it.
 
-        :param max_jobs: None: any number.
-        :param max_failed: None: unchanged.
+        :param max_jobs: None means no limit.
+        :param max_failed: None leaves this limit unchanged.
         """
         if max_jobs is not None:
             require_number("max_jobs", max_jobs, 1, MAX_JOBS)
@@ -264,17 +269,17 @@ class Jobs(Machine, Generic[T]):
     @helper
     def work(self, queue: str = "", *, lease: timedelta = LEASE, batch: int = 1) -> Worker[T]:
         """
-        Return the jobs of a queue as they become due, for `for` or `async for`.
+        Return the jobs of a queue as they become due, to iterate over with `for` or `async for`.
 
             for job in shop.mails.work():
                 with job:
                     send(job.payload, key=job.id)
 
-        The loop waits for jobs, and also for the cluster while that is down. A thread renews the lease of a job.
+        The loop waits for jobs, and also for the cluster while it is down. A background thread renews each job's lease.
 
         :param lease: if this worker dies, its attempt ends within this time, so that another worker can get the job.
-        :param batch: while jobs are short, claim and finish up to this many in one entry. That is much quicker. But if
-            a worker dies, up to this many jobs may be done and not yet reported, and they run again.
+        :param batch: as long as jobs are short, claim and finish up to this many in one entry, which is much faster.
+            But if a worker dies, up to this many jobs may be done but unreported, and they run again.
         """
         # Imported here, so that a server doesn't load the clients' code.
         from txraft.parts.jobs.working import Worker
@@ -287,9 +292,9 @@ class Jobs(Machine, Generic[T]):
     @command
     def claim(self, worker: str, lease: timedelta = LEASE, queue: str = "") -> Claimed[T] | None:
         """
-        Begin an attempt at the job that has been due for longest. Return None if none is due. `work` does this for you.
+        Start an attempt at the job that has been due longest. Return None if none is due. `work` does this for you.
 
-        :param worker: a unique name of the caller. If this worker already runs a job, it gets that job again.
+        :param worker: a unique name of the caller. If this worker is already running a job, it gets that job again.
         """
         _require_valid_claim(worker, lease, queue)
         if (job_id := self.__job_id_of(worker)) is not None:
@@ -302,7 +307,9 @@ class Jobs(Machine, Generic[T]):
 
     @query
     def job_of(self, worker: str) -> Claimed[T] | None:
-        """Return the job that a worker runs. Ask this if `claim` raises `AnswerNotKept`, as for a large payload."""
+        """
+        Return a worker's running job, or None. Use this if `claim` raises `AnswerNotKept`, as for a large payload.
+        """
         if (job_id := self.__job_id_of(worker)) is None:
             return None
         job = self._jobs[job_id]
@@ -310,18 +317,20 @@ class Jobs(Machine, Generic[T]):
 
     @command
     def renew(self, id: int, token: int, lease: timedelta = LEASE) -> bool:
-        """Keep a job for at least `lease` from now. Return False if the token no longer has it."""
+        """Extend a job's lease to at least `lease` from now. Return False if the token no longer holds the job."""
         require_lease(lease)
         if not self._is_valid(id, token):
             return False
         self._extend(id, lease)
-        # A worker renews only a job that has begun.
+        # A worker renews only a job that it has started, so the job no longer counts as prefetched.
         self.__discard(self.__prefetched, id)
         return True
 
     @command
     def finish(self, id: int, token: int) -> bool:
-        """Forget a job that is done. Return False, and change nothing, if the token no longer has the job."""
+        """
+        Report a job as done, and delete it. Return False, and change nothing, if the token no longer holds the job.
+        """
         if not self._is_valid(id, token):
             return False
         if id in self._jobs:
@@ -331,7 +340,7 @@ class Jobs(Machine, Generic[T]):
 
     def complete(self, id: int, token: int) -> T:
         """
-        Finish a job from a command of yours, and return its payload. So the rest of that command runs exactly once.
+        Finish a job from one of your commands, and return its payload. The rest of that command thus runs exactly once.
 
             @command
             def paid(self, id: int, token: int) -> None:
@@ -339,14 +348,14 @@ class Jobs(Machine, Generic[T]):
 
         The end of the worker's `with job` then has nothing left to do.
 
-        :raises JobLost: the token no longer has the job, or has already completed it. Nothing was changed.
+        :raises JobLost: the token no longer holds the job, or has already completed it. Nothing was changed.
         """
         if not self._is_valid(id, token) or id not in self._jobs:
             raise JobLost(f"the token {token} doesn't have job {id}: its lease has ended, or the job has")
         payload = self.__finish(id)
         if self._txraft_revision < 2:
             self.__end_lease(id)
-        # A rollback brings the job back, so the caller must not change the original.
+        # A rollback restores the job, so the caller must not mutate the original payload.
         return copy.deepcopy(payload) if self._txraft_undo.depth else payload
 
     @command
@@ -356,9 +365,8 @@ class Jobs(Machine, Generic[T]):
         """
         Finish a job and claim the next one in a single entry. Return the results of `finish` and `claim`.
 
-        The new job is prefetched: the worker may die before it begins the job. That must not use up a job's last
-        attempt. So if the next job has only one attempt left, this command returns None for it, and only `claim` starts
-        it.
+        The new job is prefetched, and the worker may die before starting it. That must not use up a job's last attempt.
+        So if the next job has only one attempt left, this command returns None for it, and only `claim` starts it.
         """
         _require_valid_claim(worker, lease, queue)
         is_finished = self.finish(id, token)
@@ -383,17 +391,17 @@ class Jobs(Machine, Generic[T]):
         with_payload: bool = True,
     ) -> tuple[list[int], int, int, Claimed[T] | None, timedelta]:
         """
-        Finish jobs, and claim up to `count`, including those that the worker still has. `work` does this for you.
+        Finish jobs, and claim up to `count`, including those that the worker still holds. `work` does this for you.
 
-        Return five values: the ids whose finish was refused, the number of jobs that the worker has, the first job's
-        limit of attempts, that job, and `elapsed`. The job is None if the worker gets a batch of several prefetched
-        jobs.
+        Return five values: the ids of the jobs that couldn't be finished, the number of jobs that the worker holds, the
+        first job's attempt limit, that job, and `elapsed`. The job is None if the worker gets a batch of several
+        prefetched jobs.
 
         :param done: the id and the token of each job to finish.
         :param is_watching: has an effect only in revision 2, where it lets `put` start a job for this worker while it
             is idle.
-        :param with_payload: False: return None for the job, so that a bad payload can't make the answer fail. Then get
-            the job from `job_of`.
+        :param with_payload: if False, return None for the job, so that a bad payload can't make the response fail. Then
+            get the job from `job_of`.
         """
         require_number("count", count, 1, MAX_BATCH)
         if self._txraft_revision < 2 or self.__has_own_claims():
@@ -421,12 +429,10 @@ class Jobs(Machine, Generic[T]):
         self, worker: str, queue: str = "", count: int = 1
     ) -> tuple[int | None, list[tuple[Claimed[T], int]], timedelta]:
         """
-        Return what a worker has to do: the result of `turn`, its jobs, and when the first of their leases expires.
+        Return the result of `turn` for a worker, the jobs that it holds, and when the first of their leases expires.
 
-        There are up to `count` jobs, each with its limit of attempts.
-
-        The list ends before a payload that would make it larger than 1 MiB, or that can't be encoded. When such a job
-        is the worker's first, `claim` and `job_of` return it.
+        The list has up to `count` jobs, each with its attempt limit. It ends before a payload that would make it larger
+        than 1 MiB, or that can't be encoded. When such a job is the worker's first, `claim` and `job_of` return it.
         """
         require_number("count", count, 1, MAX_BATCH)
         found, ends, left = [], [], MAX_DELIVERY_BYTES
@@ -441,9 +447,9 @@ class Jobs(Machine, Generic[T]):
     @command
     def _txraft_report(self, worker: str, done: tuple[tuple[int, int], ...] = (), keep: int | None = None) -> list[int]:
         """
-        End a batch early: finish jobs as `claim_next` does, and give the others back.
+        End a worker's batch early: finish the jobs in `done`, and return the others to their queue.
 
-        Return the ids whose finish was refused.
+        Return the ids of the jobs that couldn't be finished.
 
         :param keep: the id of a job that stays with the worker.
         """
@@ -455,7 +461,7 @@ class Jobs(Machine, Generic[T]):
 
     @command
     def fail(self, id: int, token: int, error: str) -> bool:
-        """End an attempt that has failed. Return False, and change nothing, if the token no longer has the job."""
+        """Report a failed attempt at a job. Return False, and change nothing, if the token no longer holds the job."""
         if not self._is_valid(id, token):
             return False
         if id not in self._jobs:
@@ -469,9 +475,9 @@ class Jobs(Machine, Generic[T]):
     @command
     def leave(self, worker: str, queue: str = "", error: str | None = None) -> None:
         """
-        Forget a worker. Its jobs return to their places in the queue, and their attempts don't count.
+        Unregister a worker. Its jobs return to their positions in the queue, and their attempts don't count.
 
-        :param error: let the attempt at its first job fail with this error instead.
+        :param error: if given, the attempt at the worker's first job fails with this error instead.
         """
         for later in self.__leases_of(worker)[1:]:
             self.__give_back(later)
@@ -487,13 +493,13 @@ class Jobs(Machine, Generic[T]):
     @query
     def turn(self, worker: str, queue: str = "") -> int | None:
         """
-        Tell an idle worker when to claim a job, so that not all workers claim at once. None means: keep waiting.
+        Tell an idle worker when to claim a job, so that not all workers claim at once. None means keep waiting.
 
-        0 means that the worker should `claim` now. A higher number says about how many idle workers are ahead of this
-        one for each due job. The worker should then wait a little, and claim only if the others haven't.
+        0 means that the worker should `claim` now. A higher number is roughly how many idle workers are ahead of this
+        one per due job. The worker should then wait briefly, and claim only if the others haven't.
         """
         if worker in self._workers:
-            # The answer to its claim was lost, or the `put` of revision 2 has started a job for it.
+            # The response to its claim was lost, or revision 2's `put` has started a job for it.
             return 0
         if not self.__count_turns(queue, 1):
             return None
@@ -505,7 +511,7 @@ class Jobs(Machine, Generic[T]):
 
     @query
     def overview(self, limit: int = 100) -> list[QueueInfo]:
-        """Return up to `limit` queues, the oldest first. A queue exists while it has jobs or workers."""
+        """Return the job counts of up to `limit` queues, oldest first. A queue exists while it has jobs or workers."""
         require_number("limit", limit, 0, MAX_ROWS)
         return [
             QueueInfo(
@@ -521,7 +527,7 @@ class Jobs(Machine, Generic[T]):
 
     @query
     def totals(self) -> Totals:
-        """Return the counters of all queues."""
+        """Return the job counters, summed over all queues."""
         return Totals(self._last_id - self.__skipped_ids, self._finished, self._failed, len(self._queues))
 
     @query
@@ -533,13 +539,13 @@ class Jobs(Machine, Generic[T]):
         after: int = 0,
     ) -> list[JobInfo]:
         """
-        Return up to `limit` jobs, by id. For the next page, pass the last id as `after`.
+        Return up to `limit` jobs, ordered by id. For the next page, pass the last id as `after`.
 
-        The time grows with the number of matching jobs, whatever the limit is. So use this only for operations and
-        tests.
+        The cost grows with the number of matching jobs, regardless of the limit. So use this only for administration
+        and tests.
 
-        :param queue: None: all queues.
-        :param state: None: all states.
+        :param queue: None means all queues.
+        :param state: None means all states.
         """
         require_number("limit", limit, 0, MAX_ROWS)
         if state not in (None, "waiting", "running", "failed"):
@@ -550,11 +556,11 @@ class Jobs(Machine, Generic[T]):
     @query
     def failed(self, queue: str = "", limit: int = 100, after: int = 0) -> list[Failed[T]]:
         """
-        Return up to `limit` failed jobs of a queue, by id. They are its dead letter queue.
+        Return up to `limit` failed jobs of a queue, ordered by id. They are its dead letter queue.
 
         For the next page, pass the last id as `after`.
 
-        This raises an exception if one of them has a payload that can't be delivered. `listing` shows such jobs, too.
+        This raises an exception if one of them has a payload that can't be delivered. `listing` can show such jobs.
         """
         require_number("limit", limit, 0, MAX_ROWS)
         failures = self._failures(queue)
@@ -564,7 +570,7 @@ class Jobs(Machine, Generic[T]):
     @command
     def retry(self, id: int) -> bool:
         """
-        Put a failed job back with all its attempts, even if the queue is full.
+        Requeue a failed job with its attempt count reset, even if the queue is full.
 
         Return False if there is no such failed job, or if another job has its key now.
         """
@@ -573,10 +579,10 @@ class Jobs(Machine, Generic[T]):
     @command
     def drop(self, id: int, *, force: bool = False) -> bool:
         """
-        Forget a failed job. Return False if there is no such failed job.
+        Delete a failed job. Return False if there is no such failed job.
 
-        :param force: also forget a job that waits or runs. The worker of a running job goes on, but can't finish or
-            complete it.
+        :param force: also delete a job that is waiting or running. The worker of a running job continues, but can't
+            finish or complete it.
         """
         state = self.__state_of(id)
         if state == "failed":
@@ -593,7 +599,7 @@ class Jobs(Machine, Generic[T]):
 
     @command
     def retry_all(self, queue: str = "") -> int:
-        """`retry` all failed jobs of a queue. Return how many were put back."""
+        """`retry` all failed jobs of a queue. Return how many were requeued."""
         if type(self).retry is not Jobs.retry:
             return sum(map(self.retry, [*self._failures(queue)]))
         self._txraft_undo.content(failures := self._failures(queue))
@@ -601,10 +607,10 @@ class Jobs(Machine, Generic[T]):
 
     @command
     def drop_all(self, queue: str = "") -> int:
-        """Forget all failed jobs of a queue. Return their number."""
+        """Delete all failed jobs of a queue, and return how many there were."""
         return self.__drop_oldest(queue, len(self._failures(queue)))
 
-    # -- the engine calls these
+    # -- called by txraft itself
 
     def wake_at(self) -> timedelta | None:
         if not self.__has_roll_calls and self._queues and self._txraft_revision >= 2:
@@ -615,7 +621,7 @@ class Jobs(Machine, Generic[T]):
         return first[0][0] if first else None
 
     def wake(self) -> None:
-        # One by one, since a hook may end or renew other jobs.
+        # Expire the leases one by one, since a hook may end or renew other jobs.
         while self._ends and self._ends[0][0] <= self.elapsed:
             self.__expire(self._ends[0][1])
         for _, name in timers.due(self._alarms, self.elapsed):
@@ -626,19 +632,24 @@ class Jobs(Machine, Generic[T]):
                 self._tidy(name)
 
     def _txraft_place(self, method: str) -> tuple[str, str] | None:
-        """If idle workers watch this query, return its parameters for the queue and the client."""
+        """
+        If `method` is a query that idle workers watch, return the names of its queue and worker parameters, else None.
+
+        See `txraft.machine_extras.Front`.
+        """
         return ("queue", "worker") if method in ("turn", "_txraft_jobs_of") and type(self).turn is Jobs.turn else None
 
     def _txraft_front(self, queue: str, workers: KeysView[str]) -> tuple[set[str], list[str]]:
-        """Return the workers for which `turn` is 0, and the idle ones. See `txraft.machine_extras.Front`."""
+        """Return the workers for which `turn` is 0, and the queue's idle list. See `txraft.machine_extras.Front`."""
         idle = self._queues[queue].idle if queue in self._queues else []
         turns = self.__count_turns(queue, len(idle) + 1)
         return {*workers} if turns > len(idle) else {*idle[:turns], *(workers & self._workers.keys())}, idle
 
     def _raise_counters(self, floor: int) -> None:
         """
-        Skip the ids and tokens that the cluster may have issued before a restore. See
-        `txraft.typed.versions.token_floor`.
+        Raise the id and token counters to at least `floor`, to skip values that may have been issued before a restore.
+
+        See `txraft.typed.versions.token_floor`.
         """
         if self._txraft_revision >= 2:
             self.__skipped_ids += max(0, floor - self._last_id)
@@ -674,7 +685,7 @@ class Jobs(Machine, Generic[T]):
         assert self.__singles <= self._jobs.keys(), "a job has left its mark behind"
         assert {*self.__cancelled, *self.__quiet} <= self._queues.keys(), "a queue has left something behind"
 
-    # -- looking
+    # -- read-only helpers
 
     def _failures(self, queue: str) -> dict[int, tuple[str, datetime]]:
         return self._queues[queue].failed if queue in self._queues else {}
@@ -691,13 +702,15 @@ class Jobs(Machine, Generic[T]):
 
     def __has_own_claims(self) -> bool:
         """
-        Return whether a subclass overrides claiming, such as to limit how many jobs run. Batches must not bypass that.
+        Return whether a subclass overrides claiming, for example to limit how many jobs run.
+
+        Batches must not bypass such an override.
         """
         own = type(self)
         return (own.claim, own.finish_and_claim, own.job_of) != (Jobs.claim, Jobs.finish_and_claim, Jobs.job_of)
 
     def __job_id_of(self, worker: str) -> int | None:
-        """Return the first job of a worker that no command has completed."""
+        """Return the id of a worker's first job, skipping jobs that `complete` has finished; None if it has none."""
         job_id = self._workers.get(worker)
         if job_id is None or job_id in self._jobs:
             return job_id
@@ -707,7 +720,9 @@ class Jobs(Machine, Generic[T]):
         return [*filter(self._jobs.__contains__, self.__leases_of(worker))]
 
     def __leases_of(self, worker: str) -> list[int]:
-        """Return the ids of a worker's jobs in their order, also of those that a command has completed."""
+        """
+        Return the ids of all jobs on which a worker holds a lease, in order, including those finished by `complete`.
+        """
         return [self._workers[worker], *self.__batches.get(worker, ())] if worker in self._workers else []
 
     def __first_due(self, name: str) -> int | None:
@@ -729,13 +744,15 @@ class Jobs(Machine, Generic[T]):
         return len(self._queues[name].waiting) - self.__cancelled.get(name, 0)
 
     def __count_turns(self, name: str, most: int) -> int:
-        """Return how many idle workers should claim now, up to `most`. A roll call needs one."""
+        """Return how many idle workers of a queue should claim now, up to `most`. During a roll call, that is one."""
         if name in self.__quiet and self.elapsed >= self.__quiet[name] + QUIET:
             return 1
         return self.__count_due(self._queues[name], most) if name in self._queues else 0
 
     def __count_due(self, queue: _Queue, most: int) -> int:
-        """Return how many jobs are due, or `most` if there are more. Cost: the result and the cancelled jobs."""
+        """
+        Count the due jobs, up to `most`. The cost is proportional to the result plus the cancelled jobs in the heap.
+        """
         heap, time, count, places = queue.waiting, self.elapsed, 0, [0]
         while places and count < most:
             place = places.pop()
@@ -745,11 +762,15 @@ class Jobs(Machine, Generic[T]):
         return count
 
     def _txraft_failing(self, only: str | None) -> list[str]:
-        """Return the names of all queues that have failed jobs, the oldest first. `only` chooses one queue."""
+        """Return the names of the queues that have failed jobs, oldest first. `only` restricts this to one queue."""
         return [name for name in (self._queues if only is None else [only]) if self._failures(name)]
 
     def _txraft_ids(self, name: str | None, state: State | None) -> Iterable[int]:
-        """Return the ids of the jobs with this queue and state, and those of some cancelled jobs. None: any."""
+        """
+        Return the ids of the jobs in the queue `name` with this state, where None matches any.
+
+        The result may include cancelled jobs that are still in a heap.
+        """
         queues = [*self._queues.values()] if name is None else [self._queues[name]] if name in self._queues else []
         by_state: dict[State, Iterable[int]] = {
             "waiting": (job_id for queue in queues for _, job_id in queue.waiting),
@@ -770,7 +791,7 @@ class Jobs(Machine, Generic[T]):
             time=time,
         )
 
-    # -- the moves of a job
+    # -- job state transitions
 
     def _enqueue(self, job_id: int) -> None:
         job, undo = self._jobs[job_id], self._txraft_undo
@@ -782,7 +803,7 @@ class Jobs(Machine, Generic[T]):
         self._tidy(job.queue)
 
     def __withdraw(self, job_id: int) -> None:
-        """Forget a waiting job."""
+        """Delete a waiting job. Its heap item may stay behind, and then counts as cancelled."""
         job, undo = self.__forget(job_id), self._txraft_undo
         queue = self._queues[job.queue]
         if job.key is not None:
@@ -818,7 +839,7 @@ class Jobs(Machine, Generic[T]):
         self._txraft_undo.item(self._workers, worker)
         elapsed = self.elapsed
         self._workers[worker] = self.__begin_attempt(name, worker, elapsed + lease)
-        # Save the call in the usual case: while another job is due, the queue stays, and needs no timer.
+        # Skip the call in the usual case: while another job is due, the queue is kept, and needs no timer.
         if not queue.waiting or queue.alarm is not None or queue.waiting[0][0] > elapsed:
             self._tidy(name)
 
@@ -843,7 +864,7 @@ class Jobs(Machine, Generic[T]):
 
     def __start_for_watcher(self, job_id: int, name: str) -> None:
         """
-        In revision 2, start a new job at once if it is first in its queue, and the first idle worker is a watcher.
+        In revision 2, immediately start a new job if it is first in its queue and the first idle worker is a watcher.
         """
         queue = self._queues[name]
         if not queue.idle or queue.waiting[0][1] != job_id or (worker := queue.idle[0]) not in self.__watchers:
@@ -854,7 +875,11 @@ class Jobs(Machine, Generic[T]):
             self.__add(self.__prefetched, job_id)
 
     def __fill_batch(self, worker: str, lease: timedelta, name: str, count: int) -> int:
-        """Renew the jobs of a worker that has claimed one, and add due ones up to `count`. Return how many it has."""
+        """
+        Renew a worker's batch, and add due jobs to it up to `count`. Return how many jobs the worker then holds.
+
+        The worker must already have claimed its first job.
+        """
         held = self.__job_ids_of(worker)
         for job_id in held[1:]:
             self._extend(job_id, lease)
@@ -868,8 +893,7 @@ class Jobs(Machine, Generic[T]):
             added.append(self.__begin_attempt(name, worker, end))
         if added:
             changes.put(self, self.__batches, worker, self.__batches.get(worker, []) + added)
-            # The first job counts as prefetched, too. It may be done, and not yet reported, when a later one kills the
-            # worker.
+            # The first job counts as prefetched, too. It may be done but unreported when a later job kills the worker.
             for job_id in held + added:
                 if job_id not in self.__prefetched:
                     self.__add(self.__prefetched, job_id)
@@ -878,7 +902,7 @@ class Jobs(Machine, Generic[T]):
 
     def _extend(self, job_id: int, lease: timedelta) -> None:
         run = self._runs[job_id]
-        # Never shorten a lease: the worker may rely on an earlier answer.
+        # Never shorten a lease: the worker may rely on an earlier response.
         end = max(run.end, self.elapsed + lease)
         self.__set_timer(self._ends, job_id, run.end, end)
         self._txraft_undo.fields(run, "end")
@@ -907,7 +931,7 @@ class Jobs(Machine, Generic[T]):
             self.__remove(self.__batches, worker)
 
     def __take_out(self, job_id: int) -> None:
-        """Take a running job out of its queue. The caller decides what becomes of it, and of its lease."""
+        """Remove a running job from its queue's running count and keys. The caller handles the job and its lease."""
         job = self._jobs[job_id]
         queue = self._queues[job.queue]
         if self._txraft_undo.depth:
@@ -918,22 +942,22 @@ class Jobs(Machine, Generic[T]):
         self.__discard(self.__prefetched, job_id)
 
     def __finish(self, job_id: int) -> T:
-        """Forget a running job that is done, but not its lease. Return its payload."""
+        """Delete a running job that is done, and return its payload. Its lease is left in place."""
         self.__take_out(job_id)
         job = self.__forget(job_id)
         queue = self._queues[job.queue]
-        # While a job is due, the queue stays, and has no timer.
+        # While a job is due, the queue is kept, and has no timer.
         if not queue.waiting or queue.alarm is not None:
             self._tidy(job.queue)
         vars(self)["_finished"] += 1
         return job.payload
 
     def __finish_all(self, done: Iterable[tuple[int, int]]) -> list[int]:
-        """Return the ids whose finish was refused."""
+        """Finish each (id, token) in `done`. Return the ids of the jobs that couldn't be finished."""
         return [job_id for job_id, token in done if not self.finish(job_id, token)]
 
     def __give_back(self, job_id: int) -> None:
-        """End a lease. Its job returns to its place in the queue, and the attempt doesn't count."""
+        """End a job's lease, and return the job to its position in the queue without counting the attempt."""
         self.__end_lease(job_id)
         if job_id in self._jobs:
             self.__take_out(job_id)
@@ -942,12 +966,14 @@ class Jobs(Machine, Generic[T]):
             self._enqueue(job_id)
 
     def __expire(self, job_id: int) -> None:
-        """End a lease whose time is over."""
+        """
+        Handle a job's expired lease. The attempt fails, unless the job was prefetched, in which case it is requeued.
+        """
         if job_id not in self._jobs:
             self.__end_lease(job_id)
         elif job_id in self.__prefetched:
             self.__give_back(job_id)
-            # The job may have begun after all, and have killed its worker. Next time, that must count.
+            # The job may have started after all, and killed its worker. So next time, the attempt must count.
             self.__add(self.__singles, job_id)
         else:
             error = f"the lease ended: the worker {self._runs[job_id].worker} has died, or can't reach the cluster"
@@ -955,7 +981,9 @@ class Jobs(Machine, Generic[T]):
             self._end_attempt(job_id, error, self._jobs[job_id].due)
 
     def _end_attempt(self, job_id: int, error: str, due: timedelta) -> None:
-        """Let a running job wait until `due`, or let it fail if this was its last attempt."""
+        """
+        Handle a failed attempt: requeue the job for the time `due`, or mark it as failed if this was its last attempt.
+        """
         self.__end_lease(job_id)
         self.__take_out(job_id)
         job, undo = self._jobs[job_id], self._txraft_undo
@@ -975,7 +1003,12 @@ class Jobs(Machine, Generic[T]):
         call_hooks(self, job.queue, lambda: Failed(job_id, copy.deepcopy(job.payload), attempts, error, self.now))
 
     def __retry(self, job_id: int, keeps_order: bool) -> bool:
-        """:param keeps_order: False: the caller has recorded the order of the queue's failed jobs."""
+        """
+        Requeue a failed job with its attempt count reset. Return False if another job has its key.
+
+        :param keeps_order: whether to record the job's position among the failed jobs for a rollback. Pass False if the
+            caller has already recorded the whole dict.
+        """
         job = self._jobs[job_id]
         queue = self._queues[job.queue]
         if job.key in queue.keys:
@@ -987,7 +1020,7 @@ class Jobs(Machine, Generic[T]):
         return True
 
     def __drop(self, job_id: int, keeps_order: bool) -> None:
-        """Forget a failed job. See `__retry` for `keeps_order`."""
+        """Delete a failed job. See `__retry` for `keeps_order`."""
         name = self.__forget(job_id).queue
         self.__remove(self._queues[name].failed, job_id, keeps_order)
         self._tidy(name)
@@ -997,7 +1030,7 @@ class Jobs(Machine, Generic[T]):
         oldest = [*islice(failures, max(0, count))]
         if count <= 1 or type(self).drop is not Jobs.drop:
             return sum(map(self.drop, oldest))
-        # Record the dict once. Recording each removal would take quadratic time.
+        # Record the whole dict for undo once. Recording each removal would take quadratic time.
         self._txraft_undo.content(failures)
         for each in oldest:
             self.__drop(each, keeps_order=False)
@@ -1035,7 +1068,7 @@ class Jobs(Machine, Generic[T]):
 
     def __list_as_watcher(self, worker: str, lease: timedelta, name: str) -> None:
         if name in self._queues and worker in self._queues[name].idle:
-            # Until the next roll call. A worker that has been silent for longer is more likely to be dead.
+            # Valid until the next roll call ends. A worker that has been silent for longer is more likely to be dead.
             watcher = name, self.elapsed + QUIET + ROLL_CALL, min(lease, FIRST_LEASE)
             changes.put(self, self.__watchers, worker, watcher)
 
@@ -1050,7 +1083,7 @@ class Jobs(Machine, Generic[T]):
                 self.__remove(self.__watchers, worker)
 
     def _tidy(self, name: str) -> None:
-        """Set a queue's timer after a change. Forget the queue if it has neither jobs nor workers."""
+        """Update a queue's timer after a change, and delete the queue if it has neither jobs nor workers."""
         queue = self._queues[name]
         alarm = queue.waiting[0][0] if queue.waiting and queue.waiting[0][0] > self.elapsed else None
         is_kept = bool(queue.waiting or queue.running or queue.failed)
@@ -1071,7 +1104,9 @@ class Jobs(Machine, Generic[T]):
 
     def __roll_call(self, name: str) -> timedelta | None:
         """
-        Return when the roll call of a queue without jobs begins or ends. None: it is over, and no worker has claimed.
+        Advance the roll call of a queue without jobs, and return the time at which it next starts or ends.
+
+        Return None if the roll call is over and no worker has claimed, so that the queue should be deleted.
         """
         self._txraft_undo.item(self.__quiet, name)
         begin = self.__quiet.setdefault(name, self.elapsed) + QUIET
@@ -1085,14 +1120,14 @@ class Jobs(Machine, Generic[T]):
     def __set_timer(
         self, among: list[tuple[timedelta, Any]], owner: object, old: timedelta | None, new: timedelta | None
     ) -> None:
-        """Move a timer. None: there was none, or there shall be none."""
+        """Move the timer of `owner` in the list `among` from time `old` to `new`. None means no timer."""
         if old is not None:
             changes.remove_timer(self, among, (old, owner))
         if new is not None:
             changes.add_timer(self, among, (new, owner))
 
     def __add(self, marked: set[int], job_id: int) -> None:
-        """Add a job that isn't in the set."""
+        """Add a job id that isn't in the set yet, and record how to undo that."""
         if self._txraft_undo.depth:
             self._txraft_undo.call(marked.remove, job_id)
         marked.add(job_id)
@@ -1105,11 +1140,11 @@ class Jobs(Machine, Generic[T]):
 
     def __remove(self, mapping: dict[Any, Any], key: object, keeps_order: bool | None = None) -> None:
         """
-        Remove an item of a dict.
+        Remove a dict item, and record how to undo that.
 
-        :param keeps_order: whether a rollback must put the item back in its place, which takes time in proportion to
-            the dict's size. None: nothing reads the order, so restore it only in a small dict. All servers decide
-            alike.
+        :param keeps_order: whether a rollback must restore the item's position, which takes time proportional to the
+            dict's size. None means that nothing depends on the order, so it is restored only in a small dict. All
+            servers make the same choice.
         """
         if not self._txraft_undo.depth:
             del mapping[key]
@@ -1122,7 +1157,7 @@ class Jobs(Machine, Generic[T]):
 
 def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
     """
-    Call a method of your machine when a job has failed for good. It runs in the same entry as the failure.
+    Mark a method of your machine to be called when a job fails permanently. It runs in the same entry as the failure.
 
         @on_failed("charges")
         def give_up(self, job: Failed[int]) -> None:
@@ -1131,9 +1166,9 @@ def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
     The method runs on each server, like a command. If it raises an exception, the servers log that, and the job has
     still failed. It isn't called for a job that is cancelled or dropped.
 
-    :param part: the attribute that has the `Jobs`, or a path to it, such as "schedule.jobs".
-    :param queue: only for the jobs of this queue. None: for all.
-    :raises TypeError: `part` isn't a text. If the machine has no such part, no server starts with it.
+    :param part: the name of the `Jobs` attribute, or a path to it, such as "schedule.jobs".
+    :param queue: call the method only for the jobs of this queue. None means all queues.
+    :raises TypeError: `part` isn't a string. If the machine has no such part, the servers refuse to start.
     """
     if queue is not None:
         require_text("queue", queue, may_be_empty=True)
@@ -1141,7 +1176,7 @@ def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
 
 
 def require_valid_job(queue: str, attempts: int, backoff: timedelta) -> None:
-    """Refuse wrong arguments of `Jobs.put`."""
+    """Raise TypeError or ValueError if any of these arguments of `Jobs.put` is invalid."""
     require_text("queue", queue, may_be_empty=True)
     require_number("attempts", attempts, 1, MAX_ATTEMPTS)
     require_duration("backoff", backoff)

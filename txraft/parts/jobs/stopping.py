@@ -1,4 +1,4 @@
-"""Tells a job's own failure from a request to stop the worker. In asyncio, both may be a `CancelledError`."""
+"""Distinguishes a job's own failure from a request to stop the worker. In asyncio, both may be a `CancelledError`."""
 
 from __future__ import annotations
 
@@ -11,31 +11,31 @@ from txraft.client import Remote
 
 
 class Cause(enum.Enum):
-    """Why the body of `with job` has raised an exception. If there are several causes, the highest value counts."""
+    """Why the body of `with job` raised an exception. If there are several causes, the highest value wins."""
 
     TROUBLE = 0
-    """The job itself has failed. The attempt fails, and the loop goes on."""
+    """The job itself has failed. The attempt fails, and the worker loop continues."""
     EXIT = 1
-    """The loop ends. The attempt fails, since the job may be the cause: it may call `sys.exit`, or exceed a timeout."""
+    """The loop ends. The attempt fails, since the job may be the cause: it may have called `sys.exit`, or timed out."""
     CANCELLED = 2
-    """Like `EXIT`, unless the worker was told to stop."""
+    """The task or Deferred was cancelled. Treated like `EXIT`, or like `CTRL_C` if `Worker.stop` was called."""
     CTRL_C = 3
-    """The loop ends, and the attempt doesn't count."""
+    """The user pressed Ctrl-C. The loop ends, and the attempt doesn't count."""
 
 
 class Orders:
-    """Notices when one loop is asked to stop, by Ctrl-C or by a cancellation."""
+    """Detects requests to stop one worker loop, by Ctrl-C or by a cancellation."""
 
     def __init__(self, remote: Remote) -> None:
         self._is_twisted = not (remote.is_blocking or remote.is_asyncio)
-        # `asyncio.run` turns Ctrl-C into a cancellation. Only its runner can tell the two apart. The signal's handler
+        # `asyncio.run` turns Ctrl-C into a cancellation, and only its runner can tell the two apart. The SIGINT handler
         # is a method of that runner.
         self._runner = getattr(getattr(signal.getsignal(signal.SIGINT), "func", None), "__self__", None)
         self.forget()
 
     def forget(self) -> None:
         """
-        Ignore the requests to stop that have come so far. The program may have caught them.
+        Ignore the stop requests received so far, since the application may have caught them.
 
         Call this before an `await`. A cancellation that hasn't been delivered yet is raised there, and so isn't lost.
         """
@@ -45,12 +45,12 @@ class Orders:
 
     @property
     def is_task_cancelled(self) -> bool:
-        """Whether the current task of asyncio has been told to end."""
+        """Whether the current asyncio task has been cancelled since the last call of `forget`."""
         task = _current_task()
         return task is not None and task.cancelling() > (self._cancellations if task is self._task else 0)
 
     def cause_of(self, error: BaseException) -> Cause:
-        """Return why a job has raised this exception."""
+        """Classify an exception that a job's body raised."""
         if isinstance(error, KeyboardInterrupt):
             return Cause.CTRL_C
         if isinstance(error, asyncio.CancelledError):
@@ -65,7 +65,7 @@ class Orders:
         if isinstance(error, BaseExceptionGroup):
             return max(map(self.cause_of, error.exceptions), key=lambda cause: cause.value)
         gevent = sys.modules.get("gevent")
-        # If the timeout has no timer any more, its `with` has ended. So that `with` was inside of the job.
+        # If the timeout no longer has a timer, its `with` block has ended, so that block was inside the job.
         if gevent is not None and isinstance(error, gevent.Timeout) and error.timer is gevent.Timeout().timer:
             return Cause.TROUBLE
         return Cause.EXIT

@@ -1,4 +1,4 @@
-"""Shows any payload or error as a short text that can be encoded, and measures the size of a payload."""
+"""Formats any job payload or error as a short, encodable string, and measures payload sizes."""
 
 from __future__ import annotations
 
@@ -9,11 +9,11 @@ from txraft.typed.values.encoding import Codec
 from txraft.typed.values.records import fields_of, is_attrs, is_dataclass
 
 MAX_SHOWN = 500
-"""The most characters that are shown of a payload."""
+"""The maximum number of characters shown of a payload."""
 
 
 class _Repr(reprlib.Repr):
-    """Also shortens bytes and records before it reads them, since they may have many megabytes."""
+    """A `reprlib.Repr` that also truncates bytes and records before formatting them, since they may be very large."""
 
     def __init__(self) -> None:
         super().__init__()
@@ -27,7 +27,7 @@ class _Repr(reprlib.Repr):
     repr_bytearray = repr_bytes
 
     def repr_int(self, value: int, level: int) -> str:
-        # Python refuses to write more than 4,300 digits.
+        # Python refuses to convert an integer of more than 4,300 digits to a string.
         return super().repr_int(value, level) if value.bit_length() < 10_000 else f"<{value.bit_length()} bits>"
 
     def repr_instance(self, value: Any, level: int) -> str:
@@ -45,18 +45,18 @@ _any = Codec(Any)
 
 
 def shown(payload: object) -> str:
-    """Return the beginning of a payload. A text stands for itself, and other values look as in Python."""
+    """Return a truncated display form of a payload: a string as it is, and any other value as its repr."""
     text = valid((payload if isinstance(payload, str) else _repr(payload))[: MAX_SHOWN + 1])
     return text if len(text) <= MAX_SHOWN else f"{text[:MAX_SHOWN]}..."
 
 
 def valid(text: str) -> str:
-    """Return a text with escapes for what isn't valid Unicode, such as half an emoji."""
+    """Return `text` with backslash escapes for anything that isn't valid Unicode, such as a lone surrogate."""
     return text.encode(errors="backslashreplace").decode()
 
 
 def size_of(payload: object) -> int | None:
-    """Return about how many bytes a payload has in an answer, or None if it can't be encoded. Only for queries."""
+    """Return a payload's approximate encoded size in bytes, or None if it can't be encoded. Use only in queries."""
     try:
         return len(_any.encode_exactly(payload))
     except (TypeError, ValueError, RecursionError):

@@ -1,4 +1,4 @@
-"""`Worker` and `Job`: the client's side of `Jobs`."""
+"""`Worker` and `Job`: the client side of `Jobs`."""
 
 from __future__ import annotations
 
@@ -32,39 +32,40 @@ T = TypeVar("T")
 R = TypeVar("R")
 
 _Answer = tuple[list[int], int, int, Claimed[T] | None, timedelta]
-"""What `Jobs.claim_next` returns."""
+"""The result type of `Jobs.claim_next`."""
 
 TURN_S = 0.1
-"""How long an idle worker waits for each worker ahead of it to take a due job."""
+"""When a job is due, an idle worker waits this long for each worker ahead of it before it claims the job itself."""
 MAX_TURNS = 10
 PREFETCHED_S = 0.5
-"""How long a prefetched job may wait to begin, and a finished one to be reported. Then the batch is given back."""
+"""How long a prefetched job may wait to start, or a finished job to be reported, before the batch is given back."""
 SHORT = 0.2
-"""A batch is sized to take this share of `PREFETCHED_S`."""
+"""The batch size is chosen so that running the batch takes this fraction of `PREFETCHED_S`."""
 GROWTH = 4
-"""A loop asks for at most this many times as many jobs as it has done since its last claim."""
+"""Limits batch growth: a loop claims at most this multiple of the number of jobs it has run since its last claim."""
 CLOSED_S = 0.25
-"""How often a blocking loop that waits for a job looks whether its client was closed."""
+"""How often a blocking loop that is waiting for a job checks whether its client was closed."""
 OLD_VERSION_S = 1.0
-"""How long a worker uses the commands of revision 1 before it tries the later ones again."""
+"""How long a worker falls back to the commands of revision 1 before it tries the newer ones again."""
 MAX_TIMEOUTS = 3
-"""If the cluster answers this many claims, but the payload never arrives in time, the attempt fails."""
+"""An attempt fails after this many consecutive claims that succeeded, but whose payload didn't arrive in time."""
 OTHER_CLASS_S = 1.0
-"""How long a worker pauses after each claim while its class has another payload type than the active class."""
+"""How long a worker pauses after each claim while its payload type differs from that of the active class."""
 
 _ONE_AT_A_TIME = "write `with job:` in the loop, and run several loops for several jobs at once"
 
 
 class Job(Generic[T]):
     """
-    One attempt at a job. Do the work inside of `with job` or `async with job`.
+    One attempt at a job. Do the work inside `with job` or `async with job`.
 
-    At the end, the job is finished. After an exception, the attempt has failed: the exception is logged, and the loop
-    goes on. `KeyboardInterrupt`, `SystemExit` and a cancellation of the worker's task pass through.
+    If the block ends normally, the job is finished. If it raises an exception, the attempt fails: the exception is
+    logged, and the loop continues. `KeyboardInterrupt`, `SystemExit` and a cancellation of the worker's task propagate.
 
     :ivar id: the same in each attempt. Use it to make the work idempotent.
     :ivar attempt: 1 for the first attempt.
-    :ivar is_last_attempt: whether the job fails for good if this attempt does. False while a server runs txraft 0.3.
+    :ivar is_last_attempt: whether the job fails permanently if this attempt fails. False while a server runs txraft
+        0.3.
     :ivar token: a fencing token. Each later attempt gets a higher one. Pass it and `id` to a command that calls
         `Jobs.complete`.
     """
@@ -126,7 +127,7 @@ class Job(Generic[T]):
         self._statement = None
 
     def _abandon(self) -> None:
-        """Stop renewing, because an exception has ended `with` before the attempt's end was reported."""
+        """Stop renewing the lease, because an exception ended the `with` statement before the outcome was reported."""
         self._end()
 
 
@@ -144,7 +145,9 @@ class Worker(Generic[T]):
 
     def stop(self) -> None:
         """
-        Let the loops end after their current jobs. If you cancel a loop's task after this, its attempt doesn't count.
+        Make this worker's loops end after their current jobs.
+
+        If you cancel a loop's task after this, its attempt doesn't count.
 
         Any thread and any signal handler may call this. With Twisted, only the reactor's thread may.
         """
@@ -171,7 +174,7 @@ class Worker(Generic[T]):
             while job := await loop.next():
                 yield job
         except GeneratorExit:
-            # After `break`, the garbage collector gets here, and may not allow `await`.
+            # After `break`, this runs from the garbage collector, where `await` may not be allowed.
             loop.close()
             loop.leave_soon()
             raise
@@ -183,11 +186,12 @@ class Worker(Generic[T]):
 
 class _Loop(Generic[T]):
     """
-    One loop over a `Worker`.
+    The state of one `for` or `async for` loop over a `Worker`.
 
-    The finish of a `Batch` also prefetches the next one. The client's `Keeper` renews the lease of the current job.
+    Reporting a finished `Batch` also prefetches the next one. The client's `Keeper` renews the lease of the current
+    job.
 
-    :ivar remote: for the program's thread or event loop.
+    :ivar remote: the client for calls from the application's thread or event loop.
     """
 
     def __init__(self, worker: Worker[T], remote: Remote) -> None:
@@ -202,18 +206,20 @@ class _Loop(Generic[T]):
         self._job: Job[T] | None = None
         self._batch = Batch(self._jobs, self._queue, self._duration, self._keeper)
         self._patience_s = min(PREFETCHED_S, RENEWED * self._duration.total_seconds())
-        # The last claim: when it was sent, and how many jobs the loop then had.
+        # When the last claim was sent, and how many jobs the loop held after it.
         self._asked, self._held = 0.0, 0
-        # When the program got the first of the latest jobs, how many it has ended, and their mean duration.
+        # For the latest batch: when the application got its first job, how many jobs have ended, and their mean
+        # duration.
         self._began, self._ended, self._pace_s = 0.0, 0, math.inf
         self._is_new_batch = True
-        self._may_have_job = False  # Whether the servers may have a job of this loop.
+        self._may_have_job = False  # Whether the servers may have assigned a job to this loop.
         self._is_idle = False  # Whether the servers list this worker as idle.
-        self._has_other_class = False  # Whether the last claim has shown that the active class has other payloads.
-        # Until this time, assume that revision 1 of `Jobs` is active, which lacks `claim_next`.
+        # Whether the last claim showed that the active class has a different payload type.
+        self._has_other_class = False
+        # Until this time, assume that revision 1 of `Jobs` is active, which has no `claim_next`.
         self._old_until = 0.0 if _has_claim_next(self._jobs) else math.inf
-        self._timeouts = 0  # How often in a row a claim has worked, and its payload hasn't arrived.
-        self._goodbyes: list[Call] = []  # Commands that end leases, and that still have to be sent.
+        self._timeouts = 0  # Consecutive claims that succeeded, but whose payload didn't arrive.
+        self._goodbyes: list[Call] = []  # Pending commands that end this loop's leases.
         self._interrupt: Callable[[], object] | None = None
         self._is_closed = False
         worker._loops.append(self)
@@ -246,14 +252,14 @@ class _Loop(Generic[T]):
         return job
 
     def interrupt(self) -> None:
-        """End the wait for a job, if there is one."""
+        """Abort the current wait for a job, if the loop is waiting."""
         if interrupt := self._interrupt:
             interrupt()
 
     async def _fetch_until_stopped(self) -> Job[T] | None:
         self._orders.forget()
         fetching, interrupt = _interruptible(self.remote, self._fetch())
-        # A new object for each wait, so that `_watch_client` can tell when its own is over.
+        # Use a new object for each wait, so that `_watch_client` can tell when its wait is over.
         self._interrupt = interrupt = partial(interrupt)
         try:
             if self._worker._is_stopped:
@@ -269,7 +275,11 @@ class _Loop(Generic[T]):
             self._interrupt = None
 
     def _watch_client(self, interrupt: Callable[[], object]) -> None:
-        """End the wait for a job when the program closes its client. The loop's own blocking client would stay open."""
+        """
+        Poll the application's client during a wait for a job, and call `interrupt` once that client is closed.
+
+        This is needed because the loop's own blocking client would stay open.
+        """
         if self._interrupt is not interrupt:
             return
         if self._worker._client.is_closed:
@@ -283,8 +293,8 @@ class _Loop(Generic[T]):
             try:
                 if self._is_idle and may_wait:
                     await self._wait_for_turn()
-                # If this claim also reports finished jobs, it skips each job that is at its last attempt. An empty
-                # answer then doesn't prove that the queue has no due job.
+                # If this claim also reports finished jobs, it doesn't start a job that is on its last attempt. An empty
+                # response then doesn't prove that the queue has no due job.
                 is_report = bool(self._batch.done())
                 jobs = await self._claim()
                 if jobs and await self._is_fresh(jobs[0]):
@@ -303,14 +313,14 @@ class _Loop(Generic[T]):
         """Wait until a job is due, and the idle workers ahead of this one have had their chance."""
         turn, name, queue = self._jobs.turn, self._batch.name, self._queue
         while ahead := await self.remote.wait(lambda ahead: ahead is not None, turn, name, queue):
-            # Behind many dead workers, the others must not all lose their patience at the same moment.
+            # Stagger the timeouts, so that workers behind many dead ones don't all claim at the same moment.
             patient = self.remote.within(TURN_S * min(ahead, MAX_TURNS + ahead % MAX_TURNS / 2))
             if await patient._wait(lambda ahead: not ahead, turn, (name, queue), {}, if_late=0) == 0:
                 return
 
     async def _read_batch(self, count: int) -> list[Job[T]]:
         """
-        Return the jobs of the last claim, which has renewed all their leases. Return none if a payload can't be read.
+        Fetch the jobs of the last claim, which has renewed all their leases. Return [] if a payload can't be read.
         """
         try:
             _, found, _ = await self.remote.call(self._jobs._txraft_jobs_of, self._batch.name, self._queue, count)
@@ -322,9 +332,9 @@ class _Loop(Generic[T]):
 
     async def _is_of_payloads(self, error: Exception, count: int) -> bool:
         """
-        Return whether a payload has caused the error, so that the query fails again.
+        Return whether a job's payload caused `error`. If that is unclear, repeat the query to see if it fails again.
 
-        An error that comes only once is the program's own, such as one from a signal handler.
+        An error that occurs only once comes from the application, for example from a signal handler.
         """
         if isinstance(error, UpgradePending | AnswerNotKept | CommandFailed | TypeError):
             return True
@@ -338,9 +348,9 @@ class _Loop(Generic[T]):
 
     async def _is_fresh(self, job: Job[T]) -> bool:
         """
-        Return whether enough of the lease is left to begin the job. If too little is left, first try to renew it.
+        Return whether enough of the lease is left to start the job. If too little is left, first try to renew it.
 
-        A new claim wouldn't help: a large payload would take as long to arrive again.
+        A new claim wouldn't help: a large payload would take just as long to arrive again.
         """
         if job._lease.until(FRESH) <= 0:
             asked = clock()
@@ -349,17 +359,17 @@ class _Loop(Generic[T]):
         return job._lease.until(FRESH) > 0
 
     async def _claim(self) -> list[Job[T]]:
-        """Report the jobs that are done, and return new ones."""
+        """Report the finished jobs, and claim and return the next batch, sized by how fast recent jobs ran."""
         fitting = SHORT * self._patience_s / max(self._pace_s, 1e-9)
         count = max(1, int(min(self._worker._batch_size, GROWTH * self._ended, fitting)))
         jobs = await self._claim_up_to(count)
         if self._held and not jobs:
-            # A claim of one job finds out what is wrong with its payload.
+            # If the batch can't be read, claim a single job, which reveals what is wrong with its payload.
             jobs = await self._read_batch(count) or await self._claim_up_to(1)
         return jobs
 
     async def _claim_up_to(self, count: int) -> list[Job[T]]:
-        """Send one claim. Return its job, or nothing if the answer has a batch or no job."""
+        """Send one claim. Return a list with the claimed job, or [] if the response has a batch or no job."""
         self._asked, self._held = clock(), 0
         self._may_have_job, self._is_idle, self._is_new_batch = True, False, True
         self._goodbyes.clear()
@@ -376,13 +386,18 @@ class _Loop(Generic[T]):
         return [] if claimed is None else [Job(self, claimed, Lease(self._duration, self._asked), attempts)]
 
     async def _send_claim(self, done: Done, count: int) -> _Answer[T]:
-        """Return what `Jobs.claim_next` does. :raises _Undeliverable:"""
+        """
+        Send a claim, and return a result like that of `Jobs.claim_next`.
+
+        :raises _Undeliverable: a job's payload can't be delivered to this worker.
+        """
         try:
             return await self._call_claim(done, count, with_payload=True)
         except UpgradePending as error:
             if not await self.remote.is_active(self._jobs.finish):
                 raise
-            # The active class numbers an enum in the payloads differently, so it refuses each call that returns one.
+            # The active class numbers an enum in the payloads differently, so it refuses each call that returns a
+            # payload.
             self._old_until = clock()
             for job_id, token in done:
                 await self.remote.call(self._jobs.finish, job_id, token)
@@ -390,7 +405,7 @@ class _Loop(Generic[T]):
         except Exception as error:
             if not self._may_be_of_payload(error):
                 raise
-            # The claim is repeated, since the error may have rolled it back.
+            # Repeat the claim, since the error may have rolled it back.
             _, held, attempts, _, elapsed = await self._call_claim(done, 1, with_payload=False)
             claimed = await self._read_job(error)
             if claimed is None and clock() < self._old_until and not isinstance(error, AnswerNotKept):
@@ -406,9 +421,9 @@ class _Loop(Generic[T]):
             except UpgradePending:
                 self._old_until = clock() + OLD_VERSION_S
         if not with_payload:
-            # Revision 1 has no rollback, so the first claim has counted.
+            # Revision 1 has no rollback, so the first claim has taken effect.
             return [], 0, 0, None, ZERO
-        # There are several only if the cluster was restored from a backup of revision 1.
+        # `done` has several jobs here only if the cluster was restored from a backup of revision 1.
         refused = [job_id for job_id, token in done[:-1] if not await self.remote.call(jobs.finish, job_id, token)]
         if done:
             last_id, last_token = done[-1]
@@ -420,10 +435,11 @@ class _Loop(Generic[T]):
 
     async def _read_job(self, first: Exception) -> Claimed[T] | None:
         """
-        Ask for this worker's job after an error. A query may have a larger result than a command.
+        Fetch this worker's job with a query, after its claim raised `first`. A query allows a larger result than a
+        command.
 
-        :raises _Undeliverable: the payload is to blame. That can happen if the owner's command has put it, since only
-            clients check payloads.
+        :raises _Undeliverable: the payload causes the error. That can happen if a command of the owning machine put the
+            job, since only clients check payloads.
         """
         try:
             claimed = await self.remote.call(self._jobs.job_of, self._batch.name)
@@ -439,7 +455,7 @@ class _Loop(Generic[T]):
                 return await self._read_job(error)
             raise
         if not isinstance(first, AnswerNotKept | CommandFailed | TypeError):
-            # The error came only once, so it is the program's own, such as one from a signal handler.
+            # The error occurred only once, so it came from the application, for example from a signal handler.
             raise first
         return claimed
 
@@ -450,7 +466,11 @@ class _Loop(Generic[T]):
         return self._orders.cause_of(error) is Cause.TROUBLE
 
     async def _leave_unread(self, error: Exception) -> None:
-        """Give back a job whose payload this worker can't get. The attempt counts only if the job is to blame."""
+        """
+        Give back a job whose payload this worker can't read.
+
+        The attempt fails, unless the cause is that the active class has a different payload type.
+        """
         was_known, self._has_other_class = self._has_other_class, not await self.remote.is_active(self._jobs.put)
         if not self._has_other_class:
             log.error("a worker can't read the payload of a job: %s", _text_of(error))
@@ -461,15 +481,15 @@ class _Loop(Generic[T]):
         self._may_have_job, self._timeouts = False, 0
 
     def _hold(self, waiting: list[Job[T]], current: Job[T] | None = None) -> None:
-        # The patience counts from the answer. Otherwise, a slow cluster would get each batch back at once. But nothing
-        # renews the leases of waiting jobs, so give them back when their renewal would be due.
+        # Measure the hold time from the response, or else a slow cluster would get each batch back immediately. But
+        # nothing renews the leases of prefetched jobs, so give them back no later than their renewal time.
         renewal_s = self._asked + RENEWED * self._duration.total_seconds() - clock()
         self._batch.hold(waiting, current, self._held, min(self._patience_s, renewal_s))
 
     # -- ending a job
 
     async def end(self, job: Job[T], error: BaseException | None) -> bool:
-        """Tell the servers how the body of `with job` has ended. Return whether to suppress the error."""
+        """Report the outcome of a `with job` block to the servers. Return whether to suppress the error."""
         if self._is_inherited:
             return False
         cause = None if error is None else self._orders.cause_of(error)
@@ -512,10 +532,10 @@ class _Loop(Generic[T]):
         self, command: Callable[..., Any], *arguments: object, while_open: Callable[[], Awaitable[bool]] | None = None
     ) -> Any:
         """
-        Repeat a command until the cluster answers, and return the answer. Return None if the worker was stopped.
+        Retry a command until the cluster responds, and return its result. Give up with None if the worker was stopped.
 
-        :param while_open: called instead of the command while the loop goes on. It has the command's effect, and also
-            prefetches jobs.
+        :param while_open: called instead of the command as long as the loop will continue. It has the command's effect,
+            and also prefetches jobs.
         """
         try:
             while True:
@@ -531,12 +551,12 @@ class _Loop(Generic[T]):
         except GeneratorExit:
             raise
         except BaseException:
-            # Such as Ctrl-C, or a closed client. Still try to report the attempt, or the job would run again.
+            # For example Ctrl-C, or a closed client. Still try to report the attempt, or the job would run again.
             await self._say_goodbye((command, *arguments))
             raise
 
     async def _say_goodbye(self, *calls: Call) -> None:
-        """Try commands for a short time. If that fails, the end of the loop tries again."""
+        """Try briefly to send commands that end leases. Any that fail are retried when the loop ends."""
         self._goodbyes += calls
         await self._leave(self.remote)
 
@@ -544,7 +564,8 @@ class _Loop(Generic[T]):
 
     def close(self) -> None:
         """
-        End this loop. One of the `leave` methods must follow, which returns the jobs that haven't begun to the queue.
+        Close this loop. The caller must then call one of the `leave` methods, which returns unstarted jobs to the
+        queue.
         """
         self._is_closed = True
         self._worker._loops.remove(self)
@@ -552,7 +573,7 @@ class _Loop(Generic[T]):
         if self._is_inherited:
             return
         self._batch.close()
-        # Another thread or task may still work on the job.
+        # If the job is still running, another thread or task may be working on it, so don't give it back.
         if self._job is None or self._job._state != "running":
             self._goodbyes += self._batch.goodbyes()
             if self._job is not None:
@@ -562,7 +583,9 @@ class _Loop(Generic[T]):
 
     async def close_and_leave(self) -> None:
         """
-        End this loop, and tell the servers. Use the program's client, or a thread if that client fails or is closed.
+        Close this loop, and give back its jobs through the application's client.
+
+        If that client fails or is closed, use a background thread instead.
         """
         self.close()
         try:
@@ -577,7 +600,9 @@ class _Loop(Generic[T]):
             _unfinished.pop(self, None)
 
     def leave_soon(self) -> None:
-        """Tell the servers in a thread. If the program is already ending, `_leave_at_exit` does it."""
+        """
+        Send the pending commands that end leases from a new thread. During shutdown, `_leave_at_exit` does it instead.
+        """
         if not self._goodbyes:
             _unfinished.pop(self, None)
         elif not sys.is_finalizing():
@@ -585,7 +610,7 @@ class _Loop(Generic[T]):
                 leases.start_thread("worker", self.leave_blocking, is_daemon=not self._may_have_job)
 
     def leave_blocking(self) -> None:
-        """Send the remaining commands that end leases, and wait for their answers."""
+        """Send the pending commands that end leases, and block until they are answered."""
         try:
             if self._goodbyes:
                 leases.with_blocking_client(self._worker._client, self._leave)
@@ -602,19 +627,21 @@ class _Loop(Generic[T]):
 
     async def _leave_before_stop(self) -> None:
         """
-        End the batch before the program's embedded server stops. After `break`, the loop itself would end too late.
+        Give back the batch before the application's embedded server stops.
+
+        After `break`, the loop's own cleanup would run too late.
         """
         if calls := self._last_words():
             await self._say_goodbye(*calls)
 
     def leave_at_exit(self) -> None:
-        """At the program's exit, end the batch of a loop that is still open."""
+        """At interpreter exit, report the finished jobs and give back the prefetched ones, if the loop has any."""
         if not self._is_inherited and self._may_have_job:
             self._goodbyes += self._last_words()
             self.leave_blocking()
 
     def _last_words(self) -> list[Call]:
-        """Return the commands that free the jobs of a loop that may never go on. A job that runs stays."""
+        """Return the commands that release the jobs of a loop that may never resume. A running job isn't released."""
         if self._is_closed:
             return []
         is_getting_a_job = self._interrupt is not None and not self._is_idle
@@ -627,11 +654,11 @@ class _Loop(Generic[T]):
 
 
 class _Undeliverable(Exception):
-    """The worker has a job, but can't get its payload. The argument is the error that says why."""
+    """The worker has claimed a job, but can't read its payload. The argument is the underlying error."""
 
 
 _unfinished: dict[_Loop[Any], None] = {}
-"""The loops that may still have something to tell the servers."""
+"""The loops that may still have jobs to report or give back at exit."""
 
 
 @atexit.register
@@ -641,13 +668,13 @@ def _leave_at_exit() -> None:
 
 
 def _interruptible(remote: Remote, work: Coroutine[Any, Any, R]) -> tuple[Awaitable[R], Callable[[], object]]:
-    """Return something to await for the result of `work`, and a function that lets it fail at once."""
+    """Return an awaitable for the result of `work`, and a function that aborts it immediately."""
     if remote.is_blocking:
         return work, remote.close
     if remote.is_asyncio:
         task = asyncio.create_task(work)
         return task, partial(task.get_loop().call_soon_threadsafe, task.cancel)
-    # Other programs than Twisted's don't need Twisted's modules.
+    # Imported here, so that programs that don't use Twisted don't load it.
     from twisted.internet.defer import Deferred
 
     deferred = Deferred.fromCoroutine(work)
@@ -655,11 +682,11 @@ def _interruptible(remote: Remote, work: Coroutine[Any, Any, R]) -> tuple[Awaita
 
 
 def _has_claim_next(jobs: Any) -> bool:
-    """Return False if a subclass has used this name for something else."""
+    """Return whether `jobs.claim_next` is txraft's command. A subclass may have used that name for something else."""
     method = getattr(getattr(jobs, "claim_next", None), "method", None)
     return method is not None and "with_payload" in inspect.signature(method).parameters
 
 
 def _text_of(error: BaseException) -> str:
-    """Return an error as a short text that can be encoded."""
+    """Format an exception as a short, encodable string, to be stored as a job's error."""
     return valid("".join(traceback.format_exception_only(error)).strip()[:MAX_ERROR])

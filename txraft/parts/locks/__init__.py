@@ -1,4 +1,4 @@
-"""Locks and semaphores. `state` is replicated, and `holding` is the client's side."""
+"""Locks and semaphores. `state` is the replicated state machine, and `holding` is the client side."""
 
 from txraft.compat.moved import also_has_names_of
 from txraft.parts.locks.state import Holder, LockInfo, Locks, Run

@@ -1,4 +1,4 @@
-"""`Hold`: the client's side of `Locks`."""
+"""`Hold`: the client side of `Locks`."""
 
 from __future__ import annotations
 
@@ -22,12 +22,12 @@ if TYPE_CHECKING:
     from txraft.parts.locks.state import Locks
 
 MIN_CALL_S = 5.0
-"""The cluster gets at least this long to answer. A hold's `timeout` only limits the wait for other holders."""
+"""The minimum timeout of a call to the cluster. A hold's `timeout` only limits the wait for other holders."""
 
 
 class Hold:
     """
-    What `Locks.hold` returns. Use it once, in `with` or `async with`.
+    The context manager that `Locks.hold` returns. Use it once, in `with` or `async with`.
 
     :ivar token: the fencing token. Each later holder of the lock gets a higher one.
     """
@@ -68,7 +68,7 @@ class Hold:
         """
         Whether you can still rely on the lock. This reads only this host's clock, and asks no server.
 
-        It turns False before the lease expires at the servers, also if the process was paused. Then it stays False.
+        It becomes False before the lease expires on the servers, even if the process was paused, and then stays False.
         """
         if self._lease.asked == -inf or self._is_over:
             return False
@@ -77,7 +77,11 @@ class Hold:
         return not self._lease.is_lost
 
     def check(self) -> None:
-        """:raises LockLost: `is_held` is False."""
+        """
+        Check that the lock is still held.
+
+        :raises LockLost: `is_held` is False.
+        """
         if not self.is_held:
             raise self._loss()
 
@@ -106,7 +110,7 @@ class Hold:
             try:
                 await self._limit.__aexit__(kind, error, None)
             except TimeoutError:
-                # The cancellation was ours.
+                # The body was cancelled by `_cancel_body`, because the lock was lost.
                 kind = None
         await self._release(self._remote)
         if kind is None and not was_held:
@@ -151,14 +155,19 @@ class Hold:
                 await outage.endure(remote, error)
 
     def _until_renewal(self, asked: float) -> float:
-        """Round down by the time of day, so that the waiters of all hosts renew together, and share a disk sync."""
+        """
+        Return the seconds until this waiter should renew its place in the queue, last renewed at `asked`.
+
+        The time is rounded down to a wall-clock boundary, so that the waiters on all hosts renew together, and share a
+        disk sync.
+        """
         period_s = RENEWED * self._place_s
         wait_s = asked + period_s - clock()
         # Without the margin, a timer that fires a little early would halve the next period.
         return wait_s - (time.time() + wait_s) % (period_s / 2) + period_s / 100
 
     async def _acquire(self, remote: Remote, asked: float, end: float) -> bool:
-        """Take the lock, or renew the place in its queue of waiters. Return whether the body may begin."""
+        """Acquire the lock, or renew this waiter's place in its queue. Return whether the `with` body may start."""
         arguments = self._name, self._claim, self._duration, self._owner, self._count, asked < end
         token = await remote.within(None if end == inf else max(end - asked, MIN_CALL_S)).call(
             self._locks.acquire, *arguments
@@ -174,7 +183,9 @@ class Hold:
             await remote.within(limit_s)._wait(bool, self._locks.token, (self._name, self._claim), {}, if_late=None)
 
     def _keep(self) -> None:
-        """Let the keeper renew the lease until the body ends, and tell the body if the lock is lost."""
+        """
+        Start renewing the lease until the `with` body ends. If the lock is lost, cancel the body and call `on_lost`.
+        """
         start, self._expect_no_news = leases.starter(), leases.expect_news()
 
         def tell() -> None:
@@ -202,7 +213,7 @@ class Hold:
             self._limit.reschedule(0)
 
     def _end(self) -> bool:
-        """Stop renewing. Return whether the lock was held until now."""
+        """Stop renewing the lease. Return whether the lock was held until now."""
         was_held = self.is_held
         self._is_over = True
         self._lease.stop()
@@ -214,9 +225,11 @@ class Hold:
         self._statement = None
 
     def _abandon(self) -> None:
-        """Let the keeper release the lock, because an exception has ended `with` before `_release` was done."""
+        """
+        Release the lock through the keeper, because an exception ended the `with` statement before `_release` finished.
+        """
         self._end()
-        # Without a thread, as at the end of the program, the lease expires by itself.
+        # If no thread can be started, as during interpreter shutdown, the lease simply expires.
         with contextlib.suppress(RuntimeError):
             if not self._lease.is_inherited:
                 remote = Keeper.of(self._remote).remote._for_goodbye(leases.GOODBYE_S)

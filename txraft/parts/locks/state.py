@@ -1,4 +1,4 @@
-"""`Locks`: the replicated state of locks and semaphores. `holding` is the client's side."""
+"""`Locks`: the replicated state of locks and semaphores. `holding` is the client side."""
 
 from __future__ import annotations
 
@@ -26,11 +26,13 @@ if TYPE_CHECKING:
 
 MAX_COUNT = 1000
 MAX_RUNS = 1000
-"""For how many names of `Locks.once` the last run is kept."""
+"""The maximum number of `Locks.once` task names whose last run is remembered."""
 MAX_UNFINISHED = 10
-"""How many earlier runs of a name may still report their success. A run can outlast its period."""
+"""How many earlier, unfinished runs of a `Locks.once` task may still report success. A run can outlast its period."""
 PLACE = timedelta(seconds=10)
-"""How long a waiter keeps its place without renewal, at most. So a dead waiter is gone soon, even with a long lease."""
+"""
+The longest a waiter keeps its place without renewing it, so that a dead waiter is dropped soon even with a long lease.
+"""
 
 
 @dataclass(frozen=True)
@@ -40,7 +42,8 @@ class Holder:
 
     :ivar owner: the name that the holder gave itself.
     :ivar token: its fencing token.
-    :ivar since: when it got the lock, in UTC. None: before all servers had txraft 0.4. `==` ignores it.
+    :ivar since: when it acquired the lock, in UTC. None if that was before all servers had txraft 0.4. `==` ignores
+        this field.
     """
 
     owner: str
@@ -69,12 +72,13 @@ class LockInfo:
 @dataclass(frozen=True)
 class Run:
     """
-    The last run of a name of `Locks.once`. Its times are in UTC.
+    The last run of a task that is coordinated by `Locks.once`. Its times are in UTC.
 
     :ivar owner: the name that the caller gave itself.
-    :ivar ended: None while it runs, and for ever if the caller has died.
+    :ivar ended: None while the task is running, and forever if the caller has died.
     :ivar status: its exit status. None while `ended` is None.
-    :ivar succeeded: the end of the last run with the status 0, which may be an earlier one. None: none is known.
+    :ivar succeeded: the end of the last run with the status 0, which may be an earlier run. None if no success is
+        known.
     """
 
     name: str
@@ -86,12 +90,13 @@ class Run:
     succeeded: datetime | None
 
 
-# Servers of release 0.3 read these three classes in snapshots. So what revision 2 adds has attributes of its own.
+# Servers of release 0.3 read these three classes from snapshots, so the state that revision 2 adds is in separate
+# attributes of `Locks`.
 
 
 @dataclass(slots=True)
 class _Lease:
-    """What a holder or a waiter has. A waiter's token is 0."""
+    """The stored lease of a lock's holder or waiter. A waiter's token is 0."""
 
     owner: str
     token: int
@@ -100,7 +105,7 @@ class _Lease:
 
 @dataclass(slots=True)
 class _Lock:
-    """Both dicts have leases by claim, the oldest first."""
+    """The stored state of one lock. `holders` and `waiters` map each claim to its lease, oldest first."""
 
     count: int
     holders: dict[str, _Lease]
@@ -110,10 +115,10 @@ class _Lock:
 @dataclass(slots=True)
 class _Turn:
     """
-    The last call of `Locks.once` that has returned True for a name.
+    The last call of `Locks.once` that returned True for a name.
 
-    `due` is when the next period begins. An empty `claim` means that the run was given back, so another caller may have
-    it.
+    `due` is when the next period starts. An empty `claim` means that the run was given back, so another caller may run
+    the task in this period.
     """
 
     claim: str
@@ -123,22 +128,22 @@ class _Turn:
 
 class Locks(Machine):
     """
-    Locks by name: first come, first served. Clients use `hold`, and commands use `require`.
+    Named locks, granted first come, first served. Clients use `hold`, and commands use `require`.
 
-    A lock exists only while it is held. Every command may be repeated after `OutcomeUnknown`.
+    A lock exists only while it is held. Every command is safe to retry after `OutcomeUnknown`.
     """
 
     _txraft_revision = 2
     _txraft_added = "finish_once", "last_run", "last_runs"
 
     _locks: dict[str, _Lock]
-    _ends: list[tuple[timedelta, str, str]]  # Timers: end, name and claim of each lease.
+    _ends: list[tuple[timedelta, str, str]]  # Timers: (expiry time, lock name, claim) of each lease.
     _last_token: int
     _turns: dict[str, _Turn]
     # From revision 2 on:
     __since: dict[int, datetime]  # When each holder got its lock, by token.
-    # For each lock's name: the claim of its last run, that run, and the claims of earlier runs that are unfinished.
-    # The lock whose run began last is at the end.
+    # For each name passed to `once`: the claim of its last run, that run, and the claims of earlier unfinished runs.
+    # The name whose run started most recently comes last.
     __runs: dict[str, tuple[str, Run, tuple[str, ...]]]
 
     @helper
@@ -158,12 +163,14 @@ class Locks(Machine):
             with shop.locks.hold("report") as lock:
                 write_report(fence=lock.token)
 
-        A thread renews the lease. If it can't, the lock is lost: `is_held` turns False, asyncio cancels the body, and
-        the end of `with` raises `LockLost`.
+        A background thread renews the lease. If it can't, the lock is lost: `is_held` becomes False, asyncio cancels
+        the body, and the end of `with` raises `LockLost`.
 
         :param lease: if this program dies, the lock passes to the next waiter within this time.
-        :param timeout: how long to wait before raising `LockTimeout`. None: for ever, also while the cluster is down.
-        :param owner: a name for people and for `Locks.owner`. None: the host's name and the process id.
+        :param timeout: how long to wait before raising `LockTimeout`. None waits forever, even while the cluster is
+            down.
+        :param owner: a human-readable name, which `Locks.owner` returns. The default is the host name and the process
+            id.
         :param count: how many may hold the lock at once. All callers must pass the same number.
         :param on_lost: called in another thread when the lock is lost.
         """
@@ -190,11 +197,11 @@ class Locks(Machine):
         `token` shows that the lock has passed to you, call this once more to get the full lease. Until you do, the lock
         expires at the time when your place would have expired.
 
-        :param claim: a random text that identifies the caller. The same claim keeps its place or its token.
-        :param owner: a name for people. Two claims exclude each other even if they have the same owner.
+        :param claim: a random string that identifies the caller. The same claim keeps its place or its token.
+        :param owner: a human-readable name. Two claims exclude each other even if they have the same owner.
         :param count: how many may hold the lock at once.
-        :param wait: False: don't join the queue.
-        :raises ValueError: the lock is in use with another count.
+        :param wait: if False, don't join the queue.
+        :raises ValueError: the lock is in use with a different count.
         """
         _require_valid(name, lease, owner, count)
         require_text("claim", claim)
@@ -217,7 +224,7 @@ class Locks(Machine):
 
     @command
     def renew(self, name: str, token: int, lease: timedelta = LEASE) -> bool:
-        """Keep a lock for at least `lease` from now. Return False if the token no longer holds it."""
+        """Extend a lock's lease to at least `lease` from now. Return False if the token no longer holds the lock."""
         require_lease(lease)
         for claim, held in self._holders(name).items():
             if held.token == token:
@@ -242,12 +249,13 @@ class Locks(Machine):
         """
         Return True if the caller should run a task now, and False if it has already run in this period.
 
-        Use this when several hosts have the same cron job. It takes no lock. The first run begins a period, by the
+        Use this when several hosts have the same cron job. It takes no lock. The first run starts a period, by the
         cluster's time of day. The hosts' clocks differ, so the next call may succeed up to 10 % early: with a period of
-        one hour, after 54 minutes. Its period still begins on time, so early callers get no more runs.
+        one hour, after 54 minutes. Its period still starts on time, so calling early doesn't increase the number of
+        runs.
 
-        :param claim: a random text that identifies the caller. The same claim gets the same answer again.
-        :param owner: a name for people, which `last_run` shows.
+        :param claim: a random string that identifies the caller. The same claim gets the same answer again.
+        :param owner: a human-readable name, which `last_run` shows.
         """
         require_text("name", name)
         require_duration("period", period, MIN_LEASE)
@@ -258,15 +266,15 @@ class Locks(Machine):
         if last is not None:
             # The last caller may have had a longer period.
             due = max(due, min(last.due, last.time + period + period // 10))
-            # A repeated request gets the same answer, and changes nothing. It must not take back a run that its caller
-            # has given back.
+            # A repeated request gets the same answer, and changes nothing. In particular, it must not reclaim a run
+            # that its caller has given back.
             if claim == (last.claim or self.__runs.get(name, ("",))[0]):
                 return True
         if last is None or self.now >= due - period // 10:
             changes.put(self, self._turns, name, _Turn(claim, self.now, due + period))
         elif not last.claim:
-            # The run was given back. Its period keeps its end, or else a retry at noon would prevent the next night's
-            # run.
+            # The run was given back. The period's end stays the same, or else a retry at noon would prevent the next
+            # night's run.
             changes.assign(self, last, "claim", claim)
         else:
             return False
@@ -277,12 +285,12 @@ class Locks(Machine):
     @command
     def finish_once(self, name: str, claim: str, status: int, give_back: bool = False) -> bool:
         """
-        Record how a run of `once` has ended. Return False if it is no longer the last run.
+        Record the outcome of a run that `once` allowed. Return False if it is no longer the last run.
 
-        If a later run has begun, only a success of this one is recorded, in `Run.succeeded`.
+        If a later run has started, only a success of this one is recorded, in `Run.succeeded`.
 
         :param status: the exit status; 0 means success.
-        :param give_back: let the next caller of this period run the task, as after a failure.
+        :param give_back: let the next caller in this period run the task, for example after a failure.
         """
         require_number("status", status, -(2**31), 2**31 - 1)
         if name not in self.__runs:
@@ -302,12 +310,14 @@ class Locks(Machine):
 
     @query
     def last_run(self, name: str) -> Run | None:
-        """Return the last run of a name of `once`, or None. The 1,000 names that have run last are kept."""
+        """
+        Return the last run of the `once` task `name`, or None. Only the 1,000 most recently run tasks are remembered.
+        """
         return self.__runs[name][1] if name in self.__runs else None
 
     @query
     def last_runs(self, limit: int = 100) -> list[Run]:
-        """Return the last run of up to `limit` names of `once`, the newest first."""
+        """Return the last run of each of up to `limit` `once` tasks, newest first."""
         require_number("limit", limit, 0, MAX_ROWS)
         return [run for _, run, _ in islice(reversed(self.__runs.values()), limit)]
 
@@ -363,11 +373,15 @@ class Locks(Machine):
             self._pass_on(name)
 
     def _txraft_place(self, method: str) -> tuple[str, str] | None:
-        """If waiters watch this query, return its parameters for the lock and the client."""
+        """
+        If `method` is the query that waiters watch, return the names of its lock and claim parameters, else None.
+
+        See `txraft.machine_extras.Front`.
+        """
         return ("name", "claim") if method == "token" and type(self).token is Locks.token else None
 
     def _txraft_front(self, name: str, claims: KeysView[str]) -> tuple[set[str], list[str]]:
-        """Return the claims that have a token. See `txraft.machine_extras.Front`."""
+        """Return those of `claims` that hold the lock, and an empty list. See `txraft.machine_extras.Front`."""
         return claims & self._holders(name).keys(), []
 
     def check(self) -> None:
@@ -384,7 +398,9 @@ class Locks(Machine):
 
     def _raise_counters(self, floor: int) -> None:
         """
-        Skip the tokens that the cluster may have issued before a restore. See `txraft.typed.versions.token_floor`.
+        Raise the token counter to `floor`, to skip the tokens that the cluster may have issued before a restore.
+
+        See `txraft.typed.versions.token_floor`.
 
         A holder in the backup may have lost its lock after the backup was made. So its token becomes invalid, and its
         claim gets a new one. The lock stays taken until the holder notices that and releases it, or until its lease
@@ -400,7 +416,10 @@ class Locks(Machine):
             held.token = self._last_token
 
     def _forget_turns(self) -> None:
-        """Forget names of `once` whose period is over. Each call checks two names, so this needs no timer."""
+        """
+        Drop the records of `once` whose period is over. Each call checks two records in rotation, so no timer is
+        needed.
+        """
         for name in [*islice(self._turns, 2)]:
             if (turn := changes.pop(self, self._turns, name)).due > self.now:
                 changes.put(self, self._turns, name, turn)
@@ -422,7 +441,7 @@ class Locks(Machine):
 
     def _extend(self, name: str, claim: str, lease: _Lease, duration: timedelta) -> None:
         changes.remove_timer(self, self._ends, (lease.end, name, claim))
-        # Never shorten a lease: the caller may rely on an earlier answer.
+        # Never shorten a lease: the caller may rely on an earlier response.
         changes.assign(self, lease, "end", max(lease.end, self.elapsed + duration))
         changes.add_timer(self, self._ends, (lease.end, name, claim))
 
@@ -433,7 +452,7 @@ class Locks(Machine):
         changes.discard(self, self.__since, lease.token)
 
     def _pass_on(self, name: str) -> None:
-        """Give a lock to its first waiters while it has space. Forget it if it stays free."""
+        """Grant a lock to its first waiters until it has `count` holders. Delete the lock if it has no holder."""
         lock = self._locks[name]
         while lock.waiters and len(lock.holders) < lock.count:
             claim = next(iter(lock.waiters))

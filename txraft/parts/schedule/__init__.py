@@ -1,7 +1,7 @@
 """
-Jobs at fixed times. `state` is replicated, and only the leader runs `cron`.
+Jobs at fixed times. `state` is the replicated state machine, and only the leader runs `cron`.
 
-Hosts may have different time zone files. So only the leader reads them, and puts the times that it finds into the log.
+Hosts may have different time zone files. So only the leader reads them, and it writes the computed times to the log.
 """
 
 from txraft.compat.moved import also_has_names_of

@@ -1,7 +1,7 @@
 """
-The times of cron expressions, by the library cronsim.
+Computes the times that match a cron expression, using the cronsim library.
 
-They depend on the library's version and on this host's time zone files. So nothing here may run in `apply`.
+The results depend on the library's version and on this host's time zone files, so nothing here may run in `apply`.
 """
 
 from __future__ import annotations
@@ -32,7 +32,7 @@ _RANGE = re.compile(r"(?<![^,])(\w+)-(\w+)(?:/([1-9][0-9]?))?(?![^,])", re.ASCII
 
 
 def _field(first: int, last: int, names: str = "") -> dict[str, int]:
-    """Return the values of a field, by the ways to write them."""
+    """Map each spelling of a cron field's values, such as "1", "01" or "JAN", to its number."""
     numbers = {text: value for value in range(first, last + 1) for text in (str(value), f"{value:02}")}
     return numbers | {name[:3]: value for value, name in enumerate(names.split(), first)}
 
@@ -43,7 +43,7 @@ _FIELDS = (
     _field(1, 12, _MONTHS),
     _field(0, 6, _WEEKDAYS) | {"7": 7},
 )
-"""Second, minute, hour, day, month and weekday. Sunday is both 0 and 7."""
+"""The value spellings for second, minute, hour, day, month and weekday. Sunday is both 0 and 7."""
 
 
 def slots_of(cron: str, zone: str, after: datetime, now: datetime, most: int) -> tuple[list[datetime], datetime]:
@@ -55,8 +55,8 @@ def slots_of(cron: str, zone: str, after: datetime, now: datetime, most: int) ->
     :raises ValueError: the expression or the zone can't be used, or there is no slot after `now`.
     """
     place = _zone(zone)
-    # Search backwards only to find a start. Around a change of the clocks, the library's two directions may give
-    # different times.
+    # Search backwards only to find a starting point. Around a daylight saving change, the library may give different
+    # times in the two directions.
     start = after
     if next(_times(cron, after.astimezone(place)), now) < now:
         earlier = islice(_times(cron, now.astimezone(place), reverse=True), most + 1, None)
@@ -65,7 +65,8 @@ def slots_of(cron: str, zone: str, after: datetime, now: datetime, most: int) ->
     for time in _times(cron, start.astimezone(place)):
         if time > now:
             return past[-most:], time
-        # When summer time ends, an hour repeats. The library may then begin with a time from that hour's first pass.
+        # When daylight saving time ends, an hour repeats. The library may then start with a time from that hour's first
+        # pass.
         if time > (past[-1] if past else after):
             past.append(time)
     raise ValueError(f"cron is {cron!r}, which matches no day of the next 50 years")
@@ -85,7 +86,7 @@ def _times(cron: str, start: datetime, reverse: bool = False) -> Iterator[dateti
 
 
 def _for_library(cron: str) -> str:
-    """Return an expression without what the library lacks: nicknames, whole names, and ranges that wrap around."""
+    """Rewrite a cron expression for cronsim, which doesn't support nicknames, full names or wrap-around ranges."""
     if (nickname := cron.strip().lower()).startswith("@"):
         if nickname not in NICKNAMES:
             raise ValueError(f"cron is {cron!r}, which is unknown; use {', '.join(NICKNAMES)}, five fields, or `every`")

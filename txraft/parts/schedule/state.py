@@ -1,9 +1,9 @@
 """
-`Schedule`: puts a job for each slot of an interval or a cron expression.
+`Schedule`: queues a job for each slot (scheduled time) of an interval or a cron expression.
 
 The slots of an interval are plain arithmetic. Those of a cron expression depend on time zone files, which may differ
-between servers. So the leader computes them outside `apply`, and they go into the log: the next slot of each schedule,
-and after an outage the missed ones. Until that entry is applied, the schedule is *unplanned*.
+between servers. So the leader computes them outside `apply`, and writes them to the log as a *plan*: the next slot of
+each schedule and, after an outage, the missed slots. Until that entry is applied, the schedule is *unplanned*.
 """
 
 from __future__ import annotations
@@ -29,13 +29,15 @@ EPOCH = datetime(1970, 1, 1, tzinfo=UTC)
 SECOND = timedelta(seconds=1)
 GRACE = timedelta(minutes=1)
 REPLAN = timedelta(minutes=1)
-"""How long to wait before planning again after a problem. By then, another server may lead, or have the zone's file."""
+"""
+The retry delay after failing to compute a cron slot. By then, the leader may have changed, or have the zone's file.
+"""
 
 MAX_SCHEDULES = 1000
 MAX_SLOTS = 100
 """After an outage, at most this many missed slots of one schedule get a job. They are the latest ones."""
 MAX_PLANS = 20
-"""How many schedules the leader plans in one entry."""
+"""The maximum number of schedules whose next slot the leader computes for one entry."""
 
 
 @dataclass(frozen=True)
@@ -54,10 +56,10 @@ class Slot:
 @dataclass(frozen=True)
 class ScheduleInfo:
     """
-    A schedule. See `Schedule.add` for the first fields.
+    A schedule and its status. See `Schedule.add` for the first fields.
 
-    :ivar next: the next slot, in UTC. None while the leader computes it, or can't.
-    :ivar problem: why the leader can't compute it; else empty.
+    :ivar next: the next slot, in UTC. None while the leader is computing it, or if it can't.
+    :ivar problem: why the leader can't compute the next slot; otherwise empty.
     :ivar dropped: how many slots got no job because the queue was full.
     :ivar skipped: how many slots got no job because of `overlap=False`.
     """
@@ -92,8 +94,11 @@ class _Rule:
 @dataclass(slots=True)
 class _Entry:
     """
-    :ivar after: all slots up to this time are dealt with.
-    :ivar due: the next slot, or with a problem the next attempt to plan. None: the schedule is unplanned.
+    The stored state of one schedule.
+
+    :ivar after: all slots up to this time have been handled.
+    :ivar due: the next slot or, if `problem` is set, when to try computing it again. None while the schedule is waiting
+        for the leader's plan.
     """
 
     rule: _Rule
@@ -105,7 +110,9 @@ class _Entry:
 
 @dataclass(frozen=True)
 class _Plan:
-    """What the leader has computed for an unplanned schedule. `slots` have passed, and `due` is as in `_Entry`."""
+    """
+    The slots that the leader has computed for a cron schedule. `slots` are in the past, and `due` is as in `_Entry`.
+    """
 
     name: str
     ticket: int
@@ -115,7 +122,7 @@ class _Plan:
 
 
 def _require_known(name: str, *, cron: str | None = None, zone: str = "UTC", **_: object) -> None:
-    """In the client, refuse a cron expression or a time zone that the leader couldn't use."""
+    """In the client, raise ValueError for a cron expression or a time zone that the leader couldn't use."""
     if isinstance(cron, str) and isinstance(zone, str):
         now = datetime.now(UTC)
         slots_of(cron, zone, now, now, 1)
@@ -125,9 +132,9 @@ class Schedule(Machine):
     """
     Runs jobs at fixed times, like cron. Programs use `add`, and workers use `work`.
 
-    Each schedule has a name. A time at which it is due is a slot, and it queues one job for each slot.
+    Each schedule has a name. A time at which it is due is called a slot, and it queues one job for each slot.
 
-    :ivar jobs: the queues of these jobs. Each holds 10,000 at most, and further slots get no job.
+    :ivar jobs: the queues of these jobs. Each holds at most 10,000, and a slot gets no job while its queue is full.
     """
 
     _txraft_revision = 2
@@ -135,8 +142,9 @@ class Schedule(Machine):
     jobs: Jobs[Slot] = Jobs(max_jobs=10_000)
 
     _entries: dict[str, _Entry]
-    _dues: list[tuple[datetime, str]]  # Timers: due time and name of each planned schedule.
-    # The ticket that each schedule's plan must have. So a late or repeated plan does nothing.
+    _dues: list[tuple[datetime, str]]  # Timers: (due time, name) of each planned schedule.
+    # For each unplanned schedule, the ticket number that its plan must have, so that a late or duplicate plan is
+    # ignored.
     _unplanned: dict[str, int]
     _last_ticket: int
     # From revision 2 on:
@@ -161,18 +169,19 @@ class Schedule(Machine):
         """
         Add a schedule, whose first slot is after now. Pass either `every` or `cron`.
 
-        If the schedule exists with the same arguments, nothing changes. With other arguments, it begins anew.
+        If the schedule exists with the same arguments, nothing changes. If the arguments differ, it is replaced.
 
-        :param every: the slots are the multiples of this interval since 1970 in UTC. So an hour begins at minute 0.
-        :param cron: minute, hour, day, month and weekday, as in a crontab, or a name such as "@daily". A sixth field in
-            front is the second.
+        :param every: the slots are the multiples of this interval since 1970 in UTC. So hourly slots are at minute 0.
+        :param cron: minute, hour, day, month and weekday, as in a crontab, or a name such as "@daily". An optional
+            sixth field in front gives the second.
         :param zone: the time zone of `cron`, such as "Europe/Berlin".
         :param missed: which slots get a job after the cluster was down: "all" (the latest 100), the "last", or "none".
-        :param grace: a slot counts as missed if the cluster gets to it later than this after its time.
-        :param queue: for the jobs. See `Jobs.put`, also for `attempts` and `backoff`.
-        :param overlap: False: skip a slot while the schedule's last job still waits or runs, also between its attempts.
-        :raises ValueError: an argument is wrong. Only a client checks `cron` and `zone`. If your command passes wrong
-            ones, `overview` shows the problem.
+        :param grace: a slot counts as missed if the cluster handles it more than this long after its time.
+        :param queue: the queue for the jobs. See `Jobs.put`, also for `attempts` and `backoff`.
+        :param overlap: if False, skip a slot while the schedule's last job is still waiting or running, including
+            between its attempts.
+        :raises ValueError: an argument is invalid. Only a client checks `cron` and `zone`. If your command passes
+            invalid ones, `overview` shows the problem.
         """
         if self._txraft_revision >= 2 and isinstance(zone, str) and zone.upper() == "UTC":
             zone = "UTC"
@@ -191,7 +200,7 @@ class Schedule(Machine):
 
     @command
     def remove(self, name: str) -> bool:
-        """Remove a schedule. The jobs that it has put stay. Return False if there is no such schedule."""
+        """Remove a schedule, but not the jobs that it has queued. Return False if there is no such schedule."""
         if name not in self._entries:
             return False
         self._set_due(name, None)
@@ -208,12 +217,12 @@ class Schedule(Machine):
 
     @helper
     def work(self, queue: str = "", *, lease: timedelta = LEASE, batch: int = 1) -> Worker[Slot]:
-        """Return the jobs of the schedules that use this queue, for a loop. See `Jobs.work`."""
+        """Return the jobs of the schedules that use this queue, to iterate over. See `Jobs.work`."""
         return self.jobs.work(queue, lease=lease, batch=batch)
 
     @command
     def plan(self, plans: list[_Plan]) -> None:
-        """Record what the leader has computed. Clients can't call this."""
+        """Record the cron slots that the leader has computed, and queue jobs for past ones. Clients can't call this."""
         for plan in plans:
             if self._unplanned.get(plan.name) == plan.ticket:
                 changes.pop(self, self._unplanned, plan.name)
@@ -231,7 +240,7 @@ class Schedule(Machine):
                 plans.append(_Plan(name, ticket, slots, due, ""))
             except ValueError as error:
                 plans.append(_Plan(name, ticket, [], self.now + REPLAN, str(error)[:500]))
-            # Keep this short, since the leader sends no heartbeats meanwhile.
+            # Limit the work, since the leader sends no heartbeats while this runs.
             if sum(len(plan.slots) for plan in plans) >= MAX_SLOTS:
                 break
         return (plans,) if plans else None
@@ -256,7 +265,12 @@ class Schedule(Machine):
         assert self.__skipped.keys() <= self._entries.keys(), "a removed schedule has left its count behind"
 
     def _advance(self, name: str) -> None:
-        """Put the jobs of an interval up to now, and set its timer. Leave a cron expression to the leader."""
+        """
+        Advance a schedule to now.
+
+        For an interval, queue the jobs of past slots and set the timer. For a cron expression, request a plan from the
+        leader.
+        """
         entry = self._entries[name]
         every = entry.rule.every
         if every is None:
@@ -269,7 +283,7 @@ class Schedule(Machine):
         self._set_due(name, EPOCH + stop * every)
 
     def _put(self, name: str, slots: list[datetime]) -> None:
-        """Put jobs for the slots that have passed since the schedule's last ones, as far as its `missed` allows."""
+        """Queue jobs for a schedule's newly passed `slots`, as far as its `missed` policy allows."""
         if not slots:
             return
         entry = self._entries[name]
