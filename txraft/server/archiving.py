@@ -30,12 +30,13 @@ from txraft.storage.history import History
 def around_node(
     plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any, history: History
 ) -> tuple[list[Service], ...]:
-    """Give the node its source archives. Return the services to start before the node, and after it."""
+    """Set up the node's source archives. Return two lists: the services to start before the node, and after it."""
     node.deployments.is_wanted = wants_protection(plan.plugin, machine)
     node.timed_start.build = lambda: build_with(plan.plugin, plan.config.machine_options)
     describe = call_in if extras_of(machine).running_class is not None else lambda kind, data: None
     if not (codes := codes_of(plan.plugin, machine)):
-        # The release that ends the protection may have to replay the commands of the one before.
+        # Even without code to archive, a release that ends the protection may have to replay the commands of the
+        # previous, protected release.
         node.kept_code = service = SourceArchive(reactor, plan.config, b"", {}, lambda: node.failure is None, describe)
         _include_in_purges(service, node)
         return [], [service]
@@ -62,7 +63,7 @@ def around_node(
 
 
 def _include_in_purges(service: SourceArchive, node: RaftNode) -> None:
-    """Let a purge delete old source archives first, so that none can move into the history after that is cleared."""
+    """Make a purge delete old source archives before it clears the history, so that none moves there afterwards."""
     clear_history = node.purger.erase_history
 
     async def purge() -> None:

@@ -1,4 +1,4 @@
-"""`make_server` makes a server with a real disk, network and clock. It starts nothing."""
+"""`make_server` assembles a server with a real disk, network and clock. It starts nothing."""
 
 from __future__ import annotations
 
@@ -79,24 +79,24 @@ if TYPE_CHECKING:
 
 MIN_CONNECT_S = 0.75
 """
-The shortest timeout for an attempt to connect to another server.
+The minimum timeout for an attempt to connect to another server.
 
-If the first packet of a connection is lost, TCP repeats it after 1, 3 and 7 s. It is quicker to give up before that,
-and try again.
+If the first packet of a connection is lost, TCP retransmits it after 1, 3 and 7 s. It is quicker to give up before
+that, and try again.
 """
 
 
 @attrs.frozen
 class Server:
     """
-    A server that isn't started yet.
+    An assembled server that hasn't been started yet.
 
-    :ivar http: None if the admin port is off.
+    :ivar http: the admin port's service; None if that port is off.
     :ivar tls: None if connections aren't encrypted.
-    :ivar parts: everything that has to be started, in this order.
-    :ivar warnings: returns sentences about its encryption, for `why`.
-    :ivar effects: what to do for each key that takes effect without a restart. See `Reload`.
-    :ivar hosts: the addresses on which it will listen, for `require_addresses`.
+    :ivar parts: the services to start, in this order.
+    :ivar warnings: returns the current warnings about encryption, for `why`.
+    :ivar effects: for each key that can be reloaded without a restart, the function that applies it. See `Reload`.
+    :ivar hosts: the addresses on which the server will listen, for `require_addresses`.
     """
 
     node: RaftNode
@@ -111,10 +111,11 @@ class Server:
 
 def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: IStateMachine | None = None) -> Server:
     """
-    Return the server that `plan` describes. It may block the reactor for `max_wait_s` for each write to its disk.
+    Assemble the server that `plan` describes, without starting it.
 
+    :param max_wait_s: how long each disk write may block the reactor.
     :param machine: the result of `build_machine`, if the caller has it already.
-    :raises CannotStart: a key of the state machine is wrong, or a file with secrets. The message names the line.
+    :raises CannotStart: a key of the state machine, or a file with secrets, is invalid. The message names the line.
     """
     config, plugin, plain, history = plan.config, plan.plugin, PlainPorts(plan.config), make_history(plan.config)
 
@@ -162,14 +163,14 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
 
 
 def _advice(config: Config, node: RaftNode) -> list[str]:
-    """Return what the log says about a started server's settings."""
+    """Return the warnings to log about a started server's open files limit and bootstrap list."""
     return [*lack_of_files(config), *bootstrap_list_warnings(node.raft, node.settings.bootstrap)]
 
 
 def _node_services(
     plan: Plan, machine: IStateMachine, operations: Operations, history: History, reactor: Any
 ) -> list[Service]:
-    """Return the node, with the services for its history, and for its machine's files and source."""
+    """Return the node's service, along with those for its history, its machine's database files and source archives."""
     files, node = files_of(machine), operations.node
     earlier = HistoryService(reactor, plan, node, history)
     operations.archive, operations.earlier, node.purger.erase_history = history.archive, earlier, earlier.purge
@@ -181,7 +182,7 @@ def _node_services(
         node.checks.append(check.reasons)
     if not (extras_of(machine).code or code_of(type(machine))):
         return [service, earlier]
-    # Imported only if needed: txraft's own machines have no source to keep.
+    # Imported only if needed: txraft's built-in machines have no source to archive.
     from txraft.server.archiving import around_node
 
     node.evidence.store = ChecksumFile(plan.config.data_dir)
@@ -191,7 +192,7 @@ def _node_services(
 
 @contextlib.contextmanager
 def _located_errors(config: Config) -> Iterator[None]:
-    """Turn an error of the configuration into `CannotStart`, with its line."""
+    """Convert a configuration error in the `with` body into `CannotStart`, naming its place in the configuration."""
     try:
         yield
     except ConfigError as error:
@@ -209,14 +210,18 @@ def _with_notes(message: str, error: Exception) -> str:
 
 
 def build_machine(plan: Plan) -> IStateMachine:
-    """:raises CannotStart: a key of the state machine is wrong."""
+    """Build the state machine from the plan's plugin. :raises CannotStart: one of its keys is invalid."""
     with _located_errors(plan.config):
         machine: IStateMachine = build_with(plan.plugin, plan.config.machine_options)
     return machine
 
 
 def read_code(plan: Plan, machine: IStateMachine) -> None:
-    """Run `complete_codes` for a user's machine. Any thread may call this. Only the first call waits for a child."""
+    """
+    Hash the modules and files that a user's state machine depends on (`complete_codes`).
+
+    Any thread may call this. Only the first call blocks, while it waits for a child process.
+    """
     if extras_of(machine).code or code_of(type(machine)):
         from txraft.deploy.source_archive.collecting import complete_codes
 
@@ -225,7 +230,7 @@ def read_code(plan: Plan, machine: IStateMachine) -> None:
 
 
 def check_new_version(plan: Plan) -> list[str]:
-    """See `new_version.check_new_version`. Only a server with a typed machine imports that."""
+    """Call `new_version.check_new_version`, which is imported only if the server has a typed class."""
     if not isinstance(plan.plugin, ClassPlugin):
         return []
     from txraft.server import new_version
@@ -234,7 +239,11 @@ def check_new_version(plan: Plan) -> list[str]:
 
 
 def _update_advice(error: Exception, plan: Plan) -> None:
-    """See `update_advice`. This must get a failure before those who show it."""
+    """
+    Update the advice in a `WrongVersion` failure; see `new_version.update_advice`.
+
+    This callback must run before those that display the failure.
+    """
     if isinstance(error, WrongVersion) and isinstance(plan.plugin, ClassPlugin):
         from txraft.server.new_version import update_advice
 
@@ -242,24 +251,27 @@ def _update_advice(error: Exception, plan: Plan) -> None:
 
 
 def with_collector(server: Server, config: Config, reactor: Any, by_default: bool) -> Sequence[Part]:
-    """Return the parts of a server, with a `Collector` if the key `gc_freeze` or this default asks for one."""
+    """Return the server's services, plus a garbage `Collector` if `gc_freeze` is on. If unset, it is `by_default`."""
     if not (by_default if config.gc_freeze is None else config.gc_freeze):
         return server.parts
     forker = Forker(reactor, COUNTING_S) if can_fork() else None
     part = Part("gc_freeze")
     Collector(reactor, server.node, forker).setServiceParent(part)
-    # It starts before the node reads its log and its snapshot, and stops after the node.
+    # The collector starts before the node reads its log and its snapshot, and stops after the node.
     return [part, *server.parts]
 
 
 def _rpc_key(config: Config) -> str:
-    """Return the key that has set the address of `rpc_port`."""
+    """Return the name of the configuration key that sets the bind address of `rpc_port`."""
     return "rpc_bind_ip" if "rpc_bind_ip" in config.places else "interface"
 
 
 def _hosts(config: Config, machine: str, front_end: Any) -> list[tuple[str, str]]:
     """
-    Return (setting, address) for each port that is on. The setting is the key that names the address, with its line.
+    Return (setting, bind address) for each enabled port.
+
+    The setting is for error messages. It is the key that sets the address, prefixed with its place in the
+    configuration.
     """
     keyed = [
         (_rpc_key(config), config.rpc_bind_ip, config.rpc_port),
@@ -276,9 +288,9 @@ def _hosts(config: Config, machine: str, front_end: Any) -> list[tuple[str, str]
 
 def _hosts_of(service: Any) -> Iterator[str]:
     """
-    Yield the addresses on which a plugin's service and its children will listen, as far as these can be found out.
+    Yield the addresses on which a plugin's service and its children will listen, as far as they can be determined.
     """
-    # A plugin with such a service has imported this module, which is slow to load.
+    # This module is slow to load, so don't import it. A plugin with such a service has already done so.
     internet = sys.modules.get("twisted.application.internet")
     if hasattr(service, "listens_on"):
         yield service.listens_on[0]
@@ -298,7 +310,7 @@ def make_operations(
     warnings: Callable[[], Sequence[str]],
     reactor: Any,
 ) -> Operations:
-    """Return what the admin port and the manhole offer."""
+    """Return the `Operations` object that the admin port and the manhole use."""
     return Operations(
         node,
         transport.probe,
@@ -314,12 +326,17 @@ def make_operations(
 def front_end_maker(
     plan: Plan, node: RaftNode, reactor: Any, tls: Tls | None, plain: PlainPorts
 ) -> Callable[[str], FrontEnd]:
-    """Return a function that makes the part for the state machine's ports. It gets the config line of their key."""
+    """
+    Return a factory for the `FrontEnd` that manages the state machine's client ports.
+
+    Its argument is the place in the configuration to name in errors.
+    """
     takes_passwords = plan.config.accept_no_client_certificate and node.logins is not None
     if tls is not None and takes_passwords:
         assert node.logins is not None
         node.logins.on_open = tls.close_anonymous
-    # Only a plugin's protocol may begin with the server's greeting. In production, a silent client may yet begin TLS.
+    # Only a plugin's protocol may start with a greeting from the server. In production, a silent client may still start
+    # TLS later.
     silence_s = 0.1 if development.is_on and not type(node.machine).__module__.startswith("txraft.") else 0
 
     def secure(factory: IProtocolFactory) -> IProtocolFactory:
@@ -342,7 +359,9 @@ def front_end_maker(
 def _parts(
     config: Config, services: Sequence[tuple[Any, str]], front_end: Any, make_front: Callable[[str], FrontEnd]
 ) -> list[Part]:
-    """Return a part for each service that isn't None. If it can't start, the error has the line of its key."""
+    """
+    Wrap each service that isn't None in a `Part`, so that a startup error names the line of its configuration key.
+    """
     parts: list[Part] = []
     for service, key in services:
         if service is not None:
@@ -358,11 +377,11 @@ def make_front_end(
     plugin: IStateMachinePlugin, node: RaftNode, machine: IStateMachine, config: Config, reactor: Any, plain: PlainPorts
 ) -> tuple[Any, str, tuple[str, int] | None]:
     """
-    Return the service for the state machine's clients, the key in raft.conf that has its port, and where it listens.
+    Return the service for the state machine's clients, the raft.conf key of its port, and its listening address.
 
-    The service is None if there is none. The address is None if the service doesn't report one.
+    The service is None if the plugin has none. The address is None if the service doesn't report one.
 
-    :raises ConfigError: another port of this server is the same.
+    :raises ConfigError: the port conflicts with another port of this server.
     """
     host = Host(node, reactor, (config.rpc_bind_ip, config.client_port, config.interface))
     service: Any = None
@@ -387,9 +406,10 @@ def make_front_end(
 
 def add_api_port(host: Host, machine: IStateMachine, config: Config, name: str) -> None:
     """
-    Let `host` serve the machine over HTTP, if `api_port` is on. Without it, `host` still answers standbys.
+    Serve the machine's HTTP API on `host`, if `api_port` is set. Otherwise, `host` only answers API calls from
+    standbys.
 
-    :raises ConfigError: the machine isn't a typed one, or lacks one of `api_parts`.
+    :raises ConfigError: the machine isn't a typed class, or doesn't have one of `api_parts`.
     """
     # The key-value store loads none of these modules.
     if config.api_port is None and extras_of(machine).running_class is None:
@@ -413,7 +433,7 @@ def add_api_port(host: Host, machine: IStateMachine, config: Config, name: str) 
 def reload_effects(
     transport: PeerTransport, http: AdminService | None, tls: Tls | None = None
 ) -> dict[str, Callable[[Config], None]]:
-    """Return what to do for each key that takes effect without a restart. See `Reload`."""
+    """For each key that can be reloaded without a restart, return the function that applies it. See `Reload`."""
 
     def change_bandwidth(config: Config) -> None:
         transport.snapshot_bandwidth = config.snapshot_bandwidth
@@ -468,7 +488,7 @@ def make_http(
 
 
 def serve_relay(config: Config, operations: Operations, http: AdminService | None) -> None:
-    """Let this server run the operators' requests that other members pass on, also if its admin port is off."""
+    """Make this server execute the operator requests that other members relay to it, even if its admin port is off."""
 
     def execute(request: RelayedRequest) -> Deferred[Any]:
         from txraft.admin.http.api import run_relayed
@@ -484,7 +504,7 @@ def serve_relay(config: Config, operations: Operations, http: AdminService | Non
 
 
 def make_metrics(config: Config, operations: Operations, reactor: Any) -> list[Service]:
-    """Return the port and the service of `metrics_port`, or nothing if it is off."""
+    """Return the port and the service for `metrics_port`, or an empty list if it is off."""
     if config.metrics_port is None or config.metrics_bind_ip is None:
         return []
     from txraft.admin.http.service import metrics_service
@@ -495,7 +515,7 @@ def make_metrics(config: Config, operations: Operations, reactor: Any) -> list[S
 
 def make_manholes(config: Config, operations: Operations, reactor: Any) -> list[tuple[ReservedPort, Service, str]]:
     """
-    Return port, service and key in raft.conf for each port of the manhole that is on. See `Manhole`.
+    Return (port, service, raft.conf key) for each enabled manhole port. See `Manhole`.
 
     :raises ConfigError: a file with passwords or keys can't be used.
     """
@@ -521,9 +541,9 @@ def make_manholes(config: Config, operations: Operations, reactor: Any) -> list[
 
 def make_tls(config: Config, reactor: Any) -> Tls | None:
     """
-    Return what encrypts the connections of this server, or None if `tls_dir` isn't set.
+    Return the `Tls` object that encrypts this server's connections, or None if `tls_dir` isn't set.
 
-    :raises ConfigError: a file there can't be used, or a package is missing.
+    :raises ConfigError: a file in `tls_dir` can't be used, or a package is missing.
     """
     if config.tls_dir is None:
         return None
@@ -556,7 +576,8 @@ def read_tls_dir(config: Config) -> Credentials:
 
 def make_transport(config: Config, rpc_port: ReservedPort, reactor: Any, tls: Tls | None) -> PeerTransport:
     """Return the transport to the other servers, not started yet."""
-    # Wait for one election timeout. A server that needs longer to connect couldn't take part in elections.
+    # The connect timeout is one election timeout. A server that needs longer to connect couldn't take part in
+    # elections.
     election_s = config.max_election_timeout / 1000
     endpoint = client_endpoint(reactor, config.rpc_port, max(MIN_CONNECT_S, election_s))
     return PeerTransport(
@@ -614,9 +635,10 @@ def make_node(
 
 def max_replay_time(config: Config, machine: IStateMachine) -> int | None:
     """
-    Return the value of that key, or its default for this machine.
+    Return the configured `max_replay_time` in milliseconds, or its default for this machine. None means no limit.
 
-    A user's plugin has none: its `snapshot` may be a stub, and its `apply` may have effects that a transfer skips.
+    A user's plugin has no default limit, because its `snapshot` may be a stub, and its `apply` may have side effects
+    that a snapshot transfer would skip.
     """
     if config.max_replay_time is not None:
         return config.max_replay_time
@@ -629,9 +651,9 @@ def max_replay_time(config: Config, machine: IStateMachine) -> int | None:
 
 def node_settings(config: Config) -> NodeSettings:
     """
-    Return the settings of the node. They have the same names as the keys in `config`.
+    Return the node's settings, which are copied from the keys of the same names in `config`.
 
-    :raises ConfigError: two timeouts are so close together that they have the same number of ticks.
+    :raises ConfigError: two timeouts are so close together that they round to the same number of ticks.
     """
     shared = {name: getattr(config, name) for name in attrs.fields_dict(NodeSettings) if hasattr(config, name)}
     shared["insists_on_kept_entries"] = "log_keep_entries" in config.places

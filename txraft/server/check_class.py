@@ -1,4 +1,4 @@
-"""The part of `check_config` that only a typed machine needs: whether its class fits the stored data."""
+"""The `--check-config` check that only a typed class needs: whether it is compatible with the stored data."""
 
 from __future__ import annotations
 
@@ -21,11 +21,12 @@ _MAX_PROBLEMS = 5
 
 class Fit(NamedTuple):
     """
-    How a class would start on the stored data.
+    The result of checking a class against the stored data.
 
     :ivar code: the code that would run. Before a migration, it is that of the old class.
-    :ivar wrong_copy: a line for the operator if the old class isn't the active code; else empty.
-    :ivar notes: a line for the operator if the version would change.
+    :ivar wrong_copy: a message for the operator if the copy of the old class doesn't match the active code; otherwise
+        empty.
+    :ivar notes: a message for the operator if the version would change.
     """
 
     code: Code | None
@@ -35,9 +36,9 @@ class Fit(NamedTuple):
 
 def check_class(machine: Any, config: Config, data: Peeked, active: Activate | None) -> Fit:
     """
-    Return how the class `machine` would start on `data`, whose active code is `active`.
+    Check whether the class `machine` can start on the stored `data`, whose active code is `active`.
 
-    :raises ConfigError: a start would refuse the class.
+    :raises ConfigError: the server would refuse to start with this class.
     """
     old, version, wrong_copy = None, 0, ""
     try:
@@ -70,13 +71,13 @@ def _notes_on_version(machine: Any, active: int) -> Iterator[str]:
 
 
 def _old_class_for(machine: Any, version: int) -> Any:
-    """Return the old class that would run while this version is active; None if that is the class itself."""
+    """Return the old class that would run while `version` is active; None if `machine` itself would run."""
     olds = [each.old for each in lineage_of(machine).migrations if 0 < version <= version_of(each.old)]
     return min(olds, key=version_of, default=None)
 
 
 def _why_no_copy(old: Any, new: Any, active: Activate | None) -> str:
-    """Return in which modules an old class differs from the active code; empty if in none."""
+    """Describe how the modules of an old class's copy differ from the active code; empty if they don't."""
     code, newest = fingerprinted(old), fingerprinted(new)
     if code is None or active is None or code.has_fingerprint(active.fingerprint):
         return ""
@@ -88,7 +89,7 @@ def _why_no_copy(old: Any, new: Any, active: Activate | None) -> str:
     problems = [f"it imports today's {name}, whose copy is missing" for name in shared]
     problems += [f"{name} has changed" for name in changed if name not in shared]
     if len(own) < len(theirs):
-        # A module whose import leads nowhere has another hash, too.
+        # Missing modules come first, since a module with an unresolved import also gets a different hash.
         copied = {name.rpartition(".")[2] for name in own}
         lacking = [name for name, digest in theirs.items() if digest not in own.values()]
         problems[:0] = [f"the copy of {name} is missing" for name in lacking if name.rpartition(".")[2] not in copied]

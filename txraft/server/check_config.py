@@ -1,4 +1,4 @@
-"""For `--check-config`: whether the installed code can run with the stored data. The server may be running."""
+"""For `--check-config`: checks that the installed code can run with the stored data, even while the server runs."""
 
 from __future__ import annotations
 
@@ -23,11 +23,12 @@ from txraft.user_code.fingerprint import Code, code_of
 
 def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
     """
-    Return lines for the operator: notes on changed code, keys or versions, or a warning if the data can't be read.
+    Check the installed code against the stored data, and return the lines to print for the operator.
 
-    This runs no command, no migration and no kept copy.
+    These are notes on changed code, keys or versions, or a warning if the data can't be read. This runs no command, no
+    migration and no code from a source archive.
 
-    :raises ConfigError: a start would refuse the class.
+    :raises ConfigError: the server would refuse to start with this class.
     """
     config, plugin = plan.config, plan.plugin
     code = None if isinstance(plugin, ClassPlugin) else code_of(type(machine))
@@ -59,7 +60,7 @@ def _notes_on_code(code: Code | None, active: Activate | None) -> Iterator[str]:
 
 
 def _notes_on_keys(plan: Plan, code: Code | None, active: Activate | None) -> Iterator[str]:
-    # The source salts the hashes of keys, so those of changed code can't be compared.
+    # The hashes of keys are salted with the source, so they can't be compared if the code has changed.
     if not (active and code and code.has_fingerprint(active.fingerprint)):
         return
     # Only a user's plugin needs these modules.

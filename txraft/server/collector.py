@@ -2,11 +2,12 @@
 Keeps Python's garbage collector from pausing a server that has a large state.
 
 A full collection visits every object, which takes longer than an election timeout with a million records. So objects
-that have survived a collection are frozen, and later collections visit only the new ones.
+that have survived a collection are frozen with `gc.freeze`, and later collections visit only new objects.
 
-A frozen object is still freed when its last reference goes. A frozen cycle is not. So when the memory has doubled, a
-forked child counts the garbage. Usually the state has just grown, and nothing needs to be done. Otherwise the server
-runs a full collection and accepts its pause. It does so as a follower, and not at the same time as the other servers.
+A frozen object is still freed when its last reference is dropped, but a frozen reference cycle is not. So when memory
+usage has doubled, a forked child measures how much of it is garbage. Usually the state has just grown, and nothing
+needs to be done. Otherwise the server runs a full collection and accepts the pause. It does so as a follower, and not
+at the same time as the other servers.
 """
 
 from __future__ import annotations
@@ -31,40 +32,45 @@ from txraft.node.forking import IForker, has_children
 from txraft.util.clock import Periodic
 
 LOOK_S = 0.1
-"""The interval of the checks. New objects are collected again after this much processor time."""
+"""The interval between the collector's checks, and also the CPU time between two collections of new objects."""
 
 IDLE_LOOK_S = 0.25
-"""The interval while the process is nearly idle."""
+"""The interval between checks while the process is nearly idle."""
 
 FREEZE_S = 0.003
-"""The survivors of a collection are frozen if it took this long. So nothing is frozen while the state doesn't grow."""
+"""
+Survivors are frozen only if their collection took at least this long, so nothing is frozen unless the state grows.
+"""
 
 MEASURE_S = 1.0
-"""How often to measure the memory."""
+"""How often to measure memory usage."""
 
 FEW_BLOCKS = 500_000
-"""With fewer blocks of memory, a full collection is short enough for any server at any time."""
+"""With fewer allocated memory blocks than this, a full collection is short enough for any server at any time."""
 
 GARBAGE_PERCENT = 25
-"""A full collection must free this much of the memory to be worth its pause."""
+"""A full collection must free this percentage of the memory to be worth its pause."""
 
 COUNTING_S = 120.0
-"""How long the child may take. A collection can't show progress."""
+"""The timeout for the forked child that measures garbage. It is long, because a collection can't report progress."""
 
 PERIOD_MS = 10_000
 """
-The members take turns, each for this long. A member begins a full collection only in the first fifth of its period.
+The length of the time slot that each member gets in rotation for a full collection.
+
+A member starts the collection only in the first fifth of its slot.
 """
 
 PATIENCE_S = 300.0
-"""The longest that a full collection waits for another server to lead, or for a voter that is down."""
+"""The longest that a full collection is postponed because this server is the leader, or because a voter is down."""
 
 
 class Usage(NamedTuple):
     """
-    How much memory a process uses.
+    The memory usage of a process.
 
-    :ivar blocks: about the number of its objects. Unlike its size, this falls with each object that is freed.
+    :ivar blocks: the allocated blocks, which is roughly the number of objects. Unlike the resident size, this decreases
+        with each object that is freed.
     """
 
     blocks: int
@@ -77,12 +83,12 @@ def _usage() -> Usage:
 
 class Collector(Periodic):
     """
-    Decides when the garbage of this process is collected.
+    Schedules the garbage collections of this process.
 
-    :param forker: None if this system can't fork. Then each doubling of the memory costs a full collection.
-    :ivar cpu_s: returns the processor time of this thread.
-    :ivar usage: returns how much memory is in use.
-    :ivar is_short_of_memory: returns whether the process is near its limit.
+    :param forker: None if this system can't fork. Then each doubling of memory usage triggers a full collection.
+    :ivar cpu_s: returns the CPU time of this thread.
+    :ivar usage: returns the current memory usage.
+    :ivar is_short_of_memory: returns whether the process is near its memory limit.
     """
 
     _log = Logger()
@@ -94,10 +100,10 @@ class Collector(Periodic):
         self.is_short_of_memory: Callable[[], object] = recent_memory_reasons
         self._clock, self._node, self._forker = clock, node, forker
         self._clean = Usage(0, 0)
-        """The usage at the last time when there was known to be little garbage."""
+        """The baseline: memory usage when there was last known to be little garbage."""
         self._counting: Deferred[Any] | None = None
         self._collected_at_cpu_s, self._looked_at_cpu_s = 0.0, -LOOK_S
-        # In seconds of the clock.
+        # Times in seconds, as returned by `clock.seconds()`.
         self._measure_at = 0.0
         self._due_since: float | None = None
 
@@ -108,7 +114,7 @@ class Collector(Periodic):
         super().startService()
 
     def stopService(self) -> None:
-        """Leave the collector as Python runs it. The program may go on without the server."""
+        """Restore Python's normal garbage collection, since the program may continue without the server."""
         if self.running:
             gc.unfreeze()
         super().stopService()
@@ -140,8 +146,8 @@ class Collector(Periodic):
         if 0 < usage.blocks < FEW_BLOCKS:
             self._collect_all()
         elif is_short or self._forker is None or not usage.blocks:
-            # Skip the counting. A child would copy the memory that it visits, and without Python's own allocator there
-            # are no blocks to count.
+            # Don't measure the garbage. A forked child would copy the memory that it visits, and without Python's own
+            # allocator there are no blocks to count.
             self._due_since = self._clock.seconds()
         # A restore doubles the memory only until the old state is freed. A child would copy both states, and compete
         # with the restore for the processor.
@@ -150,7 +156,7 @@ class Collector(Periodic):
             self._counting.addBoth(self._counted, usage)
 
     def _count_garbage(self, alive: Callable[[], None]) -> bytes:
-        """Return the usage before and after a full collection. This runs in a child."""
+        """In a forked child, run a full collection. Return the memory usage before and after it, as msgpack."""
         before = self.usage()
         gc.unfreeze()
         gc.collect()
@@ -161,7 +167,7 @@ class Collector(Periodic):
         if not isinstance(outcome, Failure):
             before, after = msgspec.msgpack.decode(outcome or b"", type=tuple[Usage, Usage])
             if all(100 * left > (100 - GARBAGE_PERCENT) * used for used, left in zip(before, after, strict=True)):
-                # A child shares pages with its parent, and its size doesn't count all of them.
+                # Keep the parent's resident size, since the child's doesn't count all the pages that they share.
                 self._clean = Usage(after.blocks, usage.resident_bytes)
                 return
         elif outcome.check(CancelledError):
@@ -173,8 +179,8 @@ class Collector(Periodic):
         if not raft.membership.is_voter(raft.server_id) or len(raft.membership.voters) == 1:
             self._collect_all()
             return
-        # All servers apply the same commands, so all have their garbage at the same time. If a majority paused, the
-        # leader would step down.
+        # All servers apply the same commands, so they all need a collection at the same time. They take turns, because
+        # the leader would step down if a majority paused.
         period, within_ms = divmod(raft.time_ms, PERIOD_MS)
         if members[period % len(members)] != raft.server_id or within_ms >= PERIOD_MS / 5:
             return
@@ -185,10 +191,10 @@ class Collector(Periodic):
         elif within_ms >= PERIOD_MS / 10:
             if is_urgent:
                 self._collect_all()
-        # Transfer the leadership only after each member has had its period. The successor has then done its own
-        # collection, and can stay the leader.
+        # Transfer leadership only after each member has had its time slot. The successor has then done its own
+        # collection, and can remain the leader.
         elif is_urgent or (1000 * waited_s >= len(members) * PERIOD_MS and not silent_voters(raft)):
-            # After a failure, the next period tries again.
+            # If the transfer fails, it is retried in this server's next time slot.
             self._node.succession.step_aside("it has to pause for a garbage collection")
 
     def _collect_all(self) -> None:

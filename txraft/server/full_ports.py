@@ -1,4 +1,4 @@
-"""Reports in the server's health that it refuses new connections. `Host` does so for the limits of client ports."""
+"""Adds a health reason when the server is refusing new connections. `Host` does this for the client ports' limits."""
 
 from __future__ import annotations
 
@@ -13,8 +13,8 @@ from txraft.util.refusals import Refusals
 
 
 def lack_of_files(config: Config) -> Iterator[str]:
-    """Yield a warning if the operator asks for more clients than the limit of open files allows."""
-    # One more share is for the files that the server has open.
+    """Yield a warning if the configured `max_clients` needs more file descriptors than the process may open."""
+    # The extra `MAX_SHARE` is for the server's own open files.
     needed = config.max_clients * (1 if config.api_port is None else 2) + (Peers.CLIENTS + 1) * MAX_SHARE
     if "max_clients" in config.places and 0 <= (limit := open_files_limit()) < needed:
         yield (
@@ -25,12 +25,12 @@ def lack_of_files(config: Config) -> Iterator[str]:
 
 class FullPorts:
     """
-    Watches the limit of open files, and the limits of the ports for operators.
+    A health check for the open files limit, and for the connection limits of the operators' ports.
 
-    The server stays ready at these limits. It still serves the clients that it has. If it didn't count as ready, a load
-    balancer would only fill the next server.
+    The server stays ready at these limits, since it still serves its existing clients. If it didn't count as ready, a
+    load balancer would only fill up the next server.
 
-    :param services: those of the server, each with its key in raft.conf.
+    :param services: the server's services, each with its key in raft.conf.
     """
 
     def __init__(self, services: Iterable[tuple[object, str]]) -> None:
@@ -38,9 +38,9 @@ class FullPorts:
         self._no_descriptor = Refusals()
 
     def reasons(self) -> Iterator[Reason]:
-        """See `RaftNode.checks`."""
-        # Don't ask the ports. If a program that embeds the server has used all descriptors, they never see a
-        # connection.
+        """Yield a health reason for each limit at which connections are being refused. See `RaftNode.checks`."""
+        # Don't rely on the ports' counts. If a program that embeds the server has used all descriptors, the ports never
+        # see a connection.
         if is_full := not would_accept(Peers.CLIENTS):
             self._no_descriptor.record()
         if self._no_descriptor.go_on(is_full):

@@ -1,5 +1,5 @@
 """
-The health check of the container image: it asks `/readyz` on the port in TXRAFT_METRICS_PORT.
+The container image's health check, which requests `/readyz` from the port in TXRAFT_METRICS_PORT.
 
 It finds the port's address in the system's list of sockets. It can't read the address from the configuration, because
 it doesn't know the server's command line.
@@ -46,7 +46,7 @@ def why_not_ready(port: int) -> str:
 
 
 def main() -> str | None:
-    """Return the argument for `sys.exit`."""
+    """Run the health check. Return the argument for `sys.exit`: None if the server is ready, or else the reason."""
     port = os.environ.get("TXRAFT_METRICS_PORT", "")
     if not port.isdecimal():
         return f"TXRAFT_METRICS_PORT={port} is not a port; set it, or turn the health check off"

@@ -1,8 +1,8 @@
 """
-Lets a start wait for network addresses that aren't available yet, and for commands that read its data.
+Makes a starting server wait for network addresses that aren't available yet, and for tools that are reading its data.
 
 At boot, a server may start before its VPN is up, before DHCP has answered, or before its name is in DNS. After a power
-cut, this happens to all servers at once. If they gave up, the cluster would stay down until an operator came.
+cut, this happens to all servers at once. If they gave up, the cluster would stay down until an operator intervened.
 """
 
 from __future__ import annotations
@@ -24,7 +24,7 @@ from txraft.storage.files import has_readers
 R = TypeVar("R")
 
 WAIT_S = 120.0
-"""How long a start waits. Kubernetes may cache for 30 s that a name is unknown."""
+"""How long a starting server keeps retrying. Kubernetes may cache a failed DNS lookup for 30 s."""
 RETRY_S = 0.5
 
 
@@ -33,15 +33,17 @@ class NotYet(CannotStart):
 
 
 class LateAddress(NotYet):
-    """A name has no address, or this host lacks an address. That is a mistake, or the network isn't up yet."""
+    """
+    A name doesn't resolve, or an address isn't on this host. Either it is misconfigured, or the network isn't up yet.
+    """
 
 
 def require_addresses(hosts: Iterable[tuple[str, str]]) -> None:
     """
     Check that this host has the addresses on which a server will listen. This can block for name resolution.
 
-    :param hosts: the setting that names each address, for the message, and the IP address or host name.
-    :raises LateAddress: one is missing. The server reports all other problems when it binds its ports.
+    :param hosts: pairs of the setting to name in the error message, and the IP address or host name.
+    :raises LateAddress: an address is missing. The server reports all other problems when it binds its ports.
     """
     for setting, host in hosts:
         if _is_missing(host):
@@ -56,13 +58,17 @@ def _is_missing(host: str) -> bool:
         with socket.socket(family) as probe:
             probe.bind(address)
     except OSError as error:
-        # Linux also refuses a new IPv6 address for a second or two, while it looks for a duplicate.
+        # Linux also refuses a new IPv6 address for a second or two, during duplicate address detection.
         return isinstance(error, socket.gaierror) or error.errno in (errno.EADDRNOTAVAIL, errno.ENODEV)
     return False
 
 
 def require_no_readers(data_dir: str) -> None:
-    """:raises NotYet: a command reads the data. The server reports other holders of the lock when it opens its log."""
+    """
+    Raise `NotYet` if a tool such as `raftctl log` is reading the data directory.
+
+    The server reports any other holder of the lock when it opens its log.
+    """
     if has_readers(data_dir):
         raise NotYet(f"{data_dir}: a command such as `raftctl log` or `verify` reads this data; end it, or its pager")
 
@@ -70,9 +76,9 @@ def require_no_readers(data_dir: str) -> None:
 @attrs.define
 class Waiting:
     """
-    Repeats the steps of one start while they raise `NotYet`. After `limit_s` in all, it raises the error.
+    Retries a server's startup steps while they raise `NotYet`, and re-raises that error after `limit_s` in total.
 
-    :param tell: gets a sentence for the operator, once for each new reason.
+    :param tell: called with a message for the operator, once for each new reason.
     :param limit_s: 0 never waits, and `math.inf` never gives up.
     """
 
@@ -82,7 +88,7 @@ class Waiting:
     _told: str = ""
 
     def until(self, step: Callable[[], R]) -> R:
-        """Return the result of `step`. This blocks."""
+        """Retry `step` until it stops raising `NotYet`, and return its result. This blocks."""
         while True:
             try:
                 return step()
@@ -91,10 +97,10 @@ class Waiting:
             time.sleep(RETRY_S)
 
     async def until_async(self, step: Callable[[], R], repeat: Callable[[float, Callable[[], R]], Awaitable[R]]) -> R:
-        """Return the result of `step`. `repeat` sleeps for so many seconds, and then runs the step."""
+        """Like `until`, but asynchronous. For each retry, `repeat(seconds, step)` must sleep and then run the step."""
 
         def quick_step() -> R:
-            # A slow name server must hold up neither the loop nor a stop. A later attempt gets its answer.
+            # A slow name server must not block the loop or delay a shutdown. A later attempt picks up its answer.
             with lookups_within(SLOW_S if self._limit_s else math.inf):
                 return step()
 
@@ -107,7 +113,9 @@ class Waiting:
                 self._report_waiting(error)
 
     def _report_waiting(self, error: NotYet) -> None:
-        """:raises NotYet: the time is over."""
+        """
+        Tell the operator why the start is waiting, if the reason is new. :raises NotYet: the time limit has expired.
+        """
         now = time.monotonic()
         self._since = now if self._since is None else self._since
         left_s = self._since + self._limit_s - now

@@ -1,4 +1,4 @@
-"""What a server does for a `Database`: it gives its files a place, stops if they fail, and checks the indexes."""
+"""Server support for a `Database`: assigns its files a directory, stops the server if they fail, and checks indexes."""
 
 from __future__ import annotations
 
@@ -26,24 +26,27 @@ if TYPE_CHECKING:
     from txraft.typed.model.stores import Files, Store
 
 LOOK_S = 0.25
-"""How often to check whether the rows have been replaced, as by a start, a snapshot or a migration."""
+"""How often to check whether the database has been replaced, for example by a start, a snapshot or a migration."""
 AGAIN_S = 60.0
 AGAIN_FACTOR = 50
 """
-A check that has failed or has found stale indexes is repeated after this many times its duration, but at least after
-`AGAIN_S`.
+An index check that failed or found stale indexes is repeated after this multiple of its duration.
+
+The delay is at least `AGAIN_S`.
 """
 INLINE_S = 0.05
-"""A server that can't fork checks as much as it can in this time."""
+"""The time limit for the index check on a server that can't fork, where the check blocks the reactor."""
 
 
 def files_of(machine: object) -> Files | None:
-    """Return the files of a state machine; None if it has none."""
+    """Return the `Files` object that manages a state machine's database files; None if it has no database."""
     return cast("Files | None", extras_of(machine).txraft_files)
 
 
 class MachineFiles(MultiService):
-    """Manages the files of a `Database`. It is the node's parent, since the snapshot at the node's stop needs them."""
+    """
+    Manages the files of a `Database`. It is the node's parent service, since the node's final snapshot needs them.
+    """
 
     def __init__(self, files: Files, directory: str, node: RaftNode, reactor: Any) -> None:
         super().__init__()
@@ -53,20 +56,22 @@ class MachineFiles(MultiService):
         files.on_trouble = self._on_trouble
 
     def _on_trouble(self, error: DatabaseFailed) -> None:
-        # A command that meets the error stops the server at once. But a query may meet it first, and a query's
+        # A command that hits the error stops the server immediately. But a query may hit it first, and a query's
         # exception doesn't stop the server.
         if os.getpid() == self._pid:
             self._reactor.callLater(0, self._node.fail_with, error)
 
     def stopService(self) -> Deferred[None]:
-        """Stop the node, and then free the files. The process of an embedded server goes on."""
+        """Stop the node, and then release the files, since the process of an embedded server keeps running."""
         stopped: Deferred[Any] = super().stopService()
         return stopped.addCallback(lambda _: self._files.use(None))
 
 
 class IndexCheck(Periodic):
     """
-    Looks for stale indexes in a child, whenever this server has got new rows. See `txraft.parts.database.indexes`.
+    Checks for stale SQLite indexes in a forked child, whenever this server's database has been replaced.
+
+    See `txraft.parts.database.indexes`.
 
     :param forker: None if this system can't fork.
     """
@@ -80,7 +85,7 @@ class IndexCheck(Periodic):
         self._stale: list[str] = []
 
     def reasons(self) -> list[Reason]:
-        """See `RaftNode.checks`."""
+        """Return a health reason if the last check found stale indexes. See `RaftNode.checks`."""
         sentence = (
             f"An index doesn't fit its rows in the table {', '.join(self._stale)}. Its expression gives other values "
             "than when they were written, as after an update of SQLite. Queries may miss these rows, and UNIQUE may "
@@ -125,7 +130,11 @@ class IndexCheck(Periodic):
 
 @implementer(IForker)
 class HoldingForker:
-    """Lets each child read the rows as they were at its fork, while the server goes on writing."""
+    """
+    A forker that holds a frozen view of the database for each child, so that the child reads the rows as of its fork.
+
+    The server can keep writing in the meantime.
+    """
 
     def __init__(self, reactor: Any, silence_s: float, files: Files) -> None:
         self._forker, self._files = Forker(reactor, silence_s, files.descriptors), files

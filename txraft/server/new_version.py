@@ -1,8 +1,8 @@
 """
-Checks a class whose version isn't active yet, when the server starts.
+Startup checks for a class whose version isn't active yet.
 
-A replay can't tell whether a version is new, since it passes through versions that the cluster has left long ago. So
-this module first reads which versions are active at the end of the log.
+A replay can't tell whether a version is new, since it passes through versions that the cluster left long ago. So this
+module first reads which versions are active at the end of the log.
 """
 
 from __future__ import annotations
@@ -26,7 +26,7 @@ from txraft.typed.versions.schemas import Schema
 
 def check_new_version(plan: Plan) -> list[str]:
     """
-    Return a warning for each migration that won't run.
+    Check a class whose version is higher than the active one. Return a warning for each migration that won't run.
 
     :raises ConfigError: the servers would give a new field different values, or the data needs a missing migration.
     """
@@ -44,7 +44,11 @@ def check_new_version(plan: Plan) -> list[str]:
 
 
 def update_advice(error: WrongVersion, plan: Plan) -> None:
-    """Reword the refusal that has stopped a server, for the log's last version. A replay fails at an earlier one."""
+    """
+    Update the `UnfitClass` error that stopped a server, so that its advice applies to the last version in the log.
+
+    The replay may have failed at an earlier version.
+    """
     config, plugin = plan.config, plan.plugin
     if not (isinstance(error, UnfitClass) and isinstance(plugin, TypedPlugin)):
         return
@@ -58,7 +62,7 @@ def update_advice(error: WrongVersion, plan: Plan) -> None:
 
 
 def _outdated_schemas(machine: Any, config: Config) -> dict[str, Schema]:
-    """Return the active schemas by path, if the class has a higher version than one of them."""
+    """Return the active schemas by path if the class has a higher version than any one of them; otherwise {}."""
     own, active = lineage_of(machine).schemas(machine), dict[str, Schema]()
     paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
 
@@ -74,6 +78,6 @@ def _outdated_schemas(machine: Any, config: Config) -> dict[str, Schema]:
             data = peek(ReadOnlyFiles(), paths, with_log)
             active = active_schemas(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
         except (StorageError, OSError, ValueError, WrongVersion):
-            # The start reports these itself.
+            # The server reports these errors itself when it starts.
             return {}
     return active if is_ahead(active) else {}

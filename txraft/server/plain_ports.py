@@ -1,4 +1,4 @@
-"""Ports that other hosts can reach without encryption."""
+"""Guards against unencrypted ports that other hosts can reach."""
 
 from __future__ import annotations
 
@@ -28,7 +28,7 @@ class PlainPorts:
 
     def check(self, key: str, host: str, port: int) -> None:
         """
-        Check one port. `key` is the key in raft.conf that has its address.
+        Check one port. `key` is the raft.conf key that sets its address.
 
         :raises ConfigError: other hosts can connect to it without encryption, and this server is new.
         """
@@ -39,5 +39,5 @@ class PlainPorts:
         self._open[format_address(host, port)] = None
 
     def warnings(self) -> list[str]:
-        """Return a sentence if `check` has let such ports pass."""
+        """Return a warning about the unencrypted ports that `check` has tolerated, if there are any."""
         return [f"Other hosts can connect to {', '.join(self._open)} {_ADVICE}."] if self._open else []

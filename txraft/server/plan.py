@@ -1,4 +1,4 @@
-"""What a server is made from: a checked configuration, and the plugin of its state machine."""
+"""`Plan`, from which a server is assembled: a validated configuration, and the plugin of its state machine."""
 
 from __future__ import annotations
 
@@ -25,20 +25,20 @@ from txraft.server.undeclared import undeclared_interfaces
 
 @attrs.frozen
 class Plan:
-    """A checked configuration, and the plugin of its state machine."""
+    """A validated configuration, and the plugin of its state machine."""
 
     config: Config
     plugin: IStateMachinePlugin
 
     def warnings(self, machine: object = None) -> list[str]:
-        """Return sentences about likely mistakes in the configuration, the state machine and the installation."""
+        """Return warnings about likely mistakes in the configuration, the state machine and the installation."""
         doubts = self.plugin.doubts() if isinstance(self.plugin, Plugin) else []
         doubts = [*doubts, *doubts_on_service_keys(self.plugin, self.config.machine_options)]
         return [*report.warnings(self.config), *doubts, *undeclared_interfaces(self.plugin, machine), *slow_checksums()]
 
 
 def slow_checksums() -> list[str]:
-    """Return a warning if the checksums of all messages and files are computed in Python."""
+    """Return a warning if google-crc32c has no C extension, so that all checksums are computed in pure Python."""
     if google_crc32c.implementation == "c":
         return []
     return [
@@ -93,11 +93,12 @@ def make_plan(
 
 def _require_ipv4_as_before(config: Config) -> None:
     """
-    Wait for the interface's IPv4 address, if the server's id had one before.
+    Refuse to start yet if the server's stored id is an IPv4 address, but its interface has only an IPv6 address.
 
-    An interface such as eth0 often gets its IPv6 address first. Until DHCP answers, the server would have another id.
+    An interface such as eth0 often gets its IPv6 address first. Until DHCP answers, the server would have a different
+    id.
 
-    :raises LateAddress: the data is of a server with an IPv4 address, and the interface has only an IPv6 address.
+    :raises LateAddress: in that case, so that the start is retried.
     """
     name = config.texts.get("interface", "")
     if ":" in name or ":" not in config.interface or "server_id" in config.places:

@@ -1,4 +1,4 @@
-"""Reads a server's certificates and tokens again when their files change. It needs no signal."""
+"""Reloads a server's certificates and tokens when their files change, without needing a signal."""
 
 from __future__ import annotations
 
@@ -27,7 +27,7 @@ log = Logger()
 
 class Renewal(Periodic):
     """
-    Checks the files regularly. While new files can't be used, the old ones stay active.
+    Polls the certificate and token files for changes. As long as new files can't be used, the old ones stay active.
 
     :param effects: for each key, the function that activates its value. See `txraft.server.process.signals.Reload`.
     :ivar effects: these functions, wrapped for `Reload`. If a reload changes a path, this service watches the new path.
@@ -42,7 +42,7 @@ class Renewal(Periodic):
         self._problems: dict[str, str] = {}
 
     def warnings(self) -> list[str]:
-        """Return a sentence for each key whose new files can't be used."""
+        """Return a warning for each key whose new files can't be used."""
         return list(self._problems.values())
 
     def _take(self, key: str, config: Config) -> None:
@@ -74,7 +74,7 @@ class Renewal(Periodic):
 
 
 def _stamp(key: str, config: Config) -> list[object] | None:
-    """Return a value that changes with a key's files; None if they can't be read, as after `twistd --uid`."""
+    """Return a value that changes whenever a key's files do; None if they can't be read, as after `twistd --uid`."""
     path = getattr(config, key)
     with suppress(OSError):
         return stamp([*own_files(path, "server"), os.path.join(path, refused.FILE)] if key == "tls_dir" else [path])

@@ -1,4 +1,4 @@
-"""Keeps the values of a plugin's `service_keys` out of the errors of a start, which often end up in shared logs."""
+"""Redacts the values of a plugin's `service_keys` from startup errors, which often end up in shared logs."""
 
 from __future__ import annotations
 
@@ -14,17 +14,19 @@ from txraft.config_values import TEXT, Key, NotInDns, expand, may_be_secret, ser
 from txraft.errors import ConfigError
 
 _MIN_BARE = 4
-"""A shorter value, such as 1 or no, is replaced only after its key or in quotes, since other words may equal it."""
+"""
+A value shorter than this, such as 1 or no, is redacted only after its key or in quotes, since other words may equal it.
+"""
 
 
 def secrets_of(plugin: object, options: Mapping[str, str]) -> dict[str, str]:
-    """Return the options whose values no message may show."""
+    """Return the plugin options that may be secret, and whose values must not appear in any message."""
     return {name: text for name, text in options.items() if may_be_secret(name, service_keys_of(plugin))}
 
 
 @attrs.frozen
 class SecretKey(Key):
-    """Stands for a plugin's `declared` key, and leaves the value out of its errors and warnings."""
+    """Wraps a plugin's `declared` key, and redacts the value from its errors and warnings."""
 
     declared: Key = attrs.field(kw_only=True)
 
@@ -39,7 +41,12 @@ class SecretKey(Key):
 
 @contextlib.contextmanager
 def hiding(secrets: Mapping[str, str]) -> Iterator[None]:
-    """If an exception or its cause quotes one of these options, raise a `ConfigError` without the value instead."""
+    """
+    Redact secrets from any exception in the `with` body.
+
+    If the exception or its cause quotes one of these option values, a `ConfigError` without the value is raised
+    instead.
+    """
     try:
         yield
     except Exception as error:
@@ -55,7 +62,7 @@ def hiding(secrets: Mapping[str, str]) -> Iterator[None]:
 
 
 def _hide(message: str, secrets: Mapping[str, str]) -> str:
-    """Replace each value, as it was written or understood, and as Python would quote it."""
+    """Redact each secret value in `message`: as written, as parsed and expanded, and as Python would quote it."""
     # The longest comes first, since a URL may contain the value of another key.
     for name, text in sorted(secrets.items(), key=lambda item: -len(item[1])):
         values = [text]

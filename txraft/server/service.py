@@ -1,7 +1,7 @@
 """
-The services that start and stop a server: `ServerService` in any program, and `ServerProcess` in a process of its own.
+The services that start and stop a server: `ServerService` in any program, and `ServerProcess` in its own process.
 
-A port in use is found before anything is created on disk.
+A port that is already in use is detected before anything is created on disk.
 """
 
 from __future__ import annotations
@@ -48,7 +48,7 @@ OTHERS_START_S = 2.0
 """How long the other servers of a new cluster may need to start."""
 LEADER_POLL_S = 0.02
 FILE_CHECK_S = 5.0
-"""How often to look for deleted files and replaced directories."""
+"""How often to check whether the server's files were deleted, or its directories replaced."""
 
 
 class StartFailure(SystemExit, Exception):
@@ -105,7 +105,7 @@ class ServerService(MultiService):
         self._node.when_failed().addCallback(self._failed)
 
     def stopService(self) -> Deferred[Any]:
-        """Stop all parts. A leader first transfers the leadership, so that clients don't wait for an election."""
+        """Stop all parts. A leader first transfers leadership, so that clients don't have to wait for an election."""
         stop: Callable[[], Deferred[Any]] = super().stopService
         return self._node.leave().addCallback(lambda _: stop()).addBoth(self._stopped)
 
@@ -122,7 +122,7 @@ class ServerService(MultiService):
 
 
 def _advice(error: FatalError) -> str:
-    """Return what to do about a failure, to be appended to its message. Empty if the message says it."""
+    """Return advice to append to a fatal error's message; empty if the message already includes advice."""
     if str(error).startswith(RESTORE_FAILED):
         return ". No data is lost. Start the code that has written it, or let `restore` read that format, too"
     return f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
@@ -130,12 +130,13 @@ def _advice(error: FatalError) -> str:
 
 class ServerProcess(ServerService):
     """
-    A server in a process of its own.
+    A server that runs in its own process.
 
-    If the server can't start, or fails later, the process logs one line and ends with exit status 1. It also ends that
-    way if a stop has waited too long for the state machine.
+    If the server can't start, or fails later, the process logs one line and exits with status 1. It also exits that way
+    if a shutdown has waited too long for the state machine.
 
-    :param join_process: called with the `Application` of the process, before `twistd` begins to log.
+    :param join_process: sets up logging and signals. It is called with the process's `Application`, before `twistd`
+        starts to log.
     :ivar handles_breakpoints: False if the process belongs to another program, or to a debugger.
     :ivar becomes_daemon: whether `twistd` will fork before it starts this service.
     """
@@ -153,7 +154,9 @@ class ServerProcess(ServerService):
         self.becomes_daemon = False
 
     def setServiceParent(self, parent: Any) -> None:
-        """Become a part of `parent`. `twistd` calls this before it begins to log, or forks."""
+        """
+        Attach this service to `parent`, and set up the process. `twistd` calls this before it starts to log, or forks.
+        """
         if isinstance(parent, Componentized):
             self._join_process(parent)
             self._hangs.signals = StopSignals()
@@ -184,7 +187,9 @@ class ServerProcess(ServerService):
             self._report_restore(self._daemon)
 
     def _report_restore(self, daemon: DaemonStart) -> None:
-        """Tell the `twistd` command when the machine has the state of its snapshot."""
+        """
+        Poll until the snapshot has been restored, and then tell the foreground `twistd` process that the start is over.
+        """
         raft = self._node.live_raft()
         if raft is not None and not raft.is_restored:
             self._reactor.callLater(LEADER_POLL_S, self._report_restore, daemon)
@@ -220,10 +225,10 @@ class ServerProcess(ServerService):
 
 class Part(MultiService):
     """
-    A part of the server. If one of its children can't start, the server's start fails with `CannotStart`.
+    A group of the server's services. If one of them can't start, `CannotStart` names the responsible setting.
 
-    :param where: the line of raft.conf that the error names, such as that of a port. For a default, its key.
-    :ivar places: the same for further ports of this part, by their numbers.
+    :param where: the line of raft.conf that the error names, such as that of a port. For a default value, its key.
+    :ivar places: the lines to name instead if specific ports can't be bound, by port number.
     """
 
     def __init__(self, where: str) -> None:
@@ -248,15 +253,15 @@ class Part(MultiService):
 
 class FrontEnd(Part):
     """
-    The service of the state machine. Its ports accept connections as soon as there is a leader.
+    Wraps the state machine's client-facing service. Its ports accept connections only once there is a leader.
 
-    The delay keeps the first command of a script from failing. Earlier connections wait in the operating system's
-    queue. If no leader is elected in time, clients are accepted anyway, and get an error. A server that belongs to no
-    cluster accepts them at once.
+    The delay keeps the first command of a script from failing. Earlier connections wait in the listen backlog. If no
+    leader is elected in time, clients are accepted anyway, and get an error. A server that belongs to no cluster
+    accepts them immediately.
 
-    :param secure: wraps the factory of each port, so that its connections have TLS.
-    :param check: gets the address of each port that was opened. Raises `TxraftError` if it must not be open.
-    :param secrets: the options whose values an error of the start must not show.
+    :param secure: wraps the factory of each port, so that its connections use TLS.
+    :param check: called with the address of each port that was opened. Raises `TxraftError` if it must not be open.
+    :param secrets: the options whose values must not appear in a startup error.
     :ivar accepting: fires when the ports accept connections.
     """
 
@@ -279,7 +284,9 @@ class FrontEnd(Part):
         self.accepting: Deferred[None] = Deferred()
 
     def startService(self) -> None:
-        """Start the children, and accept connections later."""
+        """
+        Start the child services, but accept connections only once there is a leader, or the wait for one times out.
+        """
         super().startService()
         election_s = 2 * self._node.settings.max_election_timeout / 1000
         self._accept(self._reactor.seconds() + OTHERS_START_S + election_s)
@@ -298,12 +305,15 @@ class FrontEnd(Part):
                 self._take_over(opened)
 
     def _take_over(self, port: Any) -> None:
-        """Give TLS and the limits to a port that a plugin has opened itself, as plugins of release 0.1 do."""
+        """
+        Apply TLS and the connection limits to a port that a plugin has opened itself, as plugins of release 0.1 do.
+        """
         # Raise the backlog from Twisted's default of 50. A second `listen` changes nothing else.
         if isinstance(port, tcp.Port):
             cast(Any, port).socket.listen(BACKLOG)
         limit_turns(port)
-        # The port of a `Host` inside the plugin's own service has the limits already. TLS must see its factory.
+        # The port of a `Host` inside the plugin's own service already has the limits. Unwrap its factory, because TLS
+        # must see the original.
         factory = port.factory.wrappedFactory if isinstance(port.factory, LimitedFactory) else port.factory
         port.factory = LimitedFactory(self._secure(factory), Peers.CLIENTS)
 
@@ -351,16 +361,21 @@ class FrontEnd(Part):
 def _endpoints_raising() -> Iterator[None]:
     """In this block, a `StreamServerEndpointService` that can't listen raises the error. By default it only logs it."""
     with contextlib.ExitStack() as undo:
-        # A plugin with such a service has imported this module, which is slow to load.
+        # This module is slow to load, so don't import it. A plugin with such a service has already done so.
         if internet := sys.modules.get("twisted.application.internet"):
-            # `strports.service` sets this flag, too. On the class, it also reaches a service that another one wraps.
+            # `strports.service` sets this flag, too. Setting it on the class also covers a service that is wrapped in
+            # another.
             internet.StreamServerEndpointService._raiseSynchronously = True
             undo.callback(setattr, internet.StreamServerEndpointService, "_raiseSynchronously", False)
         yield
 
 
 class DeathWatch(Service):
-    """Reports why the process may die: at an entry of the log, or for lack of memory. It must start after the node."""
+    """
+    Helps to diagnose crashes: reports an entry at which a replay has killed the process, and warns of low memory.
+
+    It must start after the node.
+    """
 
     def __init__(self, node: RaftNode, data_dir: str) -> None:
         self._node = node
@@ -368,7 +383,7 @@ class DeathWatch(Service):
         node.checks.append(recent_memory_reasons)
 
     def startService(self) -> None:
-        """Watch the replay of the log, and log the entry at which an earlier replay has died."""
+        """Start tracking the log replay, and log the entry at which an earlier replay crashed, if there is one."""
         super().startService()
         raft = self._node.live_raft()
         if raft is not None and raft.applied_index < raft.log.last_index:
@@ -376,14 +391,14 @@ class DeathWatch(Service):
 
 
 class FileCheck(Periodic):
-    """Regularly rewrites files that were deleted, and stops the server if one of its directories was replaced."""
+    """Periodically recreates files that were deleted, and stops the server if one of its directories was replaced."""
 
     def __init__(self, reactor: Any, node: RaftNode) -> None:
         super().__init__(reactor, FILE_CHECK_S, node.snapshots.restore_files, now=True)
 
 
 class Greeting(Service):
-    """Logs which server has started, and warnings about its configuration."""
+    """At startup, logs a summary of the server, and any warnings about its configuration."""
 
     def __init__(self, summary: str, warnings: Callable[[], Sequence[str]]) -> None:
         self._summary = summary

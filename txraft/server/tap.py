@@ -1,5 +1,5 @@
 """
-`twistd raftcore` and `twist raftcore`: the options, and what a server does in a process of its own.
+The `twistd raftcore` and `twist raftcore` commands: their options, and the setup of a standalone server process.
 
 `makeService` has no side effects, because `twistd` may fork after it to run as a daemon. For the same reason, this
 module doesn't import the reactor at the top. Nor does it import the server there, so that `--help` is quick.
@@ -68,8 +68,8 @@ class Options(usage.Options):
         self.overrides: list[str] = []
         self.plan: Plan | None = None
         self.frozen_count = 0
-        # Under systemd, wait for ever. It has its own timeout, after which it restarts the server. After exit status 1,
-        # it wouldn't.
+        # Under systemd, wait forever. systemd has its own timeout, after which it restarts the server, whereas it
+        # wouldn't restart it after exit status 1.
         limit_s = math.inf if os.environ.get("NOTIFY_SOCKET") else late_addresses.WAIT_S
         self.waiting = late_addresses.Waiting(_tell, limit_s)
 
@@ -86,7 +86,7 @@ class Options(usage.Options):
         super().parseOptions(spelled_out("raftcore", sys.argv[1:] if options is None else options))
 
     def parseArgs(self, *rest: str) -> None:
-        """Called by Twisted with the arguments that belong to no option."""
+        """Reject positional arguments. Twisted calls this with the arguments that belong to no option."""
         if rest:
             # After `--set`, the word may be the rest of a secret.
             word = f"a word after --set {key_in(self.overrides[-1])}" if self.overrides else repr(key_in(rest[0]))
@@ -131,7 +131,12 @@ class Options(usage.Options):
         return self.parent.get("rundir", ".") if self.parent is not None and not self.parent.get("chroot") else None
 
     def _find_file(self) -> str | None:
-        """Return the file to read. One in `--rundir` comes last, and never makes a server leave its data behind."""
+        """
+        Return the configuration file to read, or None.
+
+        A file in `--rundir` is the last resort, and is ignored if using it would make the server abandon its existing
+        data.
+        """
         named: str | None = self["config"] or default_file()
         other = os.path.abspath(os.path.join(self._rundir() or ".", named or DEFAULT_FILE))
         if (named and os.path.lexists(named)) or not os.path.lexists(other):
@@ -143,16 +148,19 @@ class Options(usage.Options):
         return other
 
     def _code_directories(self) -> list[str]:
-        """Return where else the state machine may lie: in `twistd --rundir`, or beside the configuration file."""
+        """
+        Return extra directories to search for the state machine: `twistd --rundir`, and that of the configuration file.
+        """
         found = [] if (rundir := self._rundir()) is None else [rundir]
-        # Root may check the file in a data directory, into which the server's user can write.
+        # Don't import code from beside an embedded server's settings file. Root may check that file, and the server's
+        # user can write to its directory.
         if self["config"] and os.path.basename(self["config"]) != embedded.FILE:
             found.append(os.path.dirname(self["config"]))
         return [os.path.abspath(each) for each in found]
 
 
 def _tell(sentence: str) -> None:
-    """Say why the start waits. The log isn't open yet."""
+    """Print a startup warning to stderr, since the log isn't open yet."""
     print(logs.for_stderr(sentence, LogLevel.warn), file=sys.stderr, flush=True)
 
 
@@ -198,9 +206,11 @@ def _make_or_exit(plan: Plan, reactor: Any) -> Server:
 
 def makeService(options: Options) -> IService:
     """
-    Return the server as a service, not started yet. Wait for the addresses of its ports, and for readers of its data.
+    Return the server as a service that isn't started yet.
 
-    :raises SystemExit: the server can't be made. See `make_server`.
+    This blocks until the addresses of its ports are available, and no tool is reading its data directory.
+
+    :raises SystemExit: the server can't be assembled. See `make_server`.
     """
     from twisted.internet import reactor
 
@@ -244,14 +254,14 @@ def join_process(
     application: Componentized,
 ) -> None:
     """
-    Set up the log, handle the signals of operators, and raise the limit of open files.
+    Set up the server's process: configure the log, install the signal handlers, and raise the open files limit.
 
-    :param runner: the options of `twistd` or `twist`. Another program that runs this server keeps its own log.
+    :param runner: the options of `twistd` or `twist`. None if another program runs this server, and keeps its own log.
     :raises SystemExit: the log file can't be opened.
     """
     log_file = None
     if runner is not None:
-        # The user's code may have replaced them since the options were read.
+        # The user's code may have replaced these streams since the options were read.
         outlets.protect(sys.stdout, sys.stderr)
         reactor.addSystemEventTrigger("after", "shutdown", outlets.finish)
         if "syslog" in runner:
@@ -263,7 +273,9 @@ def join_process(
 
 
 def _log_under_twistd(twistd: dict[str, Any], config: Config, application: Componentized) -> LogFile | None:
-    """Give `twistd` an observer, to which it prefers its option `--logger`. Return the file to reopen at a signal."""
+    """
+    Set up the log observer under `twistd`, whose `--logger` takes precedence. Return the log file to reopen, if any.
+    """
     try:
         log_file = open_log(twistd)
     except OSError as error:
@@ -278,7 +290,11 @@ def _log_under_twistd(twistd: dict[str, Any], config: Config, application: Compo
 
 
 def _log_under_twist(twist: dict[str, Any], config: Config) -> LogFile | None:
-    """Do the same for `twist`. It keeps its file and its level, and its own JSON unless `log_format` is set."""
+    """
+    Set up the log observer under `twist`, and return the log file to reopen on a signal, if any.
+
+    `twist` keeps its own file and level, and its own JSON format unless `log_format` is set.
+    """
     is_on_stdout = twist["logFile"] in (None, sys.stdout, sys.__stdout__)
     file = twist["logFile"] = stdout_for_log() if is_on_stdout else twist["logFile"]
     if "log_format" in config.places or twist["logFormat"] == "text":

@@ -1,4 +1,4 @@
-"""Warns of a plugin or machine that has the members of an optional interface, but doesn't declare the interface."""
+"""Warns about a plugin or machine that has the members of an optional interface, but doesn't declare the interface."""
 
 from __future__ import annotations
 
@@ -20,7 +20,11 @@ _OF_MACHINE = {
     interfaces.ISnapshotImage: ("snapshot_way",),
     interfaces.IPreparedRestore: ("restoring",),
 }
-"""The members that show the author's intent. `chunks` and `image` don't, since helpers have such names, too."""
+"""
+For each optional interface, the members that show that a class means to implement it.
+
+`chunks` and `image` aren't listed, since unrelated methods have such names, too.
+"""
 
 _OF_PLUGIN = {interfaces.ITextPlugin: ("command_from_text",)}
 
@@ -43,6 +47,6 @@ def _has(owner: object, member: Any) -> bool:
     if not isinstance(member, Method):
         return value is not member
     parameters = [*inspect.signature(value).parameters] if inspect.isfunction(value) else []
-    # An ignored digest hides diverged replicas, so it counts with any parameters.
+    # An ignored `digest` would hide diverged replicas, so warn about it whatever its parameters are.
     is_digest = member.__name__ == "digest" and bool(parameters)
     return is_digest or [name.lstrip("_") for name in parameters] == ["self", *member.positional]

@@ -1,6 +1,6 @@
 """
-Runs a server inside of another program. Start at `embedding`.
+Runs a server inside another program. Start reading at `embedding`.
 
-An embedded call uses the ordinary client and the ordinary port, joined in memory (`direct`). So permissions, limits and
-quarantine are implemented only once.
+An embedded call uses the ordinary client and the ordinary client port, connected in memory (`direct`). So permissions,
+limits and quarantine are implemented only once.
 """

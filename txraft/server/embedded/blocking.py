@@ -1,7 +1,7 @@
 """
 An embedded server for a blocking program: `with serve(...)` runs `async with serve(...)` on a private thread.
 
-The program's threads pass their calls to that thread. Signals stay the program's business.
+The program's threads pass their calls to that thread. Signal handling is left to the program.
 """
 
 from __future__ import annotations
@@ -43,13 +43,15 @@ if TYPE_CHECKING:
 R = TypeVar("R")
 
 GRACE_S = 0.25
-"""How long a thread waits beyond its call's timeout. The server's thread can give a better reason, if it runs."""
+"""How long a calling thread waits beyond its call's timeout, so that the server's thread can supply a better error."""
 
 _log = Logger()
 
 
 class ServerThread:
-    """The thread of one plain `with`, and the blocking forms of the methods of `AsyncServer`."""
+    """
+    Runs the server's thread for a plain `with serve(...)`, and provides blocking versions of `AsyncServer`'s methods.
+    """
 
     def __init__(self, server: AsyncServer) -> None:
         self._server = server
@@ -58,16 +60,17 @@ class ServerThread:
         self._started: Future[None] = Future()
         self._wanted: Future[None] = Future()  # Cancelling it stops the server.
         self._ended: Future[None] = Future()
-        # A daemon, since Python waits for other threads before it calls a stop in `atexit`.
+        # A daemon thread, because Python joins other threads before it runs `atexit` handlers, which may be what stops
+        # the server.
         self._thread = threading.Thread(target=self._run, name="txraft-server", daemon=True)
 
     @property
     def is_running(self) -> bool:
-        """Whether the block has begun, and not yet ended."""
+        """Whether the server's thread is alive, which is the case during the `with` block."""
         return self._thread.is_alive()
 
     def start(self) -> None:
-        """Start the server, and wait for that. :raises CannotStart:"""
+        """Start the server, and block until it has started. :raises CannotStart:"""
         if original(_thread, "start_new_thread") is not _thread.start_new_thread:
             raise CannotStart("gevent has replaced threads, but this server needs one; use twistd and `connect`")
         try:
@@ -107,17 +110,18 @@ class ServerThread:
             wanted.cancel()
 
     def stop(self) -> None:
-        """Stop the server, and wait for that."""
+        """Stop the server, and block until it has stopped."""
         if self._pid != os.getpid():
             return
         try:
             self._wanted.cancel()
-            # If Ctrl-C has come before the thread has begun, that ends by itself.
+            # If Ctrl-C arrived before the thread had started, the thread ends by itself.
             if self._thread.ident is not None:
                 self._ended.result()
                 self._thread.join()
         except BaseException:
-            # A terminal and a supervisor may both send a signal. Only a further one gives up the snapshot.
+            # A terminal and a supervisor may both send a signal, so keep waiting. Only one more signal skips the final
+            # snapshot.
             _log.warn("waiting until the server has stopped; interrupt again to end it without a snapshot")
             self._wanted.cancel()
             self._ended.result()
@@ -135,7 +139,11 @@ class ServerThread:
         return cast(R, result_of(method, client.outcome(method, args, kwargs)))
 
     def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> Coroutine[Any, Any, R]:
-        """Do the same in a coroutine. Outside of an event loop, this raises, since the call would never be made."""
+        """
+        Return a coroutine that executes a command or a query.
+
+        Without a running event loop, this raises RuntimeError, since the call would never be made.
+        """
         try:
             asyncio.get_running_loop()
         except RuntimeError:
@@ -174,7 +182,11 @@ class ServerThread:
 
 
 def _warn_of_other_decimals(callers: decimal.Context) -> None:
-    """Warn if this thread computes other decimals than the caller. Adopting its context would change old entries."""
+    """
+    Warn if the server thread's decimal context differs from the caller's.
+
+    The caller's context isn't adopted, because that would change the results of old entries.
+    """
     settings = "prec", "rounding", "Emin", "Emax", "capitals", "clamp", "traps"
     if different := [name for name in settings if getattr(callers, name) != getattr(decimal.getcontext(), name)]:
         _log.warn(
@@ -185,7 +197,7 @@ def _warn_of_other_decimals(callers: decimal.Context) -> None:
 
 
 class _Marshalled:
-    """Stands for a node or a session, which only the server's thread may call."""
+    """A proxy for a node or a session, which runs each method call on the server's thread and blocks for the result."""
 
     def __init__(self, server: ServerThread, target: object) -> None:
         self._txraft_server, self._txraft_target = server, target
@@ -203,12 +215,12 @@ class _Marshalled:
 
 
 def _unanswered(method: Callable[..., Any], why: str) -> Exception:
-    """Return the error of a call that its thread gives up. The server may have taken it."""
+    """Return the error for a call that the caller has stopped waiting for. A command may still have been applied."""
     return OutcomeUnknown(0, why) if signature_of(untimed(method)).is_command else Unavailable(why)
 
 
 class _Client:
-    """The `BlockingClient` of a server that runs now. It has no connection of its own, and so nothing to close."""
+    """A `BlockingClient` for the running embedded server. It has no connection of its own, and so nothing to close."""
 
     def __init__(self, server: AsyncServer) -> None:
         client = server._service._running_client()
@@ -235,7 +247,7 @@ class _Client:
         except Empty:
             why = f"no answer within {limit_s:g} s: the server's thread is blocked, for example by a slow command"
             return _unanswered(method, why)
-        # After `Unavailable`, a helper would try again.
+        # Report a closed client as `Stopped`, because a helper would retry after `Unavailable`.
         return Stopped(str(outcome)) if isinstance(outcome, Unavailable) and self.driver.protocol.is_closed else outcome
 
     def clone(self) -> _Client:
@@ -250,9 +262,11 @@ class _Client:
 
 class _Caller(BlockingCaller):
     """
-    Makes the calls of helpers. They end with the server, also those of a twin, so that their threads can end.
+    Makes the calls of `@helper` methods to an embedded server.
 
-    Only a `Goodbye` goes over TCP. So a thread can still release a lock or finish a job at the other servers.
+    All calls, including those of a `twin`, fail when the server stops, so that their threads can end. Only a call
+    marked as a `Goodbye` goes over TCP, so that a thread can still release a lock or finish a job through the other
+    servers.
     """
 
     def __init__(self, client: _Client) -> None:
@@ -280,7 +294,7 @@ class _Caller(BlockingCaller):
 
     @contextlib.contextmanager
     def _waiting(self, error: Exception) -> Iterator[Outcomes]:
-        """Yield a queue that gets this error if the caller is closed meanwhile."""
+        """Yield a queue to wait on. If this caller is closed during the wait, `error` is put into the queue."""
         outcomes = Outcomes()
         self._waits[outcomes] = error
         try:

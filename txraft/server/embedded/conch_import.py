@@ -1,4 +1,4 @@
-"""Imports conch for the manhole, and leaves the choice of the global reactor to the program."""
+"""Imports Twisted Conch for the manhole without installing a global reactor, which the program must choose."""
 
 from __future__ import annotations
 
@@ -12,7 +12,7 @@ from twisted.python.components import proxyForInterface
 
 
 class _GlobalClock(proxyForInterface(IReactorTime)):  # type: ignore[misc]
-    """The timers of the global reactor. Only their first use installs it."""
+    """A lazy `IReactorTime` proxy for the global reactor, which is installed only when a timer method is first used."""
 
     def __init__(self) -> None:
         pass
@@ -23,11 +23,11 @@ class _GlobalClock(proxyForInterface(IReactorTime)):  # type: ignore[misc]
 
 
 def import_conch() -> None:
-    """Import the two modules that would install the reactor. They only want it as their default clock."""
+    """Import the two Conch modules that would install the reactor, giving them a lazy proxy as their default clock."""
     package, clock = vars(twisted.internet), _GlobalClock()
     package.setdefault("reactor", clock)
     try:
-        # Only ssh needs an extra, and the manhole says so if that is missing.
+        # Only ssh needs an optional dependency, and the manhole reports it if that is missing.
         with contextlib.suppress(ImportError):
             import_module("twisted.conch.insults.helper")
             import_module("twisted.conch.ssh.userauth")

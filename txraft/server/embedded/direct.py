@@ -1,9 +1,9 @@
 """
-How a program reaches its embedded server: the ordinary client and the ordinary client port, joined in memory.
+Connects a program to its embedded server: the ordinary client and the ordinary client port, linked in memory.
 
 So logins, limits, quarantine, standby and sessions are implemented only once, in the port and the node. Arguments and
-results are copied, because they travel as bytes. If this server can't serve, the client goes to another one over TCP,
-and repeats its calls there in the same session.
+results are copied, because they are passed as bytes. If this server can't serve, the client connects to another server
+over TCP, and retries its calls there in the same session.
 """
 
 from __future__ import annotations
@@ -28,10 +28,10 @@ _log = Logger()
 
 class OwnPort:
     """
-    The client port of a server in this process.
+    In-memory access to the client port of a server in this process.
 
-    :param address: host:port, as the client knows this server.
-    :param accepting: fires when the port accepts connections. Earlier requests wait, as they do in the system's queue.
+    :param address: the host:port by which the client knows this server.
+    :param accepting: fires when the port accepts connections. Earlier requests wait, as they would in a listen backlog.
     """
 
     def __init__(self, node: RaftNode, factory: ConnectionFactory, address: str, accepting: Deferred[None]) -> None:
@@ -42,9 +42,10 @@ class OwnPort:
 
     def attach(self, driver: Driver, call_next: CallSoon | None = None) -> None:
         """
-        Let a client use this port without a socket, and prefer it to the leader's while this server is ready.
+        Make a client use this port without a socket, and prefer it to the leader's port while this server is ready.
 
-        :param call_next: calls a function as soon as the server's running code has returned. None: in the next turn.
+        :param call_next: schedules a function to run as soon as the server's current code has returned. With None, the
+            next event loop turn is used.
         """
         over_tcp = driver.connect
 
@@ -59,7 +60,9 @@ class OwnPort:
         driver.own_reads = OwnReads(self._node, driver.login)
 
     def _address_if_ready(self) -> str:
-        """Return this server's address if it serves, knows a leader and has caught up. Else return an empty string."""
+        """
+        Return this server's address if it is serving, knows a leader and has caught up; otherwise an empty string.
+        """
         raft = self._node.live_raft()
         if raft is None or raft.leader_id is None or raft.is_outside or self._node.why_not_serving() is not None:
             return ""
@@ -68,17 +71,17 @@ class OwnPort:
 
 class _Pipe:
     """
-    One connection in memory. For the port's protocol, this object is the transport.
+    An in-memory connection between the client and the port. For the port's protocol, this object is the transport.
 
-    Requests reach the port at once. Replies reach the client when the server's code has returned, so that the
-    program's code never runs while the server applies entries.
+    Requests reach the port immediately. Replies reach the client only after the server's code has returned, so that the
+    program's code never runs while the server is applying entries.
     """
 
     def __init__(self, factory: ConnectionFactory, link: Link, call_soon: CallSoon) -> None:
         self._factory = factory
         self._link = link
         self._call_soon = call_soon
-        self._port: Any = None  # The port's side, from when it accepts the connection.
+        self._port: Any = None  # The server-side protocol, once the connection has been accepted.
         self._requests: list[bytes] = []
         self._replies: list[bytes] = []
         self._is_reading = False
@@ -88,7 +91,7 @@ class _Pipe:
     # -- the client's side
 
     def open(self, accepting: Deferred[None]) -> None:
-        """Connect after this call has returned."""
+        """Open the connection asynchronously. The port accepts it once `accepting` has fired."""
 
         def made() -> None:
             self._soon = None
@@ -124,7 +127,7 @@ class _Pipe:
         if port is not None:
             port.connectionLost(connectionDone)
 
-    # -- after the server's code
+    # -- deferred delivery, after the server's code has returned
 
     def _go_on_soon(self) -> None:
         if self._soon is None and self._port is not None:
@@ -147,29 +150,29 @@ class _Pipe:
     # -- the port's side
 
     def write(self, data: bytes) -> None:
-        """Send replies."""
+        """Queue replies for delivery to the client."""
         self._replies.append(data)
         self._go_on_soon()
 
     def loseConnection(self) -> None:
-        """Close the connection after the replies that were sent."""
+        """Close the connection once the queued replies have been delivered."""
         self._is_closing = True
         self._go_on_soon()
 
     abortConnection = loseConnection
 
     def pauseProducing(self) -> None:
-        """Keep further requests back."""
+        """Buffer further requests instead of passing them to the port."""
         self._is_reading = False
 
     def resumeProducing(self) -> None:
-        """Pass on requests again."""
+        """Resume passing requests to the port, starting with the buffered ones."""
         self._is_reading = True
         if self._requests:
             self._go_on_soon()
 
     def registerProducer(self, producer: object, streaming: bool) -> None:
-        """Do nothing: the client takes all replies by the next turn, so the port never has to wait."""
+        """Do nothing: the client consumes all replies by the next event loop turn, so no backpressure is needed."""
 
     def unregisterProducer(self) -> None:
         """Do nothing."""

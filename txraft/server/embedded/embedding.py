@@ -1,8 +1,9 @@
 """
-A server inside of your own program: `serve` for blocking code and asyncio, and `RaftService` for Twisted.
+A server inside your own program: `serve` for blocking code and asyncio, and `RaftService` for Twisted.
 
 A failure of the server doesn't end the program. The server leaves the program's event loop, signal handlers and garbage
-collector alone. It logs to Python's `logging`, unless the program has set up Twisted's. A stop undoes its patches.
+collector alone. It logs to Python's `logging`, unless the program has set up Twisted's logging. Stopping the server
+undoes its monkey patches.
 """
 
 from __future__ import annotations
@@ -59,9 +60,9 @@ Path = str | os.PathLike[str]
 Served = type[Machine] | IStateMachinePlugin
 
 POLL_S = 0.1
-"""How often a worker checks whether the worker that runs the server has ended."""
+"""How often a web or pool worker process checks whether the worker that runs the server has exited."""
 LOCKING_S = READERS_WAIT_S + 3.0
-"""How long a worker that has bound the ports may take to lock the data directory."""
+"""How long a worker process that has bound the ports may take to lock the data directory."""
 FAILOVER_S = 5.0
 """How long the other servers get to answer the calls that were pending when this server failed."""
 
@@ -82,7 +83,7 @@ def _waiting(may_wait: bool = True) -> late_addresses.Waiting:
 
 @contextlib.contextmanager
 def _naming_arguments() -> Iterator[None]:
-    """Raise problems of the configuration as `CannotStart`. What a command line has in `--set` is an argument here."""
+    """Re-raise configuration errors as `CannotStart`, worded for function arguments instead of `--set` options."""
     try:
         yield
     except (ConfigError, CannotStart) as error:
@@ -141,7 +142,7 @@ class RaftService(Service):
         self._server: ServerService | None = None
         self._client: DeferredClient[Any] | None = None
         self._own_port: OwnPort | None = None
-        # After a failure: the timer that ends the pending calls, and the function that it calls.
+        # After a failure: the timer that aborts the pending calls, and the function that it calls.
         self._failover: tuple[IDelayedCall, Callable[[], None]] | None = None
         self._stopped: Deferred[Any] = succeed(None)
         self._stop_logging = nothing_to_undo
@@ -150,11 +151,11 @@ class RaftService(Service):
     @cached_property
     def node(self) -> RaftNode:
         """
-        The server itself. Its `failure` says why it has failed, and `when_failed` waits for that.
+        The server's `RaftNode`. Its `failure` says why it has failed, and `when_failed` waits for that.
 
-        :raises AttributeError: this server hasn't been started. Each start makes a new node.
+        :raises AttributeError: this server hasn't been started. Each start creates a new node.
         """
-        # The start assigns the attribute, which hides this method.
+        # Starting the server assigns an instance attribute, which shadows this property.
         raise AttributeError(
             "`node` exists once this server has started: after startService(), or inside `with serve(...)`. twistd "
             "starts services after it has read the tac file, so there, use `node` in the startService of a later "
@@ -165,10 +166,10 @@ class RaftService(Service):
         """
         Start the server. It needs some time to find or elect a leader, and calls wait for that.
 
-        If this host lacks one of the server's addresses, as at boot, this blocks for up to two minutes. It doesn't
-        wait if the reactor is already running.
+        If one of the server's addresses isn't available on this host yet, as at boot, this blocks for up to two
+        minutes. It doesn't wait if the reactor is already running.
 
-        :raises CannotStart: the configuration is wrong, a port is in use, or the data can't be used.
+        :raises CannotStart: the configuration is invalid, a port is in use, or the data can't be used.
         """
         self._require_may_start()
         self._prepare()
@@ -238,7 +239,9 @@ class RaftService(Service):
             self._attach_client()
 
     def _tell_tools(self, plan: Plan) -> None:
-        """Let commands such as `raftctl recover` know the settings and the state machine."""
+        """
+        Write the server's settings and state machine to a file, so that commands such as `raftctl recover` find them.
+        """
         config, reference = plan.config, embedded.reference_to(self._machine)
         try:
             embedded.write_settings(config, reference, service_keys_of(plan.plugin))
@@ -266,15 +269,19 @@ class RaftService(Service):
             self._why_stopped = "a plugin has no typed calls; use `node.propose` and `node.read`, or the plugin's port"
 
     def _attach_client(self) -> None:
-        """Join the client and the server, once both exist. A worker has its client before it takes over the server."""
+        """
+        Connect the client to the server in memory, once both exist.
+
+        A waiting worker process has its client before it takes over the server.
+        """
         if self._client is not None and self._own_port is not None:
             call_next = self._reactor.call_next if isinstance(self._reactor, LoopReactor) else None
             self._own_port.attach(self._client._driver, call_next)
 
     def stopService(self) -> Deferred[Any]:
-        """Stop the server. Fires when its ports and files are closed. Calls without a result fail."""
+        """Stop the server, and fail any pending calls. The Deferred fires when its ports and files are closed."""
         super().stopService()
-        # A forked child shares the sockets, and would end the connections of its parent.
+        # A forked child shares the sockets, so stopping there would close the parent's connections.
         if self._pid != os.getpid():
             return succeed(None)
         self._stop("this server has stopped")
@@ -283,7 +290,7 @@ class RaftService(Service):
         return stopped
 
     def _fail(self, node: RaftNode) -> None:
-        """Stop after a failure. If the other servers are a quorum, they may still answer the pending calls."""
+        """Stop after a failure. If the other servers form a quorum, give them time to answer the pending calls."""
         why, client = f"this server has stopped: {node.failure}", self._client
         if client is None or not _others_are_a_quorum(node):
             self._stop(why)
@@ -302,7 +309,7 @@ class RaftService(Service):
             end_calls()
 
     def _stop(self, why: str) -> None:
-        """Stop everything, unless that has already begun."""
+        """Stop the server, the client and the log forwarding, unless they are already stopping."""
         stop_logging = self._stop_logging
         if self._server is not None or self._client is not None:
             self._why_stopped = why
@@ -341,9 +348,9 @@ class RaftService(Service):
     @typed_like(AnyClient.call_blocking)
     def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """
-        Do the same as `call` from another thread than the reactor's. Return the result, or raise the exception.
+        Like `call`, but for threads other than the reactor's: block, and return the result or raise the exception.
 
-        :raises RuntimeError: this is the reactor's thread, or another process.
+        :raises RuntimeError: called on the reactor's thread, or in a different process.
         """
         driver = self._running_client()._driver
         if not is_other_thread(self._reactor):
@@ -352,7 +359,7 @@ class RaftService(Service):
 
         def begin() -> None:
             if driver.outsiders.pop(results, None):
-                # Not a `ThreadCall`, since a subclass may have replaced `call`.
+                # Don't use a `ThreadCall`, since a subclass may have overridden `call`.
                 call: Any = partial(self.call, method, *args, **kwargs)
                 maybeDeferred(call).addBoth(results.put)
 
@@ -401,7 +408,7 @@ def _client_address(plan: Plan) -> str:
 
 
 def _own_port(plan: Plan, made: Server) -> OwnPort | None:
-    """Return the server's port for clients of a typed machine, or None if it has none."""
+    """Return in-memory access to the server's client port for a typed class, or None if it has no such port."""
     for part in made.parts:
         for host in part:
             if isinstance(plan.plugin, TypedPlugin) and isinstance(part, FrontEnd) and isinstance(host, Host):
@@ -424,7 +431,7 @@ def serve(
     **settings: object,
 ) -> AsyncServer:
     """
-    Run one server of a cluster, on a thread of its own or in asyncio.
+    Run one server of a cluster, on its own thread or in asyncio.
 
         with txraft.serve("raft.conf", Bank) as server:
             server.call_blocking(Bank.deposit, "ann", 20)
@@ -434,22 +441,24 @@ def serve(
 
     Or without a file: `serve(Bank, data_dir="bank-data")`.
 
-    The start raises `CannotStart`. If this host lacks one of the server's addresses, as at boot, the start first waits
-    for up to two minutes. See `RaftService` for the parameters. The ports of a `txraft.frontend.Plugin` open. Those of
-    other plugins stay closed; call `server.node.propose` instead.
+    Entering the block raises `CannotStart` if the server can't start. If one of the server's addresses isn't available
+    on this host yet, as at boot, it first waits for up to two minutes. See `RaftService` for the parameters. The ports
+    of a `txraft.frontend.Plugin` are opened. Those of other plugins stay closed; call `server.node.propose` instead.
     """
     return AsyncServer(RaftService(path, machine, None, user, password, timeout=timeout, **settings))
 
 
 class AsyncServer:
     """
-    What `serve` returns. It runs inside of `async with`, on that event loop. Other threads may call it, too.
+    The embedded server that `serve` returns.
+
+    In `async with`, it runs on the current event loop. Other threads may call it, too.
 
     In a plain `with`, it runs on a private thread. Then `watch`, `when_failed`, the objects from `part` and the methods
     of `node` block, and need no `await`.
 
     The workers of gunicorn or uvicorn share one server of a typed machine. The first worker runs the server, and the
-    others send their calls to it. When that worker ends, another one takes over.
+    others send their calls to it. When that worker exits, another one takes over.
 
     To wait for a Deferred of `node`, use `await deferred.asFuture(loop)`.
     """
@@ -477,7 +486,11 @@ class AsyncServer:
         return self
 
     def _begin_block(self, thread: ServerThread | None) -> None:
-        """Let the methods block, or not. In the class they stay coroutine functions, since frameworks look for that."""
+        """
+        On entering `with`, replace this instance's methods with the blocking ones of `thread`; with None, restore them.
+
+        On the class they remain coroutine functions, since frameworks check for that.
+        """
         self._service._require_may_start(is_in_use=self._thread is not None and self._thread.is_running)
         self._thread = thread
         for name in ("call", "call_blocking", "watch", "part", "when_failed"):
@@ -503,16 +516,16 @@ class AsyncServer:
             raise
 
     async def _repeat(self, after_s: float, step: Callable[[], R]) -> R:
-        """Repeat a step of the start. It runs in a thread, because DNS is slow while the network is down."""
+        """Retry a startup step after a delay. It runs in a thread, because DNS is slow while the network is down."""
         await asyncio.sleep(after_s)
         return await beside_loop(step)
 
     async def _start_or_join(self, plan: Plan, waiting: late_addresses.Waiting) -> int | None:
-        """Start the server, and return None. Or return the process id of another worker that runs it."""
+        """Start the server and return None or, if another worker process already runs it, return that worker's pid."""
         deadline = None
         while True:
             machine = build_machine(plan)
-            # A child imports the machine's module, which takes a second with a library such as FastAPI.
+            # A child process imports the machine's module, which takes a second with a library such as FastAPI.
             await beside_loop(partial(read_code, plan, machine))
             made = make_server(plan, self._reactor, machine=machine)
             await waiting.until_async(partial(_require_addresses, made), self._repeat)
@@ -532,7 +545,11 @@ class AsyncServer:
             await asyncio.sleep(POLL_S)
 
     async def _take_over(self, plan: Plan) -> FatalError | None:
-        """Start the server once no other worker runs it. Return None then, or why this worker never will."""
+        """
+        Wait until no other worker process runs the server, and then start it here.
+
+        Return None once it has started, or an error that says why this worker will never start it.
+        """
         try:
             while not processes.is_orphan():
                 may_start = not processes.is_fork_server() and processes.is_rpc_port_free(plan.config)
@@ -548,7 +565,11 @@ class AsyncServer:
         return FatalError(_ORPHANED)
 
     async def _resign_as_orphan(self) -> None:
-        """Leave the server to the program's next run, once this pool's parent has died, or this is its fork server."""
+        """
+        Stop the server once this process pool's parent has died, or if this process is the pool's fork server.
+
+        Otherwise the program, or its next run, couldn't start the server.
+        """
         while not (processes.is_orphan() or processes.is_fork_server()):
             await asyncio.sleep(POLL_S)
         self._service._stop(_ORPHANED if processes.is_orphan() else "a fork server leaves the server to the program")
@@ -561,8 +582,8 @@ class AsyncServer:
         if self._standby is not None:
             self._standby.cancel()
         try:
-            # Let the helpers give back what they hold before the server stops. Afterwards, the cluster may have no
-            # server left for that.
+            # Let the helpers give back what they hold, such as prefetched jobs, before the server stops. Afterwards,
+            # the cluster may have no server left to handle that.
             client = self._service._client
             for give_back in [*client._pool.background().before_stop] if client is not None else ():
                 await give_back()
@@ -575,9 +596,9 @@ class AsyncServer:
     @property
     def node(self) -> RaftNode:
         """
-        The server itself. Its `failure` says why it has failed, and is None if it hasn't.
+        The server's `RaftNode`. Its `failure` says why it has failed, and is None if it hasn't.
 
-        :raises Stopped: another worker runs the server.
+        :raises Stopped: another worker process runs the server.
         """
         return self._own_node() if self._thread is None else cast(RaftNode, self._thread.node)
 
@@ -588,7 +609,9 @@ class AsyncServer:
 
     @typed_like(AsyncioClient.call)
     async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
-        """See `RaftService.call`. If you cancel the call of a command, it may still be executed."""
+        """
+        Execute a command or a query; see `RaftService.call`. A command may still be executed if you cancel its call.
+        """
         home, client = self._home, self._service._client
         if home is None or client is None:
             raise Stopped(self._service._why_stopped)
@@ -600,9 +623,9 @@ class AsyncServer:
     @typed_like(AnyClient.call_blocking)
     def call_blocking(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
         """
-        Do the same as `call` from another thread, such as that of a `def` endpoint, and wait for the result.
+        Like `call`, but block for the result. Use this from other threads, such as that of a `def` endpoint.
 
-        :raises RuntimeError: this is the thread of the server's event loop, or another process.
+        :raises RuntimeError: called on the thread of the server's event loop, or in a different process.
         """
         self._at_home().require_may_block()
         driver = self._service._running_client()._driver
@@ -625,7 +648,7 @@ class AsyncServer:
 
     @typed_like(AnyClient.part)
     def part(self, part: Any, /) -> Any:
-        """See `RaftService.part`."""
+        """Return an object with the helpers of a part. See `RaftService.part`."""
         client = self._service._running_client()
         caller, outcome = caller_of(client), partial(self._at_home().outcome, client._driver)
         return part_for(
@@ -633,7 +656,7 @@ class AsyncServer:
         )
 
     async def when_failed(self) -> FatalError:
-        """Wait until this server fails, and return the reason. It doesn't fail when you stop it."""
+        """Wait until this server fails, and return the reason. Stopping the server doesn't count as a failure."""
         return await self._at_home().run(self._failure)
 
     async def _failure(self) -> FatalError:
@@ -650,14 +673,14 @@ class AsyncServer:
 if TYPE_CHECKING:
 
     class _Blocking(ThreadClient, AsyncServer):  # type: ignore[misc]
-        """What type checkers know of an `AsyncServer` in a plain `with`."""
+        """For type checkers only: the interface of an `AsyncServer` in a plain `with`, whose methods block."""
 
 
 async def _wait_until_done(future: asyncio.Future[Any]) -> None:
     """
-    Wait for a future, even if this task is cancelled meanwhile. The cancellation is raised afterwards.
+    Wait for a future, even if this task is cancelled during the wait. The cancellation is raised afterwards.
 
-    The loop may end right after the task. An unfinished stop could then leave the data directory locked.
+    The loop may end right after the task, and an unfinished shutdown could leave the data directory locked.
     """
     cancellation = None
     while not future.done():

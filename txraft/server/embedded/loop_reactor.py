@@ -1,4 +1,4 @@
-"""The reactor of a server that is embedded in a program with asyncio."""
+"""The Twisted reactor for a server that is embedded in an asyncio program."""
 
 from __future__ import annotations
 
@@ -31,9 +31,10 @@ _log = Logger()
 
 def beside_loop(function: Callable[[], R]) -> asyncio.Future[R]:
     """
-    Call a function in a new thread, or in this one if Python refuses that, as 3.12 does while the program ends.
+    Run a function in a new thread, and return a future for its result.
 
-    An executor won't do: it takes no work once the main thread has returned, and the loop's own may be busy.
+    If no thread can be started, as in Python 3.12 during shutdown, the function runs in this thread. An executor won't
+    do: it accepts no work once the main thread has returned, and the loop's default executor may be busy.
     """
     outcome: Future[R] = Future()
     outcome.set_running_or_notify_cancel()
@@ -52,8 +53,8 @@ def beside_loop(function: Callable[[], R]) -> asyncio.Future[R]:
 
 
 async def outcome_of(begin: Callable[[], Deferred[R]]) -> R:
-    """Wait for the Deferred that `begin` returns. If the task is cancelled, so is the Deferred."""
-    # In a tuple, because a future refuses some exceptions, such as StopIteration.
+    """Call `begin`, and await its Deferred in asyncio. If the task is cancelled, so is the Deferred."""
+    # Wrap the outcome in a tuple, because a future rejects some exceptions, such as StopIteration.
     outcome: Any
     [outcome] = await begin().addBoth(lambda outcome: (outcome,)).asFuture(asyncio.get_running_loop())
     if isinstance(outcome, Failure):
@@ -63,8 +64,12 @@ async def outcome_of(begin: Callable[[], Deferred[R]]) -> R:
 
 @SharedPatch
 def _keep_clock_running(loop: Any) -> Iterator[None]:
-    """Let a loop's timers fire while a test freezes the time. A loop with its own clock stays unchanged."""
-    # Go on from the frozen time, so that pending timers keep their delays.
+    """
+    Patch an asyncio loop's clock, so that its timers still fire while a test freezes time with freezegun.
+
+    A loop that has its own clock is left unchanged.
+    """
+    # Continue from the frozen time, so that pending timers keep their delays.
     shift_s: float = loop.time() - monotonic() if is_fake(time.monotonic) else 0.0
 
     def seconds() -> float:
@@ -78,7 +83,7 @@ def _keep_clock_running(loop: Any) -> Iterator[None]:
 
 
 class _Next(msgspec.Struct):
-    """A call that follows the running event."""
+    """A cancellable call that is scheduled to run right after the current event. See `LoopReactor.call_next`."""
 
     function: Callable[[], None] | None
 
@@ -90,11 +95,11 @@ class LoopReactor(AsyncioSelectorReactor):
     """
     A Twisted reactor on an asyncio loop that is already running, and that belongs to the program.
 
-    It isn't installed as the global reactor. So each server can have its own, on any loop, and beside any other
+    It isn't installed as the global reactor. So each server can have its own, on any loop, and alongside any other
     reactor.
 
-    Each timer maps directly to one of asyncio's. That saves time: Twisted's class would first sort it into its own
-    heap, and a single write has several timers.
+    Each timer maps directly to an asyncio timer. That saves time: Twisted's class would first sort it into its own
+    heap, and a single write needs several timers.
     """
 
     _registerAsIOThread = False
@@ -102,7 +107,7 @@ class LoopReactor(AsyncioSelectorReactor):
     def __init__(self, loop: asyncio.AbstractEventLoop) -> None:
         self.loop = loop
         self._timers: dict[DelayedCall, asyncio.Handle] = {}
-        self._next: list[_Next] | None = None  # None between events.
+        self._next: list[_Next] | None = None  # The calls to run after the current event; None between events.
         super().__init__(loop)
         self.startRunning(installSignalHandlers=False)
         self._restore_clock = _keep_clock_running(loop)
@@ -110,7 +115,7 @@ class LoopReactor(AsyncioSelectorReactor):
     def installWaker(self) -> None:
         """Do nothing: asyncio wakes up by itself."""
 
-    # -- events: a socket can be read, a timer is due, or another thread has called
+    # -- events: a socket is readable, a timer is due, or another thread has scheduled a call
 
     def _handle(self, function: Callable[..., object], *arguments: Any) -> None:
         following = self._next = []
@@ -119,7 +124,7 @@ class LoopReactor(AsyncioSelectorReactor):
         except KeyboardInterrupt:
             raise
         except BaseException:
-            # asyncio would end the program at a `SystemExit`.
+            # Catch everything, because asyncio would end the program on a `SystemExit`.
             _log.failure("unexpected error in the server's reactor")
         finally:
             self._next = None
@@ -129,7 +134,7 @@ class LoopReactor(AsyncioSelectorReactor):
 
     def call_next(self, function: Callable[[], None]) -> _Next | asyncio.Handle:
         """
-        Call a function right after the current event, which saves a turn. Outside an event, call it in the next turn.
+        Call a function right after the current event, saving an event loop turn. Outside an event, use the next turn.
         """
         if self._next is None:
             return self.loop.call_soon(function)
@@ -137,7 +142,9 @@ class LoopReactor(AsyncioSelectorReactor):
         return call
 
     def addReader(self, reader: Any) -> None:
-        """Watch a socket. Twisted's own callback would make a context for its old logging at each read."""
+        """
+        Watch a socket for reading, bypassing Twisted's callback, which sets up a legacy log context for each read.
+        """
         super().addReader(reader)
         # epoll refuses a regular file. Twisted polls that itself.
         with contextlib.suppress(PermissionError):
@@ -169,7 +176,7 @@ class LoopReactor(AsyncioSelectorReactor):
 
     def _expire(self, call: DelayedCall) -> None:
         if call.time + call.delayed_time > self.seconds():
-            # `reset` has put it off, or the loop has rounded the time down, as uvloop does.
+            # `reset` has postponed the call, or the loop has rounded the time down, as uvloop does.
             self._move(call)
             return
         del self._timers[call]
@@ -188,10 +195,10 @@ class LoopReactor(AsyncioSelectorReactor):
         """Return the timers that have neither expired nor been cancelled."""
         return [*self._timers]
 
-    # -- the end
+    # -- shutdown
 
     def crash(self) -> None:
-        """Stop, but don't stop the loop."""
+        """Mark this reactor as stopped, but leave the program's asyncio loop running."""
         ReactorBase.crash(self)
 
     async def close(self) -> None:

@@ -12,18 +12,19 @@ from txraft.typed.calls.wire import MAX_RESULT_BYTES
 
 MAX_IN_A_ROW = 32
 """
-After this many answers, the caller waits for the next turn. Otherwise, writes would get no turns, and callbacks that
-ask again would nest too deeply.
+After this many direct answers, the caller must yield to the event loop.
+
+Otherwise writes would be starved, and callbacks that query again would nest too deeply.
 """
 
 
 class OwnReads:
     """
-    A shortcut for stale queries, valid until the server stops. Use it on the reactor's thread.
+    A fast path for stale queries, valid until the server stops. Use it on the reactor's thread.
 
-    It handles only queries that succeed at once. All others go through the program's client, which reports a missing
-    right, tries the other servers, and repeats the call for an older class. That client may be connected to another
-    server, so the shortcut logs in by itself.
+    It handles only queries that succeed immediately. All others go through the program's client, which reports a
+    missing permission, tries the other servers, and retries the call for an older class. That client may be connected
+    to a different server, so the fast path does its own login.
 
     :param login: the program's user and password.
     """
@@ -31,15 +32,15 @@ class OwnReads:
     def __init__(self, node: RaftNode, login: tuple[str, str]) -> None:
         self._node = node
         self._name, self._password = login
-        # The entries of the table of users for which the password was right, and for which it was last checked.
+        # The user record against which the password was verified, and the one against which it was last checked.
         self._user: User | None = None
         self._checked: User | None = None
         self._answers = 0
-        self._yield_at = inf  # When the answers have delayed the server's tick for long enough.
+        self._yield_at = inf  # The time at which direct answers will have delayed the server's tick for too long.
 
     @property
     def must_yield(self) -> bool:
-        """Whether the caller must wait for the next turn. Else a loop that polls a flag would block its own server."""
+        """Whether the caller must yield to the event loop. Otherwise a polling loop would block its own server."""
         return self._answers % MAX_IN_A_ROW == 0 or self._node.stale_reads.is_tick_due
 
     def outcome(self, request: bytes, max_age_ms: int) -> bytes | None:
@@ -55,9 +56,10 @@ class OwnReads:
 
     def _has_had_its_slice(self) -> bool:
         """
-        Return whether these queries have delayed the server's tick for a whole slice of time.
+        Return whether direct queries have delayed the server's tick for `apply_slice_ms`.
 
-        A hundred tasks may each ask once in the same turn. The port answers the rest, between the server's other work.
+        A hundred tasks may each query once in the same event loop turn. The client port then answers the rest,
+        interleaved with the server's other work.
         """
         if not self._node.stale_reads.is_tick_due:
             self._yield_at = inf
@@ -66,7 +68,7 @@ class OwnReads:
         return monotonic() >= self._yield_at
 
     def _may_read(self, logins: Authenticator | None) -> bool:
-        """Return whether the program may read now. After each change of its user, the password is checked again."""
+        """Return whether the program may read now. The password is checked again whenever the user's record changes."""
         if logins is None or not logins.is_ready:
             return False
         if (anonymous := logins.present()) is ANYBODY or not self._name:

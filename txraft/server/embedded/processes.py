@@ -1,5 +1,5 @@
 """
-An embedded server among the other processes of its program: forked children, and the other workers of a web server.
+Coordinates an embedded server with its program's other processes: forked children, and a web server's other workers.
 
 One process owns the ports and the data directory. Its children must not keep them open after it has died, since another
 worker may be waiting to take them over.
@@ -39,7 +39,7 @@ def disown(server: object) -> None:
 
 def _release_in_child() -> None:
     """
-    In a new child, replace the registered sockets and files by /dev/null.
+    In a newly forked child, replace the registered sockets and lock files with /dev/null.
 
     They aren't closed, since Python objects still hold their descriptors, and the numbers must not be reused.
     """
@@ -76,19 +76,25 @@ if hasattr(os, "register_at_fork"):
 
 
 def is_worker() -> bool:
-    """Return whether a master has started this process, and may start others with the same code, as gunicorn does."""
+    """
+    Return whether this is a gunicorn or `multiprocessing` worker, whose parent may start others with the same code.
+    """
     is_child = multiprocessing.parent_process() is not None or is_being_spawned()
     return is_child or os.environ.get("SERVER_SOFTWARE", "").startswith("gunicorn")
 
 
 def is_being_spawned() -> bool:
-    """Return whether this child of `multiprocessing` still imports the program. It doesn't know its parent yet."""
+    """
+    Return whether this is a `multiprocessing` child that is still importing the program, and has no parent set yet.
+    """
     return getattr(multiprocessing.current_process(), "_inheriting", False)
 
 
 def is_fork_server() -> bool:
-    """Return whether this process has imported the program only to fork workers. It lives as long as any of them."""
-    # Its workers have the same command line.
+    """
+    Return whether this is the `multiprocessing` fork server, which lives as long as any worker that it has forked.
+    """
+    # The fork server's workers have the same command line, so also check the process name.
     is_started_so = any("from multiprocessing.forkserver import main" in each for each in sys.orig_argv)
     return is_started_so and multiprocessing.current_process().name == "MainProcess" and not is_being_spawned()
 
@@ -100,12 +106,12 @@ def is_in_pool() -> bool:
 
 
 def is_orphan() -> bool:
-    """Return whether this is a pool's worker whose parent has ended. Nothing ends such a worker."""
+    """Return whether this is a process pool worker whose parent has exited. Nothing would ever terminate it."""
     parent = multiprocessing.parent_process()
     if parent is None or parent.pid is None or not is_in_pool():
         return False
     try:
-        # `is_alive` watches a pipe, which the parent's other forks keep open.
+        # Check the pid first: `is_alive` watches a pipe, which the parent's other forked children keep open.
         with contextlib.suppress(PermissionError):
             os.kill(parent.pid, 0)
     except ProcessLookupError:
@@ -114,14 +120,14 @@ def is_orphan() -> bool:
 
 
 def is_port_in_use(error: BaseException | None) -> bool:
-    """Return whether a start has failed because something listens on one of the ports."""
+    """Return whether a startup error was caused by a port that is already in use."""
     while error is not None and not isinstance(error, CannotListenError):
         error = error.__cause__
     return error is not None and getattr(error.socketError, "errno", 0) == errno.EADDRINUSE
 
 
 def other_owner(config: Config) -> int | None:
-    """Return the id of the process that has locked the data directory last, if that is another one and still runs."""
+    """Return the pid that last locked the data directory, if that is a different process and still runs; else None."""
     try:
         with open(_lock_file(config), "rb") as file:
             pid = int(file.read(20))
@@ -132,9 +138,9 @@ def other_owner(config: Config) -> int | None:
 
 
 def is_rpc_port_free(config: Config) -> bool:
-    """Return whether nothing listens on `rpc_port`. The test doesn't keep another worker from taking the port."""
+    """Return whether nothing listens on `rpc_port`. This probe doesn't prevent another worker from binding the port."""
     try:
-        # The event loop asks again and again, so the answer to an earlier look-up will do.
+        # This is polled from the event loop, so don't wait for DNS: the result of an earlier lookup will do.
         with lookups_within(0):
             family, address = addresses_to_bind(config.rpc_bind_ip, config.rpc_port)[0]
         with socket.socket(family) as probe:

@@ -1,4 +1,4 @@
-"""Passes the log of an embedded server to Python's `logging`, unless the program has set up Twisted's."""
+"""Forwards an embedded server's log to Python's `logging`, unless the program has set up Twisted's logging."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _LEVELS = {"debug": logging.DEBUG, "info": logging.INFO, "warn": logging.WARNING
 
 @SharedPatch
 def forward_log() -> Iterator[None]:
-    """Pass events on. The names of the loggers begin with `txraft`."""
+    """Forward the Twisted log events of `txraft.*` to the `logging` loggers of the same names, until undone."""
     globalLogPublisher.addObserver(_forward)  # type: ignore[arg-type]
     yield
     globalLogPublisher.removeObserver(_forward)  # type: ignore[arg-type]
@@ -33,7 +33,7 @@ def _forward(event: LogEvent) -> None:
 
 
 def _has_other_observers() -> bool:
-    # Twisted has no public way to ask. Until logging begins, a temporary observer keeps the events.
+    # Twisted has no public API for this. Until logging starts, a temporary observer buffers the events.
     temporary = globalLogBeginner._temporaryObserver
     observers: list[Any] = globalLogPublisher._observers
     return temporary is None or any(each not in (temporary, _forward) for each in observers)

@@ -1,8 +1,8 @@
 """
 Plans the replay that rebuilds an earlier state. It reads the log once, and runs no state machine.
 
-The log must be read ahead, since some entries refer to earlier ones. An entry may activate code from an earlier index
-on, and the digests of a comparison follow some entries after the compared state.
+The log must be read in advance, since some entries refer to earlier ones. An entry may activate code retroactively from
+an earlier index, and the digests of a comparison are logged some entries after the compared state.
 """
 
 from __future__ import annotations
@@ -25,7 +25,7 @@ from txraft.sessions.users import LETTER as USER
 from txraft.storage.history_reader import ArchivedFile, ArchivedSnapshot, Inventory, LogArchive
 
 EARLIER_CHECKS_MS = 1000
-"""The budget of CPU time for verifying earlier digests, which show where a wrong replay has begun to differ."""
+"""The CPU time budget for verifying earlier digests, which show where an incorrect replay started to diverge."""
 
 
 class RestoreRequest(msgspec.Struct, frozen=True):
@@ -160,7 +160,7 @@ class ReplayPlan:
             raise Refused("that time is in the future by its clock" if request.complete_ms else lagging, newest)
         if (run := next(self._archive.runs(request.head, since_ms=time_ms), None)) is None:
             raise Refused("its history lacks the entries of that time", newest)
-        # After a gap, a missing entry may be the first one of that time.
+        # If the log has a gap before this run, a missing entry may be the first one at or after that time.
         before = next(self._archive.runs(request.head, run.first_index - 1), run)
         earlier = [each for each in starts if (each.time_ms or 0) < time_ms]
         if run.first_index <= 2:
@@ -213,7 +213,7 @@ class ReplayPlan:
                 membership_index=last.last_index,
             )
         if run.first_index < self.index <= run.last_index + 1:
-            # A restored cluster begins a chain of checksums of its own.
+            # `chain` is empty, because a restored cluster starts its own chain of checksums.
             self.meta = dataclasses.replace(
                 self.meta,
                 last_index=self.index - 1,

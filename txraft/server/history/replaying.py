@@ -1,7 +1,7 @@
 """
-Executes a `ReplayPlan`: replays the log into a backup, and goes on to the next digest to verify the result.
+Executes a `ReplayPlan`: replays the log into a backup, and continues to the next digest to verify the result.
 
-Each log range runs in a new replica with that range's code. A temporary snapshot carries the state to the next one.
+Each log range runs in a new replica with that range's code. A temporary snapshot carries the state to the next replica.
 """
 
 from __future__ import annotations
@@ -49,7 +49,9 @@ class Replica(Protocol):
 
 
 Replicas = Callable[[Activate | None, Activate | None], Sequence[Replica]]
-"""Given the code of a log range and of the next one, returns a replica for each fitting source archive, best first."""
+"""
+Given the code versions of a log range and of the next one, returns a replica per matching source archive, best first.
+"""
 
 
 @attrs.define(slots=False)
@@ -77,7 +79,7 @@ class Replayer:
         plan = self.plan
         self.verified_index, self.proved_index, self.problem = 0, plan.start.index, ""
         self._substitution = ""
-        """Why the running code has replayed entries of other code; empty if it hasn't."""
+        """Why the server's current code was used to replay entries of a different code version; empty if it wasn't."""
         self.last_index = plan.checkpoints[-1].at.index if plan.can_verify else plan.meta.last_index
         self._matched, self._is_saved = target_after(plan.start), False
         self._meta = plan.meta
@@ -134,7 +136,8 @@ class Replayer:
             last_index = min(following.first_index - 1, self.last_index) if following else self.last_index
             replicas = [*self.replicas(log_range.code, following.code if following else None)]
             if following is not None and not log_range.call_index:
-                # The old code may no longer run, and it has nothing to do here.
+                # The old code may no longer be runnable. This range has no calls, so the next version's code will do as
+                # well.
                 replicas += self.replicas(following.code, None)
             was_saved = self._is_saved
             try:
@@ -153,7 +156,9 @@ class Replayer:
             paths = (os.path.join(self.scratch, str(last_index)),)
 
     def _substitute(self, why: ChildFailed, paths: Sequence[str], log_range: LogRange, last_index: int) -> bool:
-        """Replay a range with the running code, since its own code can't run. Return whether that has succeeded."""
+        """
+        Replay a range with the server's current code, because its original code can't run. Return whether that worked.
+        """
         own = self.request.code
         if own and log_range.code and not log_range.code.has_source(own):
             self._substitution = f"the old code can't run ({why}), so the running code has replayed its entries, and "
@@ -173,7 +178,7 @@ class Replayer:
         failures = []
         for replica in replicas:
             if self.proved_index >= log_range.first_index:
-                # That proof was about another replica's state.
+                # That verification applied to the state of a previous, failed replica.
                 self.proved_index = self.plan.start.index
             try:
                 with closing(replica):

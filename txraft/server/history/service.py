@@ -1,7 +1,7 @@
 """
 Prunes a running server's history, and starts a restore worker when an operator asks for an earlier state.
 
-The operator's client repeats its request until the backup is ready. So the work ends soon after that client has left.
+The operator's client polls until the backup is ready, so the work is cancelled soon after that client stops polling.
 """
 
 from __future__ import annotations
@@ -50,15 +50,15 @@ from txraft.util.directory_guards import require_original
 
 TICK_S = 0.5
 PRUNE_S = 5.0
-"""How often to prune while no file is archived. Files still age, and other programs may fill the disk."""
+"""How often to prune while no new file is being archived. Files still age, and other programs may fill the disk."""
 
 YIELD_S = 5.0
-"""If a backup's client hasn't polled for so long, another client's request cancels that backup."""
+"""If a backup's client hasn't polled for this long, another client's request cancels that backup."""
 ABANDONED_S = 30.0
 
 CATCH_UP_S = 5.0
 MIN_SILENCE_S = 600.0
-"""The shortest timeout for a replay without progress. It is long, since a migration reports no progress."""
+"""The minimum timeout for a replay that shows no progress. It is long, since a migration reports no progress."""
 
 _MAX_CALLS = 3
 _MAX_CHARACTERS = 200
@@ -92,7 +92,7 @@ def make_history(config: Config) -> History:
 
 @attrs.define
 class _Backup:
-    """A backup that is being made, or that waits for its download."""
+    """A backup that is being made, or is waiting to be downloaded."""
 
     id: str
     asked_at: float
@@ -132,7 +132,7 @@ class HistoryService(MultiService):
         the starting server can write the archive of its code and its state machine's database.
         """
         if self._node.failure is None:
-            # A crash may have left it.
+            # A crash may have left the scratch directory behind.
             with contextlib.suppress(StorageError):
                 self._remove_scratch()
             for directory in self._history.archive.directories():
@@ -246,7 +246,7 @@ class HistoryService(MultiService):
                 return False
             last_index = node.raft.log.last_index if node.raft else 0
             if (index or 0) > last_index + 1 or is_far:
-                # No check leads so far, and the replay plan will refuse it.
+                # The target lies beyond any possible check, and the replay plan will refuse it.
                 return False
             rounds = (table.last.previous, table.last.current) if table.last else ()
             checks = [each.at for each in rounds if each and each.compared]
@@ -261,7 +261,7 @@ class HistoryService(MultiService):
             if lacks_digest():
                 backup.answer = {"state": "running", "step": "comparing the replicas"}
                 await node.replicas.check()
-        # A follower or a single server can't ask for a check, but a regular one may be near.
+        # A follower or a single server can't request a check, but a periodic one may happen soon.
         is_idle = node.raft and (time_ms or 0) > node.raft.log.last_time_ms and table.last and not table.is_stale
         if (table.code is not None or table.last is not None) and not is_idle:
             await self._wait_briefly(lambda: not lacks_digest())
@@ -316,7 +316,7 @@ class HistoryService(MultiService):
                     backup.answer = msgspec.msgpack.decode(frame[1])
             answer = msgspec.msgpack.decode(frame[1])
             if answer["state"] == "ready":
-                # From now on the file has no name, so nothing is left of it after a crash.
+                # The file stays open but is about to be unlinked, so a crash leaves nothing behind.
                 reader = self._history.archive.open([os.path.join(self._scratch, BACKUP)])
                 backup.held = HeldSnapshot(reader.outline(), SnapshotReader(reader, self._disk))
             backup.answer = answer

@@ -1,8 +1,8 @@
 """
 The restore worker: a process that makes one backup of an earlier state. Only its children run the user's code.
 
-The server sends a `Task` in a `JOB` frame. The worker reports its progress in `CHUNK` frames, the first entry that the
-backup lacks in a `RUNS` frame, and the result in an `END` frame.
+The server sends a `Task` in a `JOB` frame. The worker sends its progress in `CHUNK` frames, the first entry after the
+backup's end in a `RUNS` frame, and the result in an `END` frame.
 """
 
 from __future__ import annotations
@@ -74,7 +74,7 @@ class _RestoreWorker:
         plan = ReplayPlan(self._archive, request, lambda index: self._report_progress("reading the log", index))
         if plan.entry is not None:
             channel.send(self._connection, Kind.RUNS, next(channel.encode_runs([plan.entry])))
-        # The backup, and the working copy of a database.
+        # Space is needed for the backup, and for the working copy of a database.
         self._require_space(2 * plan.start.size)
         replayer = Replayer(
             self._archive, request, plan, self._replicas, self._scratch, self._create, self._report_progress
@@ -126,7 +126,7 @@ class _Replica:
         self._child = Child(copy, os.path.join(scratch, "child"), sys.path, task.silence_s)
 
     def restore(self, reader: SnapshotFileReader | None) -> None:
-        # The digests show whether other libraries matter.
+        # Ignore different library versions. The digests will show whether they matter.
         replay = ReplayRequest(
             self._code, reader.outline() if reader else None, self._task.request.meta, ignores_libraries=True
         )

@@ -1,9 +1,9 @@
 """
-Reports a daemon's start to the operator who ran `twistd` without `-n`: on the terminal, and by the exit status.
+Reports a daemon's startup to the operator who ran `twistd` without `-n`: on the terminal, and by the exit status.
 
-By itself, the command ends before the reactor runs, and so before the snapshot is restored. It also cuts an error to
-100 bytes. So the daemon sends its news through a pipe of its own. The time limit is kept in the command's process,
-because a `restore` may hold the daemon's GIL.
+By default, the foreground `twistd` process exits before the reactor runs, and so before the snapshot is restored. It
+also truncates an error to 100 bytes. So the daemon sends its status through a separate pipe. The timeout is enforced in
+the foreground process, because a `restore` may hold the daemon's GIL.
 """
 
 from __future__ import annotations
@@ -22,15 +22,17 @@ from txraft.server.process.log_streams import capture_streams
 log = Logger()
 
 RESTORE_WAIT_S = 3.0
-"""How long the command waits for the restore, and then for the end of a daemon that has failed."""
+"""How long the foreground `twistd` process waits for the snapshot to be restored, or for a failed daemon to exit."""
 _MAX_TEXT = 2000
 _RESTARTED_ON_DEMAND = ("txraft", "sentry")
-"""The names of threads whose libraries notice a fork."""
+"""Name prefixes of threads whose libraries restart them after a fork, so that losing them needs no warning."""
 
 
 class DaemonStart:
     """
-    Both ends of that pipe. Make it just before `twistd` forks. The daemon calls the public methods.
+    Both ends of the pipe through which a daemon reports its startup to the foreground `twistd` process.
+
+    Create it just before `twistd` forks. The daemon calls the public methods.
 
     :param observer: writes the server's log; None with `twistd --logger`.
     """
@@ -44,12 +46,15 @@ class DaemonStart:
         os.register_at_fork(after_in_parent=self._wait_in_command)
 
     def after_fork(self) -> None:
-        """Log what goes to the streams that the daemon has closed, and warn about the threads that it has lost."""
+        """
+        In the daemon, redirect the original stdout and stderr to the log, and warn about threads lost in the fork.
+        """
         if self._observer is not None and self._forker is not None and self._forker[0] != os.getpid():
             capture_streams(self._observer)
-        # A program that only borrows the options of `twistd` hasn't forked. Its next fork makes no daemon.
+        # A program that only borrows the options of `twistd` hasn't forked, and its next fork must not be mistaken for
+        # daemonizing.
         self._forker = None
-        # A plugin's child that kept the pipe open would hide the daemon's death.
+        # If a plugin's child process kept the pipe open, the foreground process wouldn't notice the daemon's death.
         os.register_at_fork(after_in_child=self._close)
         self.tell("starting")
         lost = self._threads - {thread.name for thread in threading.enumerate()}
@@ -63,7 +68,7 @@ class DaemonStart:
             self.tell("starting", f"warning: {sentence}")
 
     def tell(self, stage: Literal["starting", "restoring", "failed", "over"], text: str = "") -> None:
-        """Send the stage of the start, and a text for the terminal. After "over", `twistd` decides the exit status."""
+        """Send the startup stage, and a message for the terminal. After "over", `twistd` decides the exit status."""
         if self._is_open:
             os.write(self._writer, json.dumps([stage, text[:_MAX_TEXT]]).encode() + b"\n")
         if stage == "over":
@@ -76,7 +81,9 @@ class DaemonStart:
             os.close(self._reader)
 
     def _wait_in_command(self) -> None:
-        """Show the daemon's news. Exit with status 1 if it fails, and otherwise return to `twistd`."""
+        """
+        In the foreground process, print the daemon's messages. Exit with status 1 if it fails, else return to `twistd`.
+        """
         if self._forker != (os.getpid(), threading.get_ident()):
             return
         os.close(self._writer)

@@ -1,4 +1,4 @@
-"""What a breakpoint does in a server's own process: it opens the debugger of `raftctl dev`, or is skipped."""
+"""Handles `breakpoint()` in a server process: opens the debugger under `raftctl dev`, and otherwise skips it."""
 
 from __future__ import annotations
 
@@ -18,7 +18,7 @@ _log = Logger()
 
 
 class Debugger(Protocol):
-    """What a server needs of `txraft.dev.prompt.Prompt`."""
+    """The interface of `txraft.dev.prompt.Prompt` that a server uses."""
 
     def ignores(self, frame: FrameType) -> bool:
         """Return whether to skip a breakpoint in this frame."""
@@ -29,8 +29,10 @@ class Debugger(Protocol):
 
 make_debugger: Callable[[Callable[[], bool], Callable[[FrameType], None]], Debugger] | None = None
 """
-`raftctl dev` sets this in its servers. The first argument says whether the server wants to stop. The debugger calls
-the second one for a breakpoint that it has to skip.
+The factory for the debugger, which `raftctl dev` sets in its servers.
+
+Its first argument returns whether the server has been asked to stop. The debugger calls the second argument for a
+breakpoint that it has to skip.
 """
 
 

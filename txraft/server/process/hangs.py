@@ -1,9 +1,9 @@
 """
-Logs a call of the state machine that is slow or never ends, while that call is still running.
+Logs a state machine call that is slow or hangs, while that call is still running.
 
-Such a call blocks the reactor, so a thread watches. The reactor records a sign of life four times a second. Only when
-these stop does the thread read the reactor's stack, which shows the entry, the method and the line. So the watching
-costs a quick command nothing. The thread changes no state, and sends nothing to other servers.
+Such a call blocks the reactor, so a watchdog thread monitors it. The reactor records a heartbeat four times a second.
+Only when the heartbeats stop does the thread read the reactor's stack, which shows the entry, the method and the line.
+So the monitoring adds no cost to a quick command. The thread changes no state, and sends nothing to other servers.
 """
 
 from __future__ import annotations
@@ -34,15 +34,15 @@ from txraft.util.decorators import undecorated
 from txraft.util.real_time import monotonic
 
 LOOK_S = 0.25
-"""The time between two signs of life, and between two looks of the thread."""
+"""The interval between the reactor's heartbeats, and between the watchdog's checks."""
 SLOW_S = 1.0
-"""An entry that takes longer gets a line in the log when it ends."""
+"""An entry that takes longer than this is logged when it finishes."""
 WARN_S = 5.0
-"""A call that takes longer gets a warning while it runs."""
+"""A call that takes longer than this gets a warning while it is still running."""
 REPEAT_S = 60.0
-"""The time between two warnings about one call."""
+"""The interval between repeated warnings about the same call."""
 STOP_S = 10.0
-"""How long a stop waits for one call. Many supervisors allow only 30 s for the whole stop."""
+"""How long a shutdown waits for a hanging call. Many supervisors allow only 30 s for the whole shutdown."""
 
 _WITHOUT_ENTRY = ("query", "next_timer_ms", "next_time_ms", "next_command")
 """The methods of a state machine that a node calls outside of any entry."""
@@ -53,7 +53,7 @@ _OF_VERSIONS = (
     "txraft.parts.database.extending",
     "txraft.parts.database.indexes",
 )
-"""These modules change a version, which may take long, and must not be skipped."""
+"""The modules that switch to a new version. Their entries may take a long time, and must not be skipped."""
 _OF_SCRIPTS = "txraft.kv.store.scripts"
 _DEBUGGERS = ("bdb", "pydevd", "_pydevd_bundle")
 _SHOWN_FRAMES = 3
@@ -64,12 +64,13 @@ _log = Logger()
 @attrs.frozen
 class Call:
     """
-    Describes a call of the state machine that is still running, for a warning that it is slow.
+    Describes a state machine call that is still running, for a warning that it is slow.
 
-    :ivar frame: lives as long as the call. The calls of a batch share it.
+    :ivar frame: the stack frame that identifies the call. The calls of a batch share it.
     :ivar title: such as `Bank.walk at entry 17`.
     :ivar lines: such as `bank.py:12 in parent, called from bank.py:30 in walk`.
-    :ivar entries: as `raftctl recover` takes them, such as `17` or `17-20`. Empty: the call is for no entry.
+    :ivar entries: the entries in the format that `raftctl recover` accepts, such as `17` or `17-20`. Empty if the call
+        doesn't belong to an entry.
     :ivar can_skip: whether skipping these entries would help. It wouldn't for a timer, which fires at the next entry.
     """
 
@@ -124,7 +125,8 @@ def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
     called = [
         frame for frame in stack if not module_of(frame).startswith(_CALLERS) and not is_stdlib_frame(frame)
     ] or stack
-    # Ask the caller for the method. It isn't on the stack while a decorator waits between two attempts.
+    # Get the method from the calling frame's locals. It isn't on the stack while a decorator is waiting between two
+    # attempts.
     written = next((undecorated(frame.f_locals.get("method")) for frame in stack if _calls_methods(frame)), None)
     if written is not None:
         called = [*dropwhile(lambda frame: frame.f_code is not written.__code__, called)] or called
@@ -160,17 +162,18 @@ def running_time(passed_s: float, cpu_s: float) -> float:
     """
     Return how many of the `passed_s` seconds since the watchdog's last check count as a call's running time.
 
-    A check is late if the process was suspended, or if a call has held the GIL. Only the latter counts. It shows in
-    `cpu_s`, as more CPU time than fits between two punctual checks, even on a busy host.
+    A check is late if the process was suspended, or if a call has held the GIL. Only the latter counts. It is
+    recognized by `cpu_s` being more CPU time than fits between two punctual checks, even on a busy host.
     """
     return passed_s if cpu_s > 1.5 * LOOK_S else min(passed_s, 2 * LOOK_S)
 
 
 class HangWatch:
     """
-    A watchdog thread that logs a warning when a call of the state machine blocks the reactor for too long.
+    A watchdog thread that logs a warning when a state machine call blocks the reactor for too long.
 
-    :ivar signals: lets a stop end the process. None in an embedded server, which never ends its program.
+    :ivar signals: reports stop signals, so that the watchdog can exit the process if a call hangs. None in an embedded
+        server, which never exits its program.
     """
 
     def __init__(self, node: RaftNode, clock: Any) -> None:
@@ -181,7 +184,8 @@ class HangWatch:
         self._is_over = threading.Event()
         # When the reactor last ran, and in which thread.
         self._alive = 0.0, 0
-        # The rest belongs to the watching thread. The times count since `_progress` has changed.
+        # The remaining attributes belong to the watchdog thread. The times are measured from the last change of
+        # `_progress`.
         self._progress: object = None
         self._call: Call | None = None
         self._running_s = self._stopping_s = self._warned_s = 0.0
@@ -193,7 +197,8 @@ class HangWatch:
         try:
             self._thread.start()
         except RuntimeError:
-            # Python 3.12 may refuse threads while the program ends. An embedded server then lacks only warnings.
+            # Python 3.12 may refuse to start threads during shutdown. An embedded server then only loses these
+            # warnings.
             self._beats.stopService()
             self._thread = None
             return
@@ -202,7 +207,9 @@ class HangWatch:
             self._clock.callWhenRunning(self.signals.install)
 
     def stop(self) -> None:
-        """End the thread. Call this when the node has stopped, since a stopping node still applies entries."""
+        """
+        Stop the watchdog thread. Call this after the node has stopped, since a stopping node still applies entries.
+        """
         if self._thread is None:
             return
         self._beats.stopService()
@@ -238,7 +245,7 @@ class HangWatch:
         if call is None or (self._call is not None and call.frame is not self._call.frame):
             self._end_call(0.0)
             return
-        # Keep the title from the first look. A later look may only see the call's end, such as the commit of its SQL.
+        # Keep the title from the first check. A later check may only see the call's end, such as the commit of its SQL.
         self._call = self._call or call
         if self._running_s >= (self._warned_s + REPEAT_S if self._warned_s else WARN_S):
             self._warned_s = self._running_s

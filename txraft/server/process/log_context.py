@@ -1,9 +1,9 @@
 """
-Spares txraft's busiest connections the context of Twisted's old log.
+Skips the setup of Twisted's legacy log context for txraft's busiest connections.
 
-For each event of a socket, a reactor sets the prefix that `twisted.python.log.msg` would show. That takes about a tenth
-of a server's CPU time for a single request, and txraft's own connections never use that prefix. A state machine that
-calls `log.msg` has the prefix `-`, as it has in each timer.
+For each socket event, a reactor sets the prefix that `twisted.python.log.msg` would show. That takes about a tenth of a
+server's CPU time for a single request, and txraft's own connections never use that prefix. A state machine that calls
+`log.msg` gets the prefix `-`, as it does in any timer.
 """
 
 from __future__ import annotations
@@ -18,7 +18,11 @@ from txraft.util.patches import SharedPatch
 
 @SharedPatch
 def skip_log_context(reactor: Any) -> Iterator[None]:
-    """Patch `log.callWithLogger` for the transports of `txraft.net.tcp.without_log_prefix`. Return the undo."""
+    """
+    Patch `log.callWithLogger` to set no context for transports marked by `txraft.net.tcp.without_log_prefix`.
+
+    Calling this returns a function that undoes the patch.
+    """
     original: Callable[..., Any] = log.callWithLogger
 
     def call_with_logger(logger: Any, function: Callable[..., Any], *arguments: object, **keywords: object) -> Any:
@@ -32,7 +36,7 @@ def skip_log_context(reactor: Any) -> Iterator[None]:
             log.err(system=logger.logPrefix())
 
     if waker := getattr(reactor, "waker", None):
-        # It only wakes the reactor, after each slow write to the disk.
+        # The waker needs no log prefix either. It only wakes the reactor, after each slow disk write.
         waker.txraft_has_no_log_prefix = True
     vars(log)["callWithLogger"] = call_with_logger
     yield

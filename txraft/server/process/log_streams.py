@@ -1,8 +1,9 @@
 """
-Keeps each line once in the server's log, whatever the program has done with stdout and stderr.
+Ensures that each line appears exactly once in the server's log, whatever the program does with stdout and stderr.
 
-A handler that is made before `twistd` starts its log holds the original stream, which a daemon replaces by /dev/null.
-And an observer that the program adds to Twisted's log repeats each event, endlessly if its stream leads to that log.
+A logging handler that is created before `twistd` starts its log holds the original stream, which a daemon replaces with
+/dev/null. And an observer that the program adds to Twisted's log duplicates each event, endlessly if its stream is
+redirected to that log.
 """
 
 from __future__ import annotations
@@ -24,22 +25,24 @@ _COPIERS = {
     id(each.__code__)
     for each in (logger.FileLogObserver.__call__, logger.STDLibLogObserver.__call__, log.FileLogObserver.emit)
 }
-"""Twisted's observers that repeat every event. By id, because comparing code objects is slow."""
+"""The code objects of Twisted's observers that write out every event. Stored by id, because comparing them is slow."""
 _PUBLISH = LogPublisher.__call__.__code__
 
 _captured: dict[int, LoggingFile] = {}
-"""What a daemon has put in the place of its stdout and stderr, by the ids of their buffers."""
+"""The log-backed files that replace a daemon's stdout and stderr, by the id of each original stream's buffer."""
 
 
 def is_log_open() -> bool:
     """Return whether `twistd` or the program has started Twisted's log."""
-    # Twisted has no public way to ask.
+    # Twisted has no public API for this.
     return globalLogBeginner._temporaryObserver is None
 
 
 def is_copy(by_any_observer: bool = False) -> bool:
     """
-    Return whether the caller writes for an observer that repeats an event, which the server's log gets anyway.
+    Return whether the current write comes from a log observer that is duplicating an event of the server's log.
+
+    This inspects the call stack.
 
     :param by_any_observer: also count the program's own observers, although they may write something new.
     """
@@ -54,12 +57,12 @@ def is_copy(by_any_observer: bool = False) -> bool:
 
 
 def without_copies(write: Callable[..., Any]) -> Callable[..., Any]:
-    """Return a `write` method that drops the copies of events."""
+    """Wrap a `write` method so that it drops writes that duplicate a log event. See `is_copy`."""
     return lambda *arguments: None if is_copy() else write(*arguments)
 
 
 def stdout_for_log() -> IO[str]:
-    """Return the stream for a server's log on stdout. It replaces a log that the program has started there."""
+    """Return the stream for logging to stdout. If the program already logs there, suppress its duplicate lines."""
     if not is_log_open():
         return sys.stdout
     file = open(1, "w", encoding="utf-8", closefd=False)  # noqa: SIM115
@@ -67,14 +70,14 @@ def stdout_for_log() -> IO[str]:
     streams: list[Any] = [sys.__stdout__, sys.__stderr__]
     for stream in streams:
         with suppress(AttributeError, OSError, ValueError):
-            # A log on a separate stderr is a second destination, unless it has taken over `print`, too.
+            # A log on a separate stderr is a legitimate second destination, unless it has also taken over `print`.
             if isinstance(sys.stdout, LoggingFile) or os.path.sameopenfile(stream.fileno(), 1):
                 _divert(stream, without_copies(stream.buffer.write))
     return file
 
 
 def capture_streams(observer: ILogObserver) -> None:
-    """In a daemon, pass what is written to the original stdout and stderr on to the server's log."""
+    """In a daemon, redirect writes to the original stdout and stderr into the server's log."""
     for name, level in (("stdout", LogLevel.info), ("stderr", LogLevel.error)):
         # Bypass the program's observers, which might write to these streams again. A publisher catches errors.
         file = LoggingFile(Logger(name, observer=LogPublisher(observer)), level)
@@ -93,12 +96,12 @@ def _capture(stream: Any, file: LoggingFile) -> None:
 
 
 def _divert(stream: Any, write: Callable[[bytes], object]) -> None:
-    """Change a text stream in place, below its own `write`, because an observer may have saved that method."""
+    """Redirect a text stream in place by patching its buffer, since an observer may have saved the stream's `write`."""
     stream.buffer.write = write
     stream.reconfigure(write_through=True)
 
 
 def observer_behind(stream: object) -> ILogObserver | None:
-    """Return the observer of Twisted's log to which a stream leads; None for any other stream."""
+    """Return the Twisted log observer to which `stream` is redirected; None if it is an ordinary stream."""
     file = _captured.get(id(getattr(stream, "buffer", None)), stream)
     return file.log.observer if isinstance(file, LoggingFile) else None

@@ -1,4 +1,4 @@
-"""How a server in `twistd` writes its log: as text or as JSON lines, and without Twisted's routine messages."""
+"""Formats the log of a server under `twistd`: as text or as JSON lines, and without Twisted's routine messages."""
 
 from __future__ import annotations
 
@@ -31,17 +31,23 @@ _NOISE = re.compile(
     # The server's user seldom owns the installation. Twisted finds the same plugins without its cache.
     r"|Unable to write to plugin cache .*"
 )
-"""Twisted's routine messages. Those about ports aren't needed, since the server logs its ports at the start."""
+"""Twisted's routine messages, which are dropped. Those about ports are redundant, since the server logs its ports."""
 
 _FIELDS = ("verdict", "problems")
 """Keys of an event that become fields of its JSON line."""
 
 _CONTROLS = re.compile(r"[\x00-\x08\x0b-\x1f\x7f-\x9f\u2028-\u202e\u2066-\u2069\ud800-\udfff]")
-"""Characters that could begin or rewrite a line, or that UTF-8 can't encode. A newline is followed by a tab instead."""
+"""
+Characters to escape, because they could start or rewrite a log line, or because UTF-8 can't encode them.
+
+A newline isn't escaped, but is followed by a tab.
+"""
 
 _PRIORITIES = {"debug": 7, "info": 6, "warn": 4, "error": 3, "critical": 2}
 _JOURNAL_LINE_BYTES = 48_000
-"""journald splits a line at 48 KiB, and could then take a user's text for the priority of the rest."""
+"""
+The maximum line length for journald, which splits at 48 KiB and could then parse a user's text as a priority prefix.
+"""
 
 
 def observer(file: IO[Any], log_format: str, server_id: str) -> ILogObserver:
@@ -74,12 +80,12 @@ def syslog_observer(prefix: str) -> ILogObserver:
 
 
 def for_stderr(text: str, level: Any = LogLevel.error) -> str:
-    """Return what to print on stderr while the log isn't open yet."""
+    """Format a message for stderr before the log is open, adding a priority prefix if stderr is the systemd journal."""
     return _with_priority(text, level).removesuffix("\n") if _is_journal(sys.stderr) else text
 
 
 def _is_journal(file: IO[Any]) -> bool:
-    """Return whether systemd has connected this file to its journal. A process may merely inherit the variable."""
+    """Return whether `file` is connected to the systemd journal. `JOURNAL_STREAM` alone may merely be inherited."""
     try:
         status = os.fstat(file.fileno())
     except (OSError, ValueError):
@@ -112,19 +118,28 @@ def _escaped(text: str) -> str:
 
 
 def _message_and_traceback(event: LogEvent) -> tuple[str, str]:
-    """An event has a `Failure`, or a key `traceback` with which its message ends, so that any observer shows it."""
+    """
+    Split a log event into its message and its traceback.
+
+    The traceback comes from the event's `Failure` or from its `traceback` key. In the latter case, the message also
+    ends with the traceback, so that any observer shows it.
+    """
     message, failure = formatEvent(event), event.get("log_failure")
     if failure is None:
         rest = message.removesuffix(f"\n{event.get('traceback') or ''}")
         return rest, message[len(rest) + 1 :]
     if getattr(failure.value, "__traceback__", None) is None:
         return message, failure.getTraceback()
-    # Twisted's own format lacks the causes.
+    # Twisted's own format omits chained exceptions.
     return message, traceback_of(failure.value, limit=MAX_EXCEPTION_TEXT)
 
 
 def _is_replayed(event: LogEvent) -> bool:
-    """What txraft says about its progress, such as the active version, is news in a replay, too."""
+    """
+    Return whether to mark a log event as coming from a replay.
+
+    txraft's own progress messages, such as the active version, aren't marked, since they are new information.
+    """
     is_progress = event.get("log_level") is LogLevel.info and event.get("log_namespace", "").startswith("txraft.")
     return replay.is_on and not is_progress
 

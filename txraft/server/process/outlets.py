@@ -1,10 +1,11 @@
 """
-Keeps a process running while nobody reads its output: a full pipe, a stopped terminal, a journal that hangs.
+Keeps a process from blocking when nobody reads its output: a full pipe, a stopped terminal, or a hung journal.
 
-A line is written at once if the system can do that without blocking. Otherwise a thread writes it, and the caller waits
-a moment for that thread. So a healthy reader has each line when `print` returns, and a crash loses none.
+A line is written immediately if the system can do that without blocking. Otherwise a background thread writes it, and
+the caller waits briefly for that thread. So a healthy reader has each line when `print` returns, and a crash loses
+none.
 
-The descriptors stay blocking, since other processes share that flag.
+The descriptors stay in blocking mode, since other processes share that flag.
 """
 
 from __future__ import annotations
@@ -28,15 +29,19 @@ from twisted.logger import Logger
 from txraft.util.green import original
 
 PAUSE_S = 0.05
-"""How long a caller waits for a reader that takes nothing. This is too short to cause an election."""
+"""How long a write waits for a reader that is making no progress. This is too short to cause an election."""
 STALL_S = 1.0
-"""How long it waits if the backlog is full, before it drops the oldest lines."""
+"""How long a write waits for a stalled reader when the backlog is full, before the oldest lines are dropped."""
 DRAIN_S = 4.0
-"""The longest wait for the whole backlog, however steadily a slow reader reads."""
+"""The maximum wait for the whole backlog to be written, even if a slow reader keeps making progress."""
 LAST_LINES, LAST_S = 50, 5.0
-"""The last lines say why the process ends, so they get more time. A slow reader takes a block every few seconds."""
+"""
+At exit, the last `LAST_LINES` lines get up to `LAST_S` of extra time, since they say why the process is ending.
+
+A slow reader may consume a block only every few seconds.
+"""
 MAX_BACKLOG = 10_000
-"""So many lines wait in memory. A long line counts once for each `PIPE_BUF` bytes."""
+"""The maximum number of lines buffered in memory. A long line counts once for each `PIPE_BUF` bytes."""
 _LOOK_S = 0.005
 
 _Write = Callable[[], object]
@@ -51,9 +56,9 @@ _outlets: dict[Hashable, Outlet] = {}
 
 class Outlet:
     """
-    The writes that one reader has yet to take, and the thread that makes them in order.
+    A queue of pending writes to one output, such as a pipe, and the thread that performs them in order.
 
-    :param say: gets the sentence that tells how many lines were dropped.
+    :param say: called with the message that reports how many lines were dropped.
     """
 
     def __init__(self, name: str, say: Callable[[str], object]) -> None:
@@ -61,19 +66,23 @@ class Outlet:
         self.reset()
 
     def reset(self) -> None:
-        """Start empty. A forked child calls this: it has no thread, and its parent writes the backlog."""
-        self._backlog: deque[tuple[_Write, int]] = deque()  # Each write, and the number of lines that it ends.
+        """
+        Reset to an empty backlog. A forked child calls this, since it has no writer thread and its parent writes the
+        backlog.
+        """
+        # Each pending write, and the number of lines that it completes.
+        self._backlog: deque[tuple[_Write, int]] = deque()
         self._dropped, self._moved_at = 0, 0.0
         self._thread_id: int | None = None
-        # It is reentrant, since a signal handler or a finalizer may print. No wait happens inside of it.
+        # Reentrant, since a signal handler or a finalizer may print. Nothing waits while holding it.
         self._lock = _thread.RLock()
         self._has_work, self._has_moved = _new_lock(), _new_lock()
 
     def write(self, file: IO[bytes], data: bytes) -> int:
-        """Stand for `file.write`. This never raises `OSError`."""
+        """A replacement for `file.write` that waits only briefly for a stalled reader, and never raises `OSError`."""
         descriptor, data = file.fileno(), bytes(data)
         if sys.is_finalizing():
-            # No other thread runs any more, and one of them may have kept the lock.
+            # Other threads no longer run, and one of them may still hold the lock.
             with suppress(OSError):
                 _write_all(descriptor, b"" if self._backlog else data)
         else:
@@ -88,7 +97,7 @@ class Outlet:
         return len(data)
 
     def call(self, write: _Write) -> None:
-        """Write one line with a function that may block."""
+        """Run `write`, which writes one line and may block, on the writer thread. Wait only briefly for it."""
         self._make_space()
         with self._lock:
             goal = self._add([(write, 1)])
@@ -100,24 +109,24 @@ class Outlet:
         self._wait(0, STALL_S, self._moved_at + DRAIN_S)
 
     def finish(self) -> None:
-        """Drain once, because the process ends. Each later line waits longer for the reader."""
+        """Drain the backlog at process exit; only the first call does so. Later writes wait longer for the reader."""
         if self._patience_s != LAST_S:
             self._patience_s = LAST_S
             self.drain()
             self._keep_newest(LAST_LINES)
             if self._wait(0, LAST_S, monotonic() + LAST_S):
-                # The last line may have no end.
+                # The last line may have no newline, in which case the thread hasn't reported the dropped lines.
                 self._say_what_was_dropped()
 
     def _make_space(self) -> None:
         if len(self._backlog) >= MAX_BACKLOG and not self._wait(MAX_BACKLOG - 1, STALL_S):
             with self._lock:
-                # Within a line, nothing new can be dropped, and the search for its end takes long.
+                # In the middle of a line, nothing new can be dropped, and searching for the line's end is slow.
                 if len(self._backlog) >= 3 * MAX_BACKLOG or (self._backlog and self._backlog[-1][1]):
                     self._keep_newest(MAX_BACKLOG - 2)
 
     def _keep_newest(self, count: int) -> None:
-        """Drop the lines before those of the last `count` writes, except for the one that the thread is writing."""
+        """Drop the oldest whole lines, keeping about the last `count` writes and the line that is being written."""
         with self._lock:
             first = self._end_of_line(0)
             while len(self._backlog) - (stop := self._end_of_line(first)) >= count:
@@ -126,12 +135,20 @@ class Outlet:
                     del self._backlog[first]
 
     def _end_of_line(self, first: int) -> int:
-        """Return where the next line begins in the backlog. A line that alone fills it is cut, to limit the memory."""
+        """
+        Return the backlog index after the end of the line that starts at index `first`.
+
+        A line that would fill the whole backlog is split, to limit memory usage.
+        """
         stop = min(len(self._backlog), first + MAX_BACKLOG)
         return next((at + 1 for at in range(first, stop) if self._backlog[at][1]), stop)
 
     def _add(self, writes: Sequence[tuple[_Write, int]]) -> int:
-        """Return the length of the backlog to wait for. It is below the old one, so that the reader catches up."""
+        """
+        Queue writes for the thread, and return the backlog length that the caller should wait for.
+
+        That length is below the previous one, so that the reader catches up.
+        """
         try:
             self._thread_id = self._thread_id or _start_thread(self._work, ())
         except RuntimeError:
@@ -148,11 +165,14 @@ class Outlet:
         return goal
 
     def _wait(self, goal: int, patience_s: float, end: float = float("inf")) -> bool:
-        """Wait until the backlog is this short. Return False if the reader has taken nothing for `patience_s`."""
+        """
+        Wait until the backlog has at most `goal` writes. Return False if it stalls for `patience_s`, or at the time
+        `end`.
+        """
         while len(self._backlog) > goal and self._thread_id != _get_ident():
             if monotonic() >= min(self._moved_at + patience_s, end):
                 return False
-            # The bell wakes only one of several waiting threads.
+            # Poll, because releasing this lock wakes only one of several waiting threads.
             self._has_moved.acquire(timeout=_LOOK_S)
         return True
 
@@ -163,7 +183,7 @@ class Outlet:
                 try:
                     write()
                     self._moved_at = monotonic()
-                    # An earlier notice might be dropped itself.
+                    # Report drops only at the end of the backlog, since an earlier notice might itself be dropped.
                     if lines and len(self._backlog) == 1:
                         self._say_what_was_dropped()
                 except Exception:
@@ -184,7 +204,11 @@ def _warn(sentence: str) -> None:
 
 
 def outlet_for(reader: Hashable, name: str, say: Callable[[str], object] = _warn) -> Outlet:
-    """Return the one outlet of a reader. With `2>&1`, stdout and stderr share it, which keeps their order."""
+    """
+    Return the outlet for the destination `reader`, creating it on first use.
+
+    With `2>&1`, stdout and stderr share one outlet, which preserves their order.
+    """
     if reader not in _outlets:
         outlet = _outlets[reader] = Outlet(name, say)
         os.register_at_fork(after_in_child=outlet.reset)
@@ -194,9 +218,10 @@ def outlet_for(reader: Hashable, name: str, say: Callable[[str], object] = _warn
 
 def protect(*files: IO[Any], say: Callable[[str], object] = _warn) -> None:
     """
-    Let the writes to these files go through an outlet, except for regular files, which have no reader to wait for.
+    Route the writes to these files through an `Outlet`, so that a stalled reader can't block the process.
 
-    This changes each object in place, since log handlers may have it already. It can't be undone.
+    Regular files are left alone, since they have no reader to wait for. Each file object is patched in place, since log
+    handlers may already hold it. This can't be undone.
     """
     for file in files:
         # A program may have replaced `sys.stdout` by any object.
@@ -210,22 +235,22 @@ def protect(*files: IO[Any], say: Callable[[str], object] = _warn) -> None:
 
 
 def drain() -> None:
-    """Wait until each reader has all lines so far, or stalls."""
+    """Wait until every outlet has written its backlog, or its reader stalls."""
     for outlet in [*_outlets.values()]:
         outlet.drain()
 
 
 def finish() -> None:
-    """Call this before the process ends by a signal or `os._exit`, which skip `atexit`."""
+    """Flush all outlets. Call this before the process exits by a signal or `os._exit`, which skip `atexit`."""
     for outlet in [*_outlets.values()]:
         outlet.finish()
 
 
 def _pieces(data: bytes, at: int) -> Iterator[bytes]:
     """
-    Cut the data from `at` on into pieces that a pipe takes whole. Each one shows that the reader makes progress.
+    Split `data[at:]` into pieces of at most `PIPE_BUF` bytes, so that each completed write shows the reader's progress.
 
-    A piece that has a newline also ends with one, so that the backlog can drop whole lines.
+    A piece that contains a newline also ends with one, so that the backlog can drop whole lines.
     """
     while at < len(data):
         stop = data.rfind(b"\n", at, at + select.PIPE_BUF) + 1 or at + select.PIPE_BUF
@@ -234,7 +259,9 @@ def _pieces(data: bytes, at: int) -> Iterator[bytes]:
 
 
 def _write_at_once(descriptor: int, data: bytes) -> int:
-    """Return how many bytes could be written without blocking. Only Linux can do this, for pipes and sockets."""
+    """
+    Write as much as possible without blocking, and return the byte count. This works only for Linux pipes and sockets.
+    """
     try:
         return os.pwritev(descriptor, [data], -1, os.RWF_NOWAIT)
     except (AttributeError, NotImplementedError, OSError):
@@ -246,7 +273,7 @@ def _write_all(descriptor: int, data: bytes) -> None:
         try:
             data = data[os.write(descriptor, data) :]
         except BlockingIOError:
-            # Another process has set the flag.
+            # Another process has made the descriptor non-blocking.
             _select([], [descriptor], [])
 
 

@@ -1,8 +1,8 @@
 """
-The signals of a server that runs in `twistd`.
+Signal handling for a server that runs under `twistd`.
 
-SIGHUP and SIGUSR1 reopen the log file, because logrotate may have renamed it. SIGHUP also reloads raft.conf. SIGTERM
-and SIGINT are Twisted's, but `StopSignals` also notices them while a command blocks the reactor.
+SIGHUP and SIGUSR1 reopen the log file, because logrotate may have renamed it. SIGHUP also reloads raft.conf. Twisted
+handles SIGTERM and SIGINT, but `StopSignals` also detects them while a command blocks the reactor.
 """
 
 from __future__ import annotations
@@ -32,9 +32,11 @@ from txraft.server.process import logs, outlets
 log = Logger()
 
 YIELD_S = 0.5
-"""After this much CPU time with the GIL, a timer signal makes a regular expression let other threads run."""
+"""After C code has held the GIL for this much CPU time, a timer signal makes it yield, as a regex match does."""
 DUMP_S = 5.0
-"""After this much CPU time in C code that keeps the GIL despite that signal, the stack is printed to stderr."""
+"""
+If C code still holds the GIL after this much CPU time, despite the `YIELD_S` signal, the stack is dumped to stderr.
+"""
 
 
 class LogFile:
@@ -63,7 +65,7 @@ class LogFile:
 
     def reopen(self) -> None:
         """
-        Write to the file that has this path now. It is created if it doesn't exist.
+        Reopen the path, for example after log rotation. The file is created if it doesn't exist.
 
         :raises OSError: the file can't be opened. The log still goes to the old one.
         """
@@ -72,7 +74,7 @@ class LogFile:
         outlets.protect(self._file)
 
     def _open(self) -> IO[bytes]:
-        # To open a named pipe only for writing would block until it has a reader.
+        # Opening a named pipe write-only would block until it has a reader.
         is_pipe = pathlib.Path(self.path).is_fifo() and os.access(self.path, os.R_OK)
         return open(self.path, "a+b" if is_pipe else "ab", buffering=0)
 
@@ -98,7 +100,8 @@ class Reload:
 
     :param config: the active configuration.
     :param read: reads the files again. Fires with the new `Config`, or fails with an `ExceptionGroup` of `ConfigError`.
-    :param effects: what to do with the new `Config` for each key that needs no restart. May raise `ConfigError`.
+    :param effects: for each key that needs no restart, the function that applies the new `Config`. It may raise
+        `ConfigError`.
     """
 
     _config: Config
@@ -106,7 +109,9 @@ class Reload:
     _effects: Mapping[str, Callable[[Config], None]]
 
     def __call__(self) -> Deferred[None]:
-        """Log what was reloaded, and which changes need a restart. If raft.conf has an error, nothing changes."""
+        """
+        Reload the configuration, and log which changes need a restart. If raft.conf has an error, nothing changes.
+        """
         done = Deferred.fromCoroutine(self._reload())
         return done.addErrback(lambda failure: log.failure("raft.conf was not reloaded", failure))
 
@@ -122,7 +127,7 @@ class Reload:
     def _take(self, new: Config) -> None:
         reloaded = []
         for key, take_effect in self._effects.items():
-            # A key that was removed needs a restart. Without its token, the admin port would be open to everybody.
+            # Removing a key needs a restart. Without its token, the admin port would be open to everybody.
             if getattr(new, key) is None:
                 continue
             try:
@@ -149,7 +154,7 @@ def changed_keys(old: Config, new: Config) -> list[str]:
 
 def handle_signals(reactor: Any, log_file: LogFile | None, reload: Callable[[], object]) -> None:
     """
-    Install the handlers.
+    Install the handlers for SIGHUP (reopen the log, and call `reload`) and SIGUSR1 (reopen the log).
 
     :param log_file: None if the log goes to stdout, or elsewhere. Then there is nothing to reopen.
     """
@@ -180,7 +185,11 @@ def handle_signals(reactor: Any, log_file: LogFile | None, reload: Callable[[], 
 
 
 def _allow_repeated_stops(reactor: Any) -> None:
-    """Each SIGTERM, SIGINT or failure of the node calls `reactor.stop`. A second call would log a traceback."""
+    """
+    Patch `reactor.stop` to ignore repeated calls, which would otherwise log a traceback.
+
+    Each SIGTERM, SIGINT or failure of the node calls it.
+    """
     stop = reactor.stop
 
     def stop_quietly() -> None:
@@ -192,15 +201,17 @@ def _allow_repeated_stops(reactor: Any) -> None:
 
 class StopSignals:
     """
-    Lets a watchdog thread notice SIGTERM and SIGINT, and keeps that thread running, whatever the main thread does.
+    Lets a watchdog thread detect SIGTERM and SIGINT, and keeps that thread running, whatever the main thread does.
 
-    Python's handlers don't run while the main thread is in C code. But Python writes the number of each signal to its
-    wakeup descriptor at once. This class replaces that descriptor, and passes the numbers on to the reactor's.
+    Python's signal handlers don't run while the main thread is in C code. But Python immediately writes the number of
+    each signal to its wakeup descriptor. This class replaces that descriptor, and forwards the numbers to the
+    reactor's.
 
-    C code may also hold the GIL, which blocks the thread. So `wait` sets two timers, which expire only if `wait` isn't
-    called again. They count CPU time, so a suspended process doesn't trigger them, and a forked child doesn't inherit
-    them. The first timer has an empty handler: regular expressions and large integers stop to run handlers, and Python
-    then lets other threads run. The second makes `faulthandler` print the stack, which needs no GIL.
+    C code may also hold the GIL, which blocks the watchdog. So `wait` sets two timers, which expire only if `wait`
+    isn't called again. They count CPU time, so a suspended process doesn't trigger them, and a forked child doesn't
+    inherit them. The first timer has an empty handler: regular expression matching and large integer arithmetic pause
+    to run signal handlers, and Python then lets other threads run. The second timer makes `faulthandler` print the
+    stack, which needs no GIL.
     """
 
     def __init__(self) -> None:
@@ -218,7 +229,7 @@ class StopSignals:
         return bool(self._received)
 
     def install(self) -> None:
-        """Call this when the reactor runs."""
+        """Install the wakeup descriptor and the timer signal handlers. Call this once the reactor is running."""
         if self._is_closed.is_set() or threading.current_thread() is not threading.main_thread():
             return
         self._handlers = {number: signal.getsignal(number) for number in (signal.SIGTERM, signal.SIGINT)}
@@ -239,7 +250,9 @@ class StopSignals:
         os.register_at_fork(after_in_child=self._forget)
 
     def _forget(self) -> None:
-        """A signal for a forked child, as from `multiprocessing`, must not count as one for the server."""
+        """
+        In a forked child, remove the wakeup descriptor, so that the child's signals aren't mistaken for the server's.
+        """
         if self._pair is not None:
             signal.set_wakeup_fd(-1)
             for end in self._pair:
@@ -247,7 +260,9 @@ class StopSignals:
             self._pair = None
 
     def wait(self, seconds: float) -> None:
-        """Return after this time at the latest, or when a signal has come."""
+        """
+        Block for up to `seconds`, or until a signal arrives, and record any stop signal. This also resets the timers.
+        """
         with self._waiting:
             if self._pair is None or self._is_closed.is_set():
                 self._is_closed.wait(seconds)
@@ -265,7 +280,7 @@ class StopSignals:
                 os.write(self._reactors, numbers)
 
     def close(self) -> None:
-        """Stop the timers, and give the reactor its signals back. From now on, `wait` returns at once."""
+        """Stop the timers, and restore the reactor's wakeup descriptor. From now on, `wait` returns immediately."""
         if self._pair is not None:
             signal.set_wakeup_fd(self._reactors)
         self._disarm()

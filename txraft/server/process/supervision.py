@@ -1,4 +1,4 @@
-"""What a server does for the program that starts it: systemd, or the engine of a container."""
+"""Cooperation with the supervisor that starts the server: systemd notifications, and stale pid files in containers."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ log = Logger()
 
 
 def notify(state: str) -> None:
-    """Tell systemd a state such as `READY=1`, if the unit has `Type=notify`. See sd_notify(3)."""
+    """Send systemd a state such as `READY=1`, if the unit has `Type=notify`. See sd_notify(3)."""
     address = os.environ.get("NOTIFY_SOCKET")
     if not address:
         return
@@ -26,10 +26,10 @@ def notify(state: str) -> None:
 
 def remove_stale_pid_file(path: str) -> None:
     """
-    Remove the pid file of a server that was killed, if its number is unused, our own, or another program's.
+    Remove the pid file of a server that was killed, if its pid is unused, our own, or another program's.
 
-    In a container, each start has the same pids, and `twistd` would mistake itself for the old server. The lock of the
-    data directory still keeps a second server out. `twistd` would remove a file with an unused pid, too, but it logs
+    In a container, each start has the same pids, and `twistd` would mistake itself for the old server. The data
+    directory's lock still keeps a second server out. `twistd` would also remove a file with an unused pid, but it logs
     that as critical.
     """
     # twistd itself handles a file that is missing or damaged.
@@ -39,7 +39,7 @@ def remove_stale_pid_file(path: str) -> None:
 
 
 def _may_be_server(pid: int) -> bool:
-    """:raises OSError: this process can't tell."""
+    """Return whether `pid` may be another running `twistd` process. :raises OSError: this can't be determined."""
     import psutil
 
     try:

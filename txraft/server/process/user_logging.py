@@ -1,9 +1,9 @@
 """
-Passes Python's `logging` to the log of `twistd`, wherever the program has set up no handler of its own.
+Forwards Python's `logging` to the log of `twistd`, wherever the program has set up no handler of its own.
 
-Our handler is `logging.lastResort`, since one on the root logger would turn a later `basicConfig` into a no-op.
-`txraft.util.log_levels` adds the user's records of the level INFO. Those of libraries stay off: httpx would log each
-URL, with its secrets.
+Our handler is installed as `logging.lastResort`, since a handler on the root logger would turn a later `basicConfig`
+into a no-op. `txraft.util.log_levels` also enables INFO records from the user's code. Those from libraries stay off:
+httpx, for example, would log each URL, including its secrets.
 """
 
 from __future__ import annotations
@@ -36,7 +36,7 @@ _LEVELS = {
     logging.INFO: LogLevel.info,
 }
 _FRONT_ENDS = ("logging", "structlog")
-"""These packages only pass on the calls of others."""
+"""Logging packages, whose stack frames are skipped when looking for the code that made a log call."""
 
 _own_modules: list[str] = []
 """The modules of the state machine and of its plugin. Empty until they are imported."""
@@ -44,7 +44,9 @@ _own_modules: list[str] = []
 
 @functools.cache
 def adopt_logging() -> None:
-    """Call this before the user's code is imported. It changes the whole process."""
+    """
+    Route Python's `logging` to Twisted's log, for the whole process. Call this before the user's code is imported.
+    """
     logging.lastResort = _ToTwisted()
     enable_extra_records(_is_users_call)
     _keep_levels_of_streams()
@@ -52,7 +54,11 @@ def adopt_logging() -> None:
 
 
 def note_own_code(plugin: object) -> None:
-    """Learn which distribution is the user's, since the program may be installed among its libraries."""
+    """
+    Record the modules of the user's plugin and machine, to tell their log calls from those of libraries.
+
+    The location alone isn't enough, since the user's program may be installed among its libraries.
+    """
     _own_modules[:] = [getattr(each, "__module__", "") for each in (plugin, getattr(plugin, "machine", None))]
 
 
@@ -70,21 +76,25 @@ def _is_users_call(logger: Any, frame: FrameType) -> bool:
 
 
 def _passes_on(frame: FrameType, logger: Any) -> bool:
-    """Return whether a frame is a part of the logger, as a method of its class is."""
+    """Return whether a stack frame belongs to the logging machinery, such as a method of the logger's class."""
     if package_of(frame) in _FRONT_ENDS or module_of(frame) == enable_extra_records.__module__:
         return True
     return any(each.__qualname__ == frame.f_code.co_qualname.rpartition(".")[0] for each in type(logger).__mro__)
 
 
 def _imported_first(frame: FrameType) -> list[str]:
-    """Return the module whose import has led to this frame, if any. During the start, that is the user's."""
+    """
+    Return a list with the outermost module that is being imported in this stack; empty if there is none.
+
+    `__main__` and frameworks are skipped. During startup, the result is the user's module.
+    """
     importing = [module_of(each) for each, _ in walk_stack(frame) if each.f_code.co_name == "<module>"]
     return [each for each in importing if each != "__main__" and not is_framework(each)][-1:]
 
 
 @functools.cache
 def _distribution_of(module: str) -> str:
-    """Return who has installed an imported module, such as "httpx" or "python". Empty if it isn't installed."""
+    """Return the distribution that provides an imported module, such as "httpx" or "python"; empty if not installed."""
     spec, package = getattr(sys.modules.get(module), "__spec__", None), module.partition(".")[0]
     if spec is None or package == "txraft":
         return ""
@@ -94,7 +104,11 @@ def _distribution_of(module: str) -> str:
 
 
 def _keep_levels_of_streams() -> None:
-    """A handler's stream may lead to the server's log, where each line from stderr would become an error."""
+    """
+    Patch `logging.StreamHandler` to preserve a record's level if its stream is redirected to the server's log.
+
+    Otherwise, each line written to stderr would be logged as an error.
+    """
     write = logging.StreamHandler.emit
 
     def emit(self: Any, record: logging.LogRecord) -> None:
@@ -112,7 +126,9 @@ def _keep_levels_of_streams() -> None:
 
 @SharedPatch
 def mark_replays() -> Iterator[None]:
-    """Give each record of a replay the attribute `txraft_replay`, by which the program's own handlers can filter."""
+    """
+    Add the attribute `txraft_replay` to `logging` records created during a replay, so that handlers can filter them.
+    """
     make = logging.getLogRecordFactory()
 
     def make_marked(*arguments: Any, **keywords: Any) -> logging.LogRecord:
@@ -123,7 +139,8 @@ def mark_replays() -> Iterator[None]:
 
     logging.setLogRecordFactory(make_marked)
     yield
-    # A factory that the program has set since then stays. It may call ours, which does nothing without a server.
+    # If the program has since installed its own factory, keep it. It may call ours, which does nothing without a
+    # server.
     if logging.getLogRecordFactory() is make_marked:
         logging.setLogRecordFactory(make)
 
@@ -132,7 +149,7 @@ class _ToTwisted(logging.Handler):
     _is_emitting = False  # With `twistd --logger`, Twisted's log may lead back here.
 
     def emit(self, record: logging.LogRecord) -> None:
-        # A replay repeats the lines of hours within seconds. journald would then drop the server's own lines, too.
+        # A replay repeats hours of log lines within seconds. journald would then drop the server's own lines, too.
         if self._is_emitting or (replay.is_on and record.levelno < logging.WARNING) or is_copy():
             return
         self._is_emitting = True
