@@ -1,18 +1,18 @@
 """
-Typed machines over HTTP: the port that `api_port` opens. `docs/http.md` describes it for users.
+The HTTP API for typed machines, served on `api_port`. `docs/http.md` describes it for users.
 
-- `connection`: HTTP itself, with the limits of size and time.
-- `parsing`: makes requests of a connection's bytes, with httptools.
-- `exchange`: a request and the way to its response.
-- `passing`: how a standby gets its requests answered by the leader.
-- `port`: who may ask, and for which path.
-- `arguments`: what a request asks for, and its idempotency key.
-- `answers`: outcomes as responses, and watches as server-sent events.
-- `problems`: each error, as RFC 9457 has it.
-- `openapi`: the document that describes all of this.
+- `connection`: the HTTP protocol, with its size limits and timeouts.
+- `parsing`: parses a connection's bytes into requests, using httptools.
+- `exchange`: the base class for a request and its response.
+- `passing`: how a standby forwards its requests to the leader.
+- `port`: authentication, authorization and routing.
+- `arguments`: extracts a request's arguments and its idempotency key.
+- `answers`: converts outcomes to responses, and watches to server-sent events.
+- `problems`: error responses in the format of RFC 9457.
+- `openapi`: generates the OpenAPI document.
 
-A standby can't judge a request, since only the active class knows the methods. So it passes the request to the leader
-unread. It uses a tunnel in Raft's links, whose small window keeps heartbeats from waiting
-(`txraft.node.requests.tunnels`). The leader answers or declines, and never passes a request on. If the tunnel closes, a
-POST without an idempotency key gets 504, and any other request is repeated.
+A standby can't validate a request, because only the active class knows the methods. So it forwards the request to the
+leader without interpreting it. It uses a tunnel over the Raft peer connections, whose small window prevents heartbeats
+from being delayed (`txraft.node.requests.tunnels`). The leader answers or declines, and never forwards the request
+again. If the tunnel closes, a POST without an idempotency key gets 504, and any other request is retried.
 """

@@ -1,4 +1,4 @@
-"""Outcomes of calls as responses, and watches as server-sent events."""
+"""Convert the outcomes of calls to HTTP responses, and the results of watches to server-sent events."""
 
 from __future__ import annotations
 
@@ -22,17 +22,21 @@ from txraft.typed.json.json_values import pieces
 from txraft.util.presence import Presence, with_presence
 
 LARGE_BYTES = 1024
-"""A longer result becomes JSON in slices, between the server's other work."""
+"""A result larger than this is converted to JSON in time slices, interleaved with the server's other work."""
 
 SLICE_S = 0.005
-"""About how long the server converts JSON in one reactor turn."""
+"""Roughly how long the server spends converting a result to JSON in one reactor turn."""
 
 Later = Callable[..., None]
-"""Takes an exchange, a function and its arguments. See `Turns.add`."""
+"""Schedules work for a later reactor turn. Takes an exchange, a function and its arguments. See `Turns.add`."""
 
 
 class Answer(PortWaiter):
-    """Waits for the outcome of one call, and responds with it. A watch has no `charge`."""
+    """
+    Waits for the outcome of one call, and sends it as the HTTP response.
+
+    :param charge: the call's admission charge, which is released when the outcome arrives. None for a watch.
+    """
 
     __slots__ = ("_charge", "_exchange", "_later", "_method", "_user")
 
@@ -69,7 +73,12 @@ class Answer(PortWaiter):
             self._later(self._exchange, self._slice, _json_in_pieces(self._method, outcome), [])
 
     def _require_user(self) -> None:
-        """A server that was behind has caught up for the read, and may know by now that the user is gone."""
+        """
+        Raise a `Problem` if the user has been removed, or its password has changed, since the request was
+        authenticated.
+
+        A lagging server catches up before it answers a read, so it may only now have learned of the change.
+        """
         now = self._exchange.server.logins.present(self._user)
         if now is None or now.password != self._user.password:
             raise Problem(Kind.LOGIN_NEEDED, "the users have changed; log in again")
@@ -89,7 +98,7 @@ class Answer(PortWaiter):
 
 
 def _json_in_pieces(method: MethodInfo, outcome: bytes) -> Iterator[bytes]:
-    """Yield what `result_as_json` returns, or raise what it raises."""
+    """Like `result_as_json`, with the same exceptions, but yield the JSON in pieces."""
     try:
         result = decode_outcome(method.function, outcome)
     except Exception:
@@ -100,16 +109,16 @@ def _json_in_pieces(method: MethodInfo, outcome: bytes) -> Iterator[bytes]:
 
 class Watch(Answer):
     """
-    Sends a query's result as an event, and again whenever it has changed. An error is the last event.
+    Sends a query's result as a server-sent event, and again whenever it changes. An error ends the stream.
 
-    It asks for the next result only when the client has read the last one. So a slow client skips results, but never
-    the last one, and the server queues nothing for it.
+    The next result is requested only after the client has read the previous one. So a slow client skips intermediate
+    results but always gets the latest, and the server doesn't queue anything for it.
     """
 
     __slots__ = ("_call", "_is_held", "_seen", "_waiting")
 
     def start(self, call: bytes) -> None:
-        """Send the present result."""
+        """Start watching the query `call`, beginning with its current result."""
         self._call, self._seen, self._is_held = call, b"", False
         self._waiting: Deferred[Any] | None = None
         exchange = self._exchange

@@ -1,8 +1,8 @@
 """
-What a request asks for: its arguments, and its idempotency key.
+Extract the arguments and the idempotency key from an HTTP request.
 
-A server converts arguments in its reactor, where a long pause would cost the cluster its leader. So a request has a
-limit of values, and not only of bytes.
+A server converts arguments on the reactor thread, where a long pause could cause a leader election. So the number of
+values in a request is limited, as well as its size in bytes.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ from txraft.typed.json.json_types import fits
 from txraft.typed.json.json_values import MAX_DIGITS, dumps, loads
 
 MAX_VALUES = 5000
-"""How many numbers, texts, arrays and objects the arguments may consist of."""
+"""The maximum total of numbers, strings, arrays and objects in the arguments of one request."""
 
 KEY_PATTERN = "^[!-~](?:[ -~]{0,253}[!-~])?$"
 
@@ -36,15 +36,15 @@ _JSON_KEY = re.compile(r"\s*(?:[\[{]|-?[0-9.]{1,300}[eE]|-?[0-9.]{300})")
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18
 _SIMPLE = (kinds.StrType, kinds.IntType)
-"""The most frequent types, which take a short cut."""
+"""The most common parameter types, for which the check for an array is skipped."""
 _encode = msgspec.json.Encoder().encode
 
 
 def arguments_of(exchange: BaseExchange, method: MethodInfo, query: bytes) -> Any:
     """
-    Return the arguments by name, for `call_from_json`.
+    Return a request's arguments by name, from its JSON body (POST) or query string (GET), for `call_from_json`.
 
-    :raises Problem: the request is malformed. `WrongArguments` means the same.
+    :raises Problem: the request is malformed. `WrongArguments` may be raised for the same reason.
     """
     if exchange.method == b"POST":
         if query:
@@ -64,7 +64,12 @@ def arguments_of(exchange: BaseExchange, method: MethodInfo, query: bytes) -> An
 
 
 def _from_query(method: MethodInfo, pairs: list[tuple[str, str]]) -> dict[str, Any]:
-    """An array may be JSON, or have a pair for each item. So a client sends no pair for an empty one."""
+    """
+    Convert the name-value pairs of a query string to the method's arguments.
+
+    An array may be given as one JSON value, or as one pair per item. In the second form an empty array has no pairs, so
+    a missing required array counts as empty.
+    """
     arrays = {}
     for each in method.parameters:
         if not isinstance(each.kind, _SIMPLE) and (array := flat_array(each.kind)) is not None:
@@ -79,9 +84,9 @@ def _from_query(method: MethodInfo, pairs: list[tuple[str, str]]) -> dict[str, A
 
 def _is_whole(text: str, kind: kinds.Type) -> bool:
     """
-    Return whether the only text for an array is meant as its JSON, and not as its only item.
+    Return whether the single query value given for an array parameter is the whole array as JSON, rather than one item.
 
-    `[a,b]` counts as JSON, and is refused. It is more likely that a shell has removed the quotes.
+    `[a,b]` counts as JSON and is then rejected, because most likely a shell has removed the quotes.
     """
     text = text.strip()
     return (text.startswith("[") and text.endswith("]")) or (text == "null" and fits(None, kind))
@@ -89,7 +94,7 @@ def _is_whole(text: str, kind: kinds.Type) -> bool:
 
 def _from_body(exchange: BaseExchange) -> Any:
     media_type, body = exchange.header(b"Content-Type") or b"", exchange.body
-    # A form of another web page can't send this type.
+    # Requiring this content type prevents cross-site requests, because an HTML form can't send it.
     if media_type != b"application/json" and media_type.partition(b";")[0].strip().lower() != b"application/json":
         raise Problem(Kind.NOT_JSON, "send the header Content-Type: application/json, as `curl --json` does")
     if exchange.header(b"Content-Encoding") not in (None, b"identity"):
@@ -103,8 +108,13 @@ def _from_body(exchange: BaseExchange) -> Any:
 
 
 def _count_roughly(body: bytes) -> int:
-    """Return at most twice the number of values in JSON. This is much quicker than to parse a million of them."""
-    # A value has at most a name and a text, so the last piece is outside of texts, or there are too many anyway.
+    """
+    Estimate the number of values in a JSON document, without parsing it. The estimate is at most twice the real number.
+
+    This is much faster than parsing a document with a million values.
+    """
+    # Each value has at most two strings (a name and a text). So either the split reaches the end of the body, or there
+    # are too many values anyway.
     pieces = body.replace(b"\\\\", b"").replace(b'\\"', b"").split(b'"', 8 * MAX_VALUES)
     outside = b"".join(pieces[::2])
     return outside.count(b",") + outside.count(b"[") + outside.count(b"{")
@@ -123,7 +133,8 @@ def _require_few_values(arguments: dict[str, Any]) -> None:
                 waiting += value.values()
                 waiting += [_in_key(key) for key in value if _JSON_KEY.match(key)]
             elif type(value) is Decimal or (type(value) is int and not -_SHORT < value < _SHORT):
-                # An integer with 4,000 digits takes as long as hundreds of values, also if it is written `1e4000`.
+                # Converting a 4,000-digit integer costs as much as hundreds of values, even if it is written as
+                # `1e4000`.
                 digits = value.adjusted() if isinstance(value, Decimal) else value.bit_length() * 3 // 10
                 left -= max(0, min(digits, MAX_DIGITS) - 310) // 5
             if left < 0:
@@ -131,7 +142,9 @@ def _require_few_values(arguments: dict[str, Any]) -> None:
 
 
 def _in_key(key: str) -> object:
-    """Return the value of a key that is JSON itself, such as a tuple."""
+    """
+    Parse an object key that is itself JSON, such as a tuple used as a dict key. Return None if it isn't valid JSON.
+    """
     if len(key) > MAX_VALUES and _count_roughly(key.encode(errors="replace")) > 2 * MAX_VALUES:
         raise _too_many("a key")
     try:
@@ -149,7 +162,7 @@ def _too_many(what: str, **members: Any) -> Problem:
 
 def key_of(exchange: BaseExchange) -> bytes | None:
     """
-    Return the idempotency key, or None. It may be in quotes, as a structured header has its texts.
+    Return the request's idempotency key, or None. Enclosing quotes, as in a structured header, are removed.
 
     :raises Problem: the key is malformed.
     """
@@ -163,11 +176,12 @@ def key_of(exchange: BaseExchange) -> bytes | None:
 
 def identity_of(method: MethodInfo, arguments: dict[str, Any]) -> bytes:
     """
-    Return what is the same for all repetitions of a call. Call this for arguments that fit the method.
+    Return a canonical encoding of a call, which is the same for all retries. The arguments must be valid for the
+    method.
 
-    It doesn't depend on the order of names or of a set's items, on how a number is spelt, or on whether a default is
-    written. Unlike the bytes of a call, it stays the same when a later version adds parameters or fields. Its hash is
-    in the log, so never change it.
+    It doesn't depend on the order of names or of a set's items, on how a number is written, or on whether a default is
+    passed explicitly. Unlike the call's wire encoding, it stays the same when a later version adds parameters or
+    fields. Its hash is stored in the log, so never change this encoding.
     """
     given = {}
     for each in method.parameters:
@@ -179,7 +193,11 @@ def identity_of(method: MethodInfo, arguments: dict[str, Any]) -> bytes:
 
 
 def _canonical(value: Any, possible: list[Any]) -> Any:
-    """:param possible: the types that the value may have."""
+    """
+    Normalize a JSON value for `identity_of`: sort object keys and set items, and give each number a single spelling.
+
+    :param possible: the types that the value may have.
+    """
     kind = type(value)
     if kind is Decimal or (kind is int and not -_SHORT < value < _SHORT):
         is_short = -_SHORT < value < _SHORT and value == int(value)
@@ -198,7 +216,7 @@ _ARRAYS = kinds.CollectionType | kinds.TupleType | kinds.AnyType
 
 
 def _types_at(step: int | str, members: list[Any]) -> list[Any]:
-    """Return the types that an item of an array, or a member of an object, may have."""
+    """Return the possible types of the array item or object member `step`, given the container's possible types."""
     found: list[Any] = []
     for each in members:
         if isinstance(each, kinds.AnyType):

@@ -1,8 +1,9 @@
 """
-One client's HTTP connection. `txraft.api.parsing` reads the requests, and `txraft.frontend.Connection` owns the socket.
+One client's HTTP connection. `txraft.api.parsing` parses the requests, and `txraft.frontend.Connection` owns the
+socket.
 
-A connection has one request at a time. The next one is parsed when the client has taken the last response, so no client
-can pile up work or responses. Each response is one write.
+A connection handles one request at a time. The next request is parsed only after the client has read the previous
+response, so a client can't make work or responses accumulate. Each response is sent in one write.
 """
 
 from __future__ import annotations
@@ -27,40 +28,52 @@ from txraft.frontend.admission import COMMANDS, admission_of
 from txraft.util.presence import Presence
 
 TICK_S = 5
-"""How often a connection looks at the times below. Each may be exceeded by so much."""
+"""How often a connection checks the timeouts below. Each timeout may be exceeded by up to this long."""
 
 REQUEST_S = 30
-"""How long a request may take to arrive, from its first byte."""
+"""The timeout for receiving a complete request, measured from its first byte."""
 
 ANSWER_S = 30
-"""How long a request may wait for its answer, unless `query_timeout` lets a slow query take longer."""
+"""The timeout for answering a request. It is extended if `query_timeout` allows a slow query to take longer."""
 
 STAYED_S = 1.0
-"""A client that closes its side sooner after its request hasn't given up. It may still read, or need no answer."""
+"""
+A client that half-closes the connection within this time after its request isn't considered to have given up.
+
+It may still be reading, or it may not need the response.
+"""
 AT_ONCE_S = 0.1
-"""The same, once admitted work waits for `STAYED_S`. Otherwise, clients with a short timeout would flood the log."""
+"""
+Replaces `STAYED_S` once the backlog of admitted work reaches `STAYED_S`.
+
+Otherwise, clients with a short timeout would flood the log.
+"""
 
 IDLE_S = 75
 """How long a client may take to read a response and begin its next request. Load balancers often allow 60 s."""
 
 KEEP_ALIVE_S = 15
-"""A quiet stream gets a comment after this time, so that proxies keep it open."""
+"""An idle event stream is sent a comment after this time, so that proxies keep it open."""
 
 LONG_BODY_BYTES = 64 << 10
 MAX_LONG_BODIES = 128
-"""So many requests may have a long body at the same time. All connections together could fill the memory."""
+"""The maximum number of concurrent requests with a body over `LONG_BODY_BYTES`. This bounds the total memory use."""
 
 MAX_DISCARDED_BYTES = 16 << 20
-"""So much of a body that is too long is read. A client that is cut off while it sends may never see the response."""
+"""
+Up to this much of an oversized body is read and discarded.
+
+A client that is disconnected while it is still sending may never see the error response.
+"""
 
 MAX_LINGERING = 16
-"""So many connections above the port's limit stay open after their 503, for up to `TICK_S`, for the same reason."""
+"""How many connections over the port's limit may stay open after their 503, for up to `TICK_S`, so that they see it."""
 
 _MAY_BE_DONE = frozenset([200, 409, 410, 500, 504])
-"""Each other status tells the client that nothing was done."""
+"""The statuses after which a command may have been executed. Any other status means that nothing was done."""
 
 _LINE_BREAKS = re.compile("\x85|\u2028|\u2029".encode())
-"""JSON allows these in a text. But requests and httpx end a line there, so an event has them as escapes."""
+"""Unicode line breaks, which must be escaped in events. JSON allows them, but requests and httpx split lines there."""
 
 _SAFETY = b"Cache-Control: no-store\r\nX-Content-Type-Options: nosniff\r\nCross-Origin-Resource-Policy: same-origin\r\n"
 
@@ -74,11 +87,12 @@ def _head(status: int, media_type: str, now_s: int) -> bytes:
 
 class Exchange(BaseExchange):
     """
-    A request on a connection of this server.
+    A request that arrived on one of this server's own HTTP connections.
 
-    :ivar is_passed: whether it was passed to another server, or has waited for one.
-    :ivar may_have_run: whether an earlier attempt to pass it on may have been executed.
-    :ivar waiting: when it began to wait for a server that serves, and when there last was a leader; else None.
+    :ivar is_passed: whether the request was forwarded to another server, or has waited for a server to forward it to.
+    :ivar may_have_run: whether an earlier attempt to forward the request may have been executed.
+    :ivar waiting: while the request waits for a server that can serve it, the time at which the wait started and the
+        last time at which there was a leader; else None.
     """
 
     is_streaming = is_passed = may_have_run = False
@@ -111,17 +125,19 @@ class Exchange(BaseExchange):
         connection.log_in(name, password).addCallback(end).addErrback(connection.abort)
 
     def fail(self, error: BaseException | None) -> None:
-        """Respond with the problem for an exception, unless another server can answer."""
+        """Respond with the error for an exception, unless the request can be forwarded to another server instead."""
         if self.is_over or self.connection.pass_on(self, error):
             return
-        # The client's next connection may reach another server.
+        # Close the connection, because the client's next connection may reach a different server.
         self.connection.is_last |= isinstance(error, Quarantined | Stopped)
         super().fail(error)
 
     def respond(
         self, body: bytes, status: int = 200, media_type: str = "application/json", headers: Mapping[str, str] = {}
     ) -> None:
-        """A line break ends the JSON, for the sake of a shell's prompt."""
+        """
+        Send the response. A newline is appended to the JSON, so that a shell prompt starts on a new line after it.
+        """
         if self.is_over:
             return
         if self.is_streaming:
@@ -136,7 +152,11 @@ class Exchange(BaseExchange):
             self.connection.end(self, b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body) + 1, content))
 
     def send_result(self, result: bytes) -> None:
-        """A watch that goes on at another server begins with the present result, which the client may have."""
+        """
+        Send a watch result as an event, unless it equals the previous one.
+
+        A watch that resumes at another server starts with the current result, which the client may already have.
+        """
         self.waiting = None
         if result != self._last_result:
             self._last_result = result
@@ -153,7 +173,7 @@ class Exchange(BaseExchange):
         head = b""
         if not self.is_streaming:
             self.is_streaming = True
-            # Without the first header, nginx would keep events back.
+            # Without the first header, nginx would buffer the events.
             headers = {"X-Accel-Buffering": "no", **({"Transfer-Encoding": "chunked"} if self._has_chunks else {})}
             self.connection.is_last = True
             head = self.connection.head(200, "text/event-stream; charset=utf-8", headers) + b"\r\n"
@@ -167,13 +187,15 @@ class Exchange(BaseExchange):
 @implementer(IHalfCloseableProtocol)
 class HttpConnection(Connection):
     """
-    :param handle: gets each complete request. It may raise what `problem_of` knows.
-    :param pass_on: gets each request that fails, and the error. Returns whether it goes on with the request.
-    :param uploading: the port's connections whose request has a long body.
-    :ivar is_last: whether to close this connection after the present response.
+    An HTTP/1.1 connection from one client of the API port.
+
+    :param handle: called with each complete request. It may raise any exception that `problem_of` converts.
+    :param pass_on: called with each failed request and its error. Returns whether it takes over the request.
+    :param uploading: the port's connections whose current request has a long body.
+    :ivar is_last: whether to close this connection after the current response.
     :ivar has_sent_all: whether the client has closed its side of the connection.
     :ivar known_host: the last Host header that was checked.
-    :ivar credentials: the Authorization header with which the client became `user`.
+    :ivar credentials: the Authorization header with which the client logged in as `user`.
     """
 
     how_to_log_in = "this cluster has users; send your user and password, as with `curl --user`"
@@ -208,9 +230,9 @@ class HttpConnection(Connection):
 
     def readConnectionLost(self) -> None:
         """
-        The client sends no more, but may wait for its responses (RFC 9112 §9.6).
+        Handle a half-close: the client won't send any more, but may still be waiting for responses (RFC 9112 §9.6).
 
-        A client that has left looks the same. So a watch ends as soon as it has sent a result.
+        This is indistinguishable from a client that has disconnected, so a watch ends as soon as it has sent a result.
         """
         self.has_sent_all = True
         if self._exchange is not None and self._exchange.is_streaming:
@@ -227,14 +249,14 @@ class HttpConnection(Connection):
 
     @property
     def is_passing(self) -> bool:
-        """Whether the present request may need another server for its response."""
+        """Whether the current request is being forwarded, so that its response may depend on another server."""
         return self._exchange is not None and self._exchange.is_passed and not self._exchange.is_over
 
     def is_busy(self) -> bool:
         return self._exchange is not None and len(self._buffer) > MAX_HEAD_BYTES
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """A command that the node has is still executed."""
+        """Release the connection's resources. A command that was already submitted to the node is still executed."""
         self.is_connected = False
         self._leave_queue(is_gone=True)
         self._uploading.discard(self)
@@ -246,7 +268,13 @@ class HttpConnection(Connection):
         super().connectionLost(reason)
 
     def _leave_queue(self, is_gone: bool) -> None:
-        """The client has closed its side, or `is_gone`. Its command must not stay queued, and run much later."""
+        """
+        Remove the current request from the admission queue, because the client has half-closed or (`is_gone`)
+        disconnected.
+
+        A command must not stay queued and then run much later. So it is admitted immediately if the client closed right
+        after sending it, and is dropped if the client seems to have given up waiting.
+        """
         exchange = self._exchange
         if exchange is None or exchange.is_over or exchange.queued_in is None:
             return
@@ -262,7 +290,7 @@ class HttpConnection(Connection):
     # -- one exchange
 
     def _parse(self) -> None:
-        """Begin the next request, if it is complete and the last one is over."""
+        """Start handling the next request, if it has fully arrived and the previous exchange has finished."""
         if self._exchange is None and self.is_connected:
             try:
                 request = self._take_request()
@@ -278,7 +306,11 @@ class HttpConnection(Connection):
         self.regulate()
 
     def _take_request(self) -> Request | None:
-        """:raises Problem: the connection can't go on."""
+        """
+        Consume buffered input, and return the next request once it is complete; until then, return None.
+
+        :raises Problem: the request is malformed or exceeds a limit, and the connection must be closed.
+        """
         request, limit = self._arriving, self.limits.request_bytes
         if request is None:
             request = self._arriving = take_head(self._buffer) if self._buffer else None
@@ -299,7 +331,12 @@ class HttpConnection(Connection):
         return request if request.is_complete else None
 
     def _admit_long_body(self, request: Request) -> None:
-        """:raises Problem: there was no place for it. Only at its end, since most clients read nothing before that."""
+        """
+        Reserve one of the `MAX_LONG_BODIES` slots for this request, or discard its body if no slot is free.
+
+        :raises Problem: no slot was free. This is raised only once the whole body has arrived, because most clients
+            don't read a response before they finish sending.
+        """
         request.is_refused |= len(self._uploading) >= MAX_LONG_BODIES
         if not request.is_refused:
             self._uploading.add(self)
@@ -323,19 +360,19 @@ class HttpConnection(Connection):
         self._is_parsing = False
 
     def head(self, status: int, media_type: str, headers: Mapping[str, str]) -> bytes:
-        """Return the first lines of a response."""
+        """Return the status line and headers of a response, without the terminating blank line."""
         head = _head(status, media_type, int(time.time()))
         for name, value in headers.items():
             head += f"{name}: {value}\r\n".encode()
         return head + b"Connection: close\r\n" if self.is_last else head
 
     def send_part(self, data: bytes) -> None:
-        """Send a part of a stream."""
+        """Send part of a streaming response, and reset the keep-alive timer."""
         self._waited_s = 0
         self.send(data)
 
     def end(self, exchange: Exchange, data: bytes) -> None:
-        """Send the last bytes of a response."""
+        """Send the last bytes of a response and finish the exchange. Then close, or continue with the next request."""
         if exchange.is_over:
             return
         exchange.is_over, self._waited_s = True, 0
@@ -347,7 +384,8 @@ class HttpConnection(Connection):
         if self.is_last:
             self.close()
         elif self._is_parsing:
-            # A client may send a thousand requests at once that need no node. Each gets a reactor turn of its own.
+            # A client may pipeline a thousand requests that are answered synchronously, so handle each in its own
+            # reactor turn.
             self.callLater(0, self._go_on)
         else:
             self._go_on()
@@ -366,15 +404,19 @@ class HttpConnection(Connection):
         self._go_on()
 
     def note_users(self) -> None:
-        """Each request is judged by the users of its moment, so the connection stays open."""
+        """
+        Notify the current exchange that the cluster's users have changed.
+
+        The connection stays open, because each request is checked against the current users.
+        """
         exchange = self._exchange
         if exchange is not None and exchange.on_users is not None:
             exchange.attempt(exchange.on_users)
 
-    # -- other ends
+    # -- errors, shutdown and timeouts
 
     def end_with(self, problem: Problem) -> None:
-        """Respond to what isn't a complete request, and close the connection unless it lingers."""
+        """Send an error response when there is no complete request, and close the connection unless it is lingering."""
         self.is_last, body = True, problem.encode() + b"\n"
         head = self.head(problem.kind.status, MEDIA_TYPE, problem.headers)
         self.send(b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body))
@@ -382,14 +424,14 @@ class HttpConnection(Connection):
             self.close()
 
     def refuse(self) -> None:
-        """There are too many connections, or the server stops."""
+        """Reject this connection with 503, because there are too many connections or the server is stopping."""
         factory = self.factory
         why = "is stopping" if factory.is_finishing else f"has {factory.accepted} connections, its limit"
         self._is_lingering = not factory.is_finishing and len(factory.connections) - factory.accepted <= MAX_LINGERING
         self.end_with(Problem(Kind.NOT_DONE, f"this server {why}"))
 
     def finish(self) -> None:
-        """Close the connection after the response that is due. A stream ends now."""
+        """Close the connection after the pending response. An event stream is ended immediately."""
         exchange, self.is_last = self._exchange, True
         if exchange is not None and exchange.is_streaming:
             exchange.fail(Problem(Kind.NOT_DONE, "this server is stopping"))
@@ -397,7 +439,7 @@ class HttpConnection(Connection):
             super().finish()
 
     def idle(self) -> None:
-        """Look at the times. This costs a request less than a timer of its own."""
+        """Check the connection's timeouts, every `TICK_S`. This is cheaper than a separate timer for each request."""
         self.setTimeout(TICK_S)
         waited_s, exchange = self._waited_s, self._exchange
         self._waited_s += TICK_S

@@ -1,4 +1,4 @@
-"""A request and the way to its response, whether it has come on a connection or from a standby."""
+"""The base class for an HTTP request and its response, whether received directly or forwarded by a standby."""
 
 from __future__ import annotations
 
@@ -17,18 +17,19 @@ _log = Logger()
 
 class BaseExchange:
     """
-    A request, and the way to its response. Only the first response counts.
+    An HTTP request, with the methods for responding to it. Only the first response is sent.
 
-    :ivar headers: the values of each header, by its name as in `Content-Type`.
-    :ivar parts: `api_parts` of the server that the client has called.
-    :ivar needs_login: whether the request must not get the rights of a cluster without users.
-    :ivar is_over: whether it has its response, or the client has left.
-    :ivar is_submitted: whether a node may have a command for it. Then no timeout may say that nothing was done.
-    :ivar may_wait: whether it may wait in the server's queue.
-    :ivar queued_in: the line in which it waits or has waited, and when it began to; else None.
-    :ivar on_over: called when it is over.
-    :ivar on_caught_up: called when the client of a stream has read what was sent.
-    :ivar on_users: called when the users may have changed.
+    :ivar headers: the values of each header, by name, capitalized as in `Content-Type`.
+    :ivar parts: the `api_parts` setting of the server that the client connected to.
+    :ivar needs_login: whether a login is required, even if this server believes that the cluster has no users.
+    :ivar is_over: whether the response has been sent, or the client has disconnected.
+    :ivar is_submitted: whether the command may have reached a node. If so, a timeout must not report that nothing was
+        done.
+    :ivar may_wait: whether the request may wait in the server's admission queue.
+    :ivar queued_in: the queue in which the request waits or has waited, and the time at which it was queued; else None.
+    :ivar on_over: called when the exchange has finished.
+    :ivar on_caught_up: called when the client of a stream has read everything that was sent.
+    :ivar on_users: called when the cluster's users may have changed.
     """
 
     server: Host
@@ -44,14 +45,18 @@ class BaseExchange:
     on_users: Callable[[], object] | None = None
 
     def header(self, name: bytes) -> bytes | None:
-        """:raises Problem: the request has this header twice."""
+        """
+        Return the value of a request header, or None if it is absent.
+
+        :raises Problem: the header occurs more than once.
+        """
         values = self.headers.get(name)
         if values is not None and len(values) > 1:
             raise Problem(Kind.BAD_REQUEST, f"the header {name.decode()} is there twice")
         return values[0] if values else None
 
     def attempt(self, step: Callable[..., object], *arguments: object) -> None:
-        """Call a function, unless this exchange is over. What it raises becomes the response."""
+        """Call `step(*arguments)`, unless this exchange has finished. Any exception becomes the error response."""
         if not self.is_over:
             try:
                 step(*arguments)
@@ -59,7 +64,7 @@ class BaseExchange:
                 self.fail(error)
 
     def fail(self, error: BaseException | None) -> None:
-        """Respond with the problem for an exception."""
+        """Respond with the RFC 9457 problem that corresponds to an exception."""
         if self.is_over:
             return
         problem = problem_of(error)
@@ -68,7 +73,7 @@ class BaseExchange:
         self.respond(problem.encode(), problem.kind.status, MEDIA_TYPE, problem.headers)
 
     def known_user(self, credentials: bytes) -> User | None:
-        """Return the user that this client has become earlier with the same Authorization header, or None."""
+        """Return the user as which this client has already logged in with the same Authorization header, or None."""
         return None
 
     def presence(self) -> Presence:
@@ -79,17 +84,20 @@ class BaseExchange:
 
     @property
     def is_behind(self) -> bool:
-        """Whether the client has yet to read what was sent."""
+        """Whether the client hasn't yet read what was sent, so that further output should wait."""
         raise NotImplementedError
 
     def log_in(self, credentials: bytes, name: str, password: bytes, then: Callable[[User | None], None]) -> None:
-        """Check the login in an Authorization header. Then attempt `then` with the user, or with None."""
+        """
+        Verify the login from an Authorization header. Then call `then`, via `attempt`, with the user or None on
+        failure.
+        """
         raise NotImplementedError
 
     def respond(
         self, body: bytes, status: int = 200, media_type: str = "application/json", headers: Mapping[str, str] = {}
     ) -> None:
-        """Send the response. A stream only takes a problem, as its last event."""
+        """Send the response. Once an event stream has started, this may only send an error, as the final event."""
         raise NotImplementedError
 
     def send_result(self, result: bytes) -> None:

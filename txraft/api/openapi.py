@@ -13,7 +13,11 @@ from txraft.typed.json.json_schemas import Schemas
 _Json = dict[str, Any]
 
 _PROBLEM = "txraft-Problem"
-"""No class of a user gets such a name. Generators make `TxraftProblem` of it, as of the old name."""
+"""
+The name of the error schema. It can't collide with a user's class.
+
+Code generators convert it to `TxraftProblem`, as they did the old name.
+"""
 
 _OF_COMMANDS = {Kind.ANSWER_NOT_KEPT, Kind.KEY_REUSED, Kind.TOO_MANY_KEYS, Kind.OUTCOME_UNKNOWN, Kind.NOT_ACCEPTABLE}
 
@@ -40,8 +44,9 @@ _PROBLEM_SCHEMA = {
     "required": ["type", "title", "status", "detail"],
 }
 
-# Programs in TypeScript find the type by its name in release 0.4. datamodel-codegen fails at the dot in that name, and
-# skips a schema with this extension. openapi-python-client needs the title to tell the two schemas apart.
+# TypeScript programs look up this type by the name that it had in release 0.4. datamodel-codegen fails on the dot in
+# that name, but skips a schema with the x-python-import extension. openapi-python-client needs the title to distinguish
+# the two schemas.
 _OLD_PROBLEM = {
     "txraft.Problem": _PROBLEM_SCHEMA
     | {"title": "TxraftOldProblem", "x-python-import": {"module": "builtins", "name": "dict"}}
@@ -49,7 +54,7 @@ _OLD_PROBLEM = {
 
 
 def document(about: MachineInfo, methods: Iterable[MethodInfo], has_users: bool) -> _Json:
-    """Return the document for these methods. With `has_users`, it asks for a login."""
+    """Return the OpenAPI document for these methods. If `has_users` is true, it declares HTTP Basic authentication."""
     schemas = Schemas("#/components/schemas/")
     paths = {f"/call/{method.name}": _operations(method, schemas) for method in methods}
     components = {
@@ -78,7 +83,9 @@ def _problem_response(status: int) -> _Json:
 
 
 def _operations(method: MethodInfo, schemas: Schemas) -> _Json:
-    """A query has two operations, since long arguments don't fit into a URL."""
+    """
+    Return a method's OpenAPI operations: POST for a command; GET and POST for a query, since URLs limit argument size.
+    """
     content: _Json = {"application/json": {"schema": schemas.result(method)}}
     description = "The result."
     if not method.is_command:

@@ -1,8 +1,8 @@
 """
-Requests from a connection's bytes. httptools judges the syntax of each head.
+Parse a connection's bytes into HTTP requests. httptools validates each head (the request line and headers).
 
-It never gets a body. It can't pause at the end of one, skips that of a request which offers another protocol, and
-refuses the spaces that RFC 9112 §7.1.1 allows in a chunk's first line.
+Bodies are parsed here instead, because httptools can't pause at the end of a body, skips the body of a request that
+offers a protocol upgrade, and rejects the spaces that RFC 9112 §7.1.1 allows in a chunk's size line.
 """
 
 from __future__ import annotations
@@ -28,22 +28,26 @@ _CODING = re.compile(rb"(\r\ntransfer-encoding:[ \t]*(?:chunked|(identity)))[ \t
 
 class Request:
     """
-    One request, from its complete head on.
+    One HTTP request, created as soon as its head has arrived. The body is added by `take_body`.
 
     :ivar uri: the path and the query.
-    :ivar headers: the values of each header, by its name as in `Content-Type`.
-    :ivar is_modern: whether it is HTTP/1.1, and not 1.0.
-    :ivar is_last: whether the connection ends after the response.
-    :ivar is_refused: whether the caller has no space for the body, and reads it only to discard it.
-    :ivar length: what the head says of the body's size. None if the body comes in chunks.
-    :ivar size: how much of the body has arrived.
-    :ivar pieces: the body so far. The caller may empty this list.
+    :ivar headers: the values of each header, by name, capitalized as in `Content-Type`.
+    :ivar is_modern: whether the request uses HTTP/1.1 rather than 1.0.
+    :ivar is_last: whether the connection is closed after the response.
+    :ivar is_refused: whether the caller has no capacity for the body, and reads it only to discard it.
+    :ivar length: the body size declared in the head. None if the body is chunked.
+    :ivar size: how many bytes of the body have arrived.
+    :ivar pieces: the body received so far. The caller may empty this list.
     """
 
     is_refused = False
 
     def __init__(self, head: bytes) -> None:
-        """:raises HttpParserError, Problem:"""
+        """
+        Parse the request line and headers.
+
+        :raises HttpParserError, Problem: the head is malformed, or uses a feature that isn't supported.
+        """
         self.uri, self.size = b"", 0
         self.pieces: list[bytes] = []
         self._lines: list[tuple[bytes, bytes]] = []
@@ -51,7 +55,7 @@ class Request:
         try:
             parser.feed_data(head)
         except HttpParserUpgrade:
-            # Java and `curl --http2` offer HTTP/2, and go on without it.
+            # Java and `curl --http2` offer an upgrade to HTTP/2, and continue with HTTP/1.1 if it is ignored.
             if parser.get_method() == b"CONNECT":
                 raise Problem(Kind.BAD_REQUEST, "this port is no proxy; use GET or POST") from None
         headers: dict[bytes, list[bytes]] = {}
@@ -69,15 +73,15 @@ class Request:
         self.is_last = not self.is_modern or asks_to_close(headers.get(b"Connection", ()))
         self.length = None if codings else int(headers.get(b"Content-Length", (b"",))[0].lstrip(b"0") or 0)
         self.is_complete = self.length == 0
-        self._data_bytes = self.length or 0  # still to come before the next line
-        self._line_bytes = 0  # since the last data
+        self._data_bytes = self.length or 0  # data bytes still expected before the next framing line
+        self._line_bytes = 0  # bytes of framing lines received since the last data
         self._on_line = Request._begin_chunk
 
     def take_body(self, buffer: bytearray) -> None:
         """
-        Remove from the buffer what belongs to the body.
+        Move the bytes that belong to this request's body out of `buffer`.
 
-        :raises Problem: the chunks are malformed.
+        :raises Problem: the chunked encoding is malformed.
         """
         while buffer and not self.is_complete:
             if self._data_bytes:
@@ -99,7 +103,7 @@ class Request:
                 raise _malformed("a line between the chunks doesn't end with CRLF")
             self._on_line(self, line)
 
-    # -- the lines of a body in chunks
+    # -- the framing lines of a chunked body
 
     def _begin_chunk(self, line: bytes) -> None:
         if not (found := _CHUNK.fullmatch(line)):
@@ -141,7 +145,7 @@ def take_head(buffer: bytearray) -> Request | None:
         if len(buffer) >= MAX_HEAD_BYTES:
             why = f"the URL and the headers have more than {MAX_HEAD_BYTES} bytes; send long arguments with POST"
             raise Problem(Kind.HEADERS_TOO_LARGE, why)
-        # A client with another protocol, such as TLS, would wait in vain.
+        # Validate the first line early. Otherwise a client speaking another protocol, such as TLS, would hang.
         HttpRequestParser(None).feed_data(buffer[: buffer.find(b"\n") + 1 or None])
     except HttpParserInvalidURLError as error:
         raise _malformed(error, "; the URL must be percent-encoded") from None
@@ -152,8 +156,10 @@ def take_head(buffer: bytearray) -> Request | None:
 
 def _parse(head: bytes) -> Request:
     """
-    httptools refuses some forms that this port accepts: folded lines, the coding `identity`, a tab after `chunked`, and
-    a control character in a value. Such a character becomes a byte that no name, number or key may have.
+    Parse a request head. If httptools rejects it, normalize the unusual forms that this port accepts, and try again.
+
+    Those forms are folded lines, the transfer coding `identity`, a tab after `chunked`, and a control character in a
+    header value. A control character is replaced by a byte that is invalid in any name, number or key.
     """
     try:
         return Request(head)
@@ -161,7 +167,7 @@ def _parse(head: bytes) -> Request:
         first, _, headers = head.partition(b"\r\n")
         headers = b"\r\n" + _CONTROL.sub(b"\xff", _FOLD.sub(b" ", headers))
         request = Request(first + _CODING.sub(lambda found: b"" if found[2] else found[1], headers))
-        # After `identity`, a proxy may see another end of the body, and so another next request (RFC 9112 §6.3).
+        # With `identity`, a proxy may disagree about where the body ends and the next request starts (RFC 9112 §6.3).
         request.is_last |= any(found[2] for found in _CODING.finditer(headers))
         return request
 

@@ -1,14 +1,15 @@
 """
-A standby passes each request to the leader, which answers it like one of its own. So each ready server is useful.
+Forward HTTP requests from a standby to the leader, so that every ready server can accept requests.
 
-The standby reads HTTP and checks the origin. The leader checks the user, and reads the arguments with the active class.
-It never passes a request on. If it can't serve, it declines, and the standby begins again. By then, the standby
-itself may serve.
+The standby parses HTTP and checks the origin. The leader authenticates the user, converts the arguments using the
+active class, and answers as it would a direct request. It never forwards the request again. If the leader can't serve
+the request, it declines, and the standby starts over; by then, the standby itself may be serving.
 
-A quarantined server does the same. A standby is one while it waits for a snapshot.
+A quarantined server forwards requests in the same way. A standby counts as quarantined while it waits for a snapshot.
 
-A request whose tunnel closes may have been executed. The standby can't tell a command from a query, since only the
-active class knows. So it repeats only GET, HEAD, watches, and requests with an idempotency key.
+If the tunnel closes, a forwarded request may already have been executed. The standby can't distinguish a command from a
+query, because only the active class knows the methods. So it retries only GET, HEAD, watches, and requests with an
+idempotency key.
 """
 
 from __future__ import annotations
@@ -31,23 +32,29 @@ from txraft.frontend.tunnels import IDLE_TICKS, Tunnel
 from txraft.util.presence import Presence
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.002, 0.2
-"""While no server serves, a request looks for one after a pause. The pause doubles each time."""
+"""The bounds of the exponential backoff with which a request is retried while no server is serving."""
 
 MAX_PASSED = 2000
-"""How many requests of one standby a server may have at a time."""
+"""The maximum number of forwarded requests that a server accepts from one standby at a time."""
 
 
 class _Message(msgspec.Struct, array_like=True):
-    """:ivar id: the request's number in this tunnel."""
+    """
+    The base class of the messages in a tunnel between a standby and the leader.
+
+    :ivar id: the request's number in this tunnel.
+    """
 
     id: int
 
 
 class _Request(_Message, tag="request"):
     """
-    :ivar address: the client's IP address, which wrong passwords slow down.
-    :ivar parts: `api_parts` of the standby.
-    :ivar needs_login: the standby has users, so it may have let this client in without a certificate.
+    Standby to leader: a forwarded HTTP request.
+
+    :ivar address: the client's IP address, by which failed logins are throttled.
+    :ivar parts: the standby's `api_parts` setting.
+    :ivar needs_login: whether the standby requires a login, and so may have admitted this client without a certificate.
     """
 
     method: bytes
@@ -61,20 +68,23 @@ class _Request(_Message, tag="request"):
 
 class _Next(_Message, tag="next", omit_defaults=True):
     """
-    The client has read a watch's last result.
+    Standby to leader: the client has read a watch's previous result, so the next one may be sent.
 
-    :ivar is_half_closed: instead, the client has closed its side. Release 0.5 ignores this field, which does no harm.
+    :ivar is_half_closed: if true, the message instead reports that the client has half-closed its connection. Release
+        0.5 ignores this field, which is harmless.
     """
 
     is_half_closed: bool = False
 
 
 class _Cancel(_Message, tag="cancel"):
-    """The client has left, or has got an error."""
+    """Standby to leader: drop the request, because the client has disconnected or has been sent an error."""
 
 
 class _Response(_Message, tag="response"):
-    """The end of a request. For a watch that has begun, it is the problem for the last event."""
+    """
+    Leader to standby: the final response. For a watch that has started, it is the error to send as the last event.
+    """
 
     body: bytes
     status: int
@@ -83,13 +93,13 @@ class _Response(_Message, tag="response"):
 
 
 class _Result(_Message, tag="result"):
-    """The next result of a watch."""
+    """Leader to standby: the next result of a watch."""
 
     body: bytes
 
 
 class _Declined(_Message, tag="declined"):
-    """The server can't go on with a request. It has done nothing, unless `is_in_doubt`."""
+    """Leader to standby: this server can't serve the request. Nothing was executed, unless `is_in_doubt` is true."""
 
     why: str
     is_in_doubt: bool = False
@@ -105,9 +115,9 @@ _from_leader = msgspec.msgpack.Decoder(_Response | _Result | _Declined).decode
 
 class Passer:
     """
-    Finds a server for the requests that this server's state must not answer.
+    Forwards HTTP requests to the leader while this server must not answer them from its own state.
 
-    :param begin: begins to answer a request on this server. On standby, that fails, and the error comes to `take`.
+    :param begin: starts handling a request on this server. On standby that fails, and the error is passed to `take`.
     """
 
     def __init__(self, host: Host, parts: frozenset[str], begin: Callable[[Exchange], None]) -> None:
@@ -115,16 +125,16 @@ class Passer:
         self._routes: dict[str, _Route] = {}
 
     def take(self, exchange: Exchange, error: BaseException | None) -> bool:
-        """Go on with a request that has failed because this server is on standby. Return False for other errors."""
+        """Forward or retry a request that failed because this server is on standby. Return False for other errors."""
         host = self._host
         if not isinstance(error, Quarantined | OutcomeUnknown | Stopped):
             return False
-        # During a switch, the last server with the old code refuses only commands.
+        # During a switch, the last server with the old code refuses only commands, so `why_not_serving` may be None.
         refusal = host.why_not_serving() or (error if isinstance(error, Quarantined) else None)
         if isinstance(refusal, Quarantined):
             leader_id = refusal.leader_id
         elif refusal is not None and exchange.is_passed and host.tunnels.are_usable:
-            # The last server with the old code stops right after the switch, for which this request has waited.
+            # This request waited for the switch, but the last server with the old code stops right after the switch.
             leader_id = host.tunnels.other_leader_id
         else:
             return False
@@ -147,7 +157,7 @@ class Passer:
 
     def begin_again(self, exchange: Exchange, why: str, may_have_run: bool = False) -> None:
         """
-        Begin a request again after a pause, or fail it because of `why`.
+        Retry a request after a pause, or fail it with the message `why` if retrying is unsafe or has timed out.
 
         :param may_have_run: whether the last attempt may have been executed.
         """
@@ -167,10 +177,11 @@ class Passer:
 
     def _pause_s(self, exchange: Exchange) -> float | None:
         """
-        Return for how long a request pauses now, or None if it has waited enough.
+        Return how long to pause before retrying a request, or None if the request has waited too long.
 
-        A switch may include the transfer of a snapshot, so a request waits as for any answer. Without a leader, it
-        waits as long as at a follower. A server that stops must respond before it cuts its connections.
+        A switch may include a snapshot transfer, so a request may wait for nearly the full `ANSWER_S`. Without a
+        leader, it waits only for `forward_timeout`, as at a follower. A stopping server waits for half of
+        `stop_timeout`, because it must respond before it drops its connections.
         """
         settings, now = self._host.settings, float(self._host.reactor.seconds())
         since, hopeful_at = exchange.waiting or (exchange.queued_in[1] if exchange.queued_in else now, now)
@@ -185,7 +196,11 @@ class Passer:
 
 
 class _Route:
-    """The requests that this standby has passed to one server. See `Passer.begin_again` for `again`."""
+    """
+    A tunnel to one server, with the pending requests that this standby has forwarded through it.
+
+    :param again: retries a request; see `Passer.begin_again`.
+    """
 
     def __init__(self, tunnel: Tunnel, again: Callable[[Exchange, str, bool], None]) -> None:
         self.tunnel, self._again = tunnel, again
@@ -195,7 +210,7 @@ class _Route:
         tunnel.on_message, tunnel.on_tick, tunnel.on_closed = self._receive, self._tick, self._closed
 
     def send(self, exchange: Exchange, parts: frozenset[str]) -> bool:
-        """Pass a request on. Return False if the tunnel can't take it now."""
+        """Forward a request. Return False if the tunnel has no capacity for it now."""
         self._idle_ticks = 0
         if not self.tunnel.has_space:
             return False
@@ -248,11 +263,11 @@ class _Route:
             self._again(exchange, f"this server has lost its link to {self.tunnel.peer_id}", True)
 
 
-# -- on the server that serves
+# -- on the server that answers forwarded requests
 
 
 class PassedExchange(BaseExchange):
-    """A request that a standby has passed to this server."""
+    """A request that a standby has forwarded to this server."""
 
     def __init__(self, host: Host, request: _Request, tunnel: Tunnel, pending: dict[int, PassedExchange]) -> None:
         self.server, self.parts, self.needs_login = host, request.parts, request.needs_login
@@ -293,13 +308,15 @@ class PassedExchange(BaseExchange):
         self._tunnel.send(_encode(_Result(self._id, result)))
 
     def catch_up(self) -> None:
-        """The client has read the last result."""
+        """Note that the client has read the previous watch result, so that the next one can be sent."""
         self._is_behind = False
         if self.on_caught_up is not None:
             self.attempt(self.on_caught_up)
 
     def end(self, last: _Message | None = None) -> None:
-        """Send the last message, if the standby still wants one. A command that the node has is still executed."""
+        """
+        Finish the exchange, and send `last` to the standby if it is given. An already submitted command still executes.
+        """
         if self.is_over:
             return
         self.is_over, self.body = True, b""
@@ -314,9 +331,9 @@ class PassedExchange(BaseExchange):
 
 class Receiver:
     """
-    Takes the requests of one standby.
+    Receives the requests that one standby forwards through a tunnel.
 
-    :param handle: gets each request.
+    :param handle: called with each request.
     """
 
     def __init__(self, host: Host, handle: Callable[[PassedExchange], None], tunnel: Tunnel) -> None:
@@ -340,7 +357,7 @@ class Receiver:
                 exchange.end()
 
     def _tick(self) -> None:
-        """End the watches of users that are gone. Each result checks that, too."""
+        """Periodically end the watches of users that have been removed. This is also checked before each result."""
         for exchange in list(self._pending.values()):
             if exchange.on_users is not None:
                 exchange.attempt(exchange.on_users)

@@ -1,9 +1,10 @@
 """
-The port of the HTTP API: who may ask, and for what.
+The HTTP API's port: authentication, authorization and routing of requests.
 
-A request has the rights of a client, whatever certificate it comes with. The checks have a fixed order: the origin, the
-state of this server, the user, the method, and last the arguments. So a stranger learns no name of a method, and a
-server on standby doesn't judge a request by code that isn't active. It passes the request on (`txraft.api.passing`).
+A request has the rights of a client, regardless of its certificate. The checks run in a fixed order: the origin, this
+server's state, the user, the method, and finally the arguments. So an unauthenticated client can't learn method names,
+and a standby doesn't validate a request against code that isn't active. It forwards the request instead
+(`txraft.api.passing`).
 """
 
 from __future__ import annotations
@@ -34,14 +35,14 @@ from txraft.typed.model.parts import layout_of
 from txraft.typed.state_machine import TypedStateMachine
 
 SMALL_BYTES = 2048
-"""A longer request may take milliseconds to convert, so it waits in `Turns`."""
+"""A request larger than this may take milliseconds to convert, so it is queued in `Turns`."""
 
 _OF_BROWSERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
 _READING = (b"GET", b"HEAD")
 
 
 def can_serve(machine: object) -> TypeGuard[TypedStateMachine]:
-    """Return whether a state machine is a typed one. Others have no methods to describe."""
+    """Return whether the HTTP API can serve this state machine. Only a typed machine has methods to expose."""
     return isinstance(machine, TypedStateMachine)
 
 
@@ -52,8 +53,8 @@ def listen(
     Serve a typed machine over HTTP.
 
     :param parts: the parts to serve, such as `mails`, or single methods of them, such as `mails.put`.
-    :param names: this server's names, besides `localhost` and IP addresses.
-    :raises ConfigError: the machine lacks one of `parts`.
+    :param names: this server's host names, in addition to `localhost` and IP addresses.
+    :raises ConfigError: one of `parts` doesn't exist in the machine.
     """
     layout = layout_of(machine.running_class)
     known = [name for name in (*layout.parts, *layout.methods) if name in layout.parts or "." in name][1:]
@@ -73,14 +74,17 @@ def listen(
 
 
 class Turns:
-    """Work that may take milliseconds. It gets one slice of each reactor turn, so that no heartbeat is late."""
+    """
+    A queue of steps that may each take milliseconds. It runs for `SLICE_S` per reactor turn, so heartbeats stay on
+    time.
+    """
 
     def __init__(self, host: Host) -> None:
         self._reactor = host.reactor
         self._waiting: deque[tuple[BaseExchange, Callable[..., None], tuple[object, ...]]] = deque()
 
     def add(self, exchange: BaseExchange, step: Callable[..., None], *arguments: object) -> None:
-        """Let `exchange` attempt a step after those that wait."""
+        """Queue `step(*arguments)`, to be run through `exchange.attempt` after the steps that are already queued."""
         self._waiting.append((exchange, step, arguments))
         if len(self._waiting) == 1:
             self._reactor.callLater(0, self._next)
@@ -88,7 +92,7 @@ class Turns:
     def _next(self) -> None:
         deadline = self._reactor.seconds() + SLICE_S
         for _ in range(len(self._waiting)):
-            # It stays in the queue meanwhile, so that `add` asks for no second turn.
+            # Leave the step in the queue while it runs, so that a nested `add` doesn't schedule a second turn.
             exchange, step, arguments = self._waiting[0]
             exchange.attempt(step, *arguments)
             self._waiting.popleft()
@@ -99,7 +103,12 @@ class Turns:
 
 
 class _Call(NamedTuple):
-    """A checked request. If it has an idempotency key, `keyed` has that, and its arguments as written and as values."""
+    """
+    A validated request that is waiting for admission.
+
+    :ivar keyed: None without an idempotency key. Otherwise the key, the call's identity according to its JSON
+        arguments, and its identity according to their decoded values.
+    """
 
     exchange: BaseExchange
     method: MethodInfo
@@ -121,7 +130,7 @@ class Api:
         self._documents: dict[tuple[frozenset[str], bool], bytes] = {}
 
     def handle(self, exchange: Exchange) -> None:
-        """Begin to answer a request on one of this server's connections."""
+        """Start handling a request that arrived on one of this server's own connections."""
         self._check_origin(exchange)
         exchange.parts = self._parts
         if len(exchange.body) + len(exchange.uri) > SMALL_BYTES:
@@ -130,22 +139,28 @@ class Api:
             self._identify(exchange)
 
     def answer_standbys(self) -> None:
-        """Answer the requests that standbys pass on. A thousand may arrive at once, so each waits in `Turns`."""
+        """
+        Start accepting requests forwarded by standbys. A thousand may arrive together, so each is queued in `Turns`.
+        """
         self._host.tunnels.accept = partial(Receiver, self._host, lambda each: self._later(each, self._identify, each))
 
-    # -- who may ask
+    # -- origin checks and authentication
 
     def _check_origin(self, exchange: Exchange) -> None:
-        """:raises Problem: a browser has sent this for another web page. See `txraft.net.origins`."""
+        """
+        Check the Host header, and reject cross-origin requests from browsers. See `txraft.net.origins`.
+
+        :raises Problem: the host name is unknown, or a browser sent the request on behalf of another site's page.
+        """
         host, headers = exchange.header(b"Host"), exchange.headers
         if host is not None and host != exchange.connection.known_host:
             if not is_our_name(host, self._names):
                 advice = "use this server's IP address, or add the name to http_host_names"
                 raise Problem(Kind.FORBIDDEN, f"unknown name {quoted(host.decode('latin-1'))} in Host; {advice}")
             exchange.connection.known_host = host
-        # Another page may link to the document. It can't read it.
+        # Other sites may link to the OpenAPI document, since they still can't read it.
         if not _OF_BROWSERS.isdisjoint(headers) and exchange.uri != b"/openapi.json":
-            # Over plain HTTP, the GET of an image names its page only in Referer.
+            # Over plain HTTP, a GET for an image identifies the requesting page only in Referer.
             referer = exchange.header(b"Referer")
             origin = exchange.header(b"Origin") or (referer and b"/".join(referer.split(b"/", 3)[:3]))
             if not is_same_origin(host, origin, exchange.header(b"Sec-Fetch-Site")):
@@ -158,7 +173,7 @@ class Api:
             raise refusal
 
     def _identify(self, exchange: BaseExchange) -> None:
-        """Find the request's user, and go on with `_route`."""
+        """Authenticate the request's user, and continue with `_route`."""
         self._require_serving()
         logins = self._host.logins
         if not logins.is_ready:
@@ -185,10 +200,12 @@ class Api:
         self._require_serving()
         self._route(exchange, user)
 
-    # -- for what
+    # -- routing and execution
 
     def _describe(self, parts: frozenset[str]) -> tuple[MachineInfo, dict[str, MethodInfo]]:
-        """Return the active version, and those of its methods that a port with these `api_parts` serves."""
+        """
+        Return the description of the active class, and those of its methods that are served with these `api_parts`.
+        """
         about = describe_machine(self._machine)
         if about is not self._about:
             self._about, self._served, self._documents = about, {}, {}
@@ -241,7 +258,7 @@ class Api:
             admission.add(self._line, kind, [(exchange, _Call(exchange, method, user, call, keyed), call)])
 
     def _admit(self, calls: list[_Call], charge: Charge) -> None:
-        """Go on with requests that have waited in the queue. The users may have changed meanwhile."""
+        """Submit requests that have waited in the admission queue. Recheck their users, which may have changed."""
         for each in calls:
             own = charge.take_one()
             if (user := self._host.logins.present(each.user)) is None or not user.has_rights_of(each.user):
@@ -265,7 +282,7 @@ class Api:
                 self._host.submit_read(call, answer)
                 return
             if keyed is None:
-                # It isn't repeated after a change of the leader, so it runs at most once.
+                # Without a key, the command isn't retried after a leader change, so it runs at most once.
                 self._host.submit(call, answer)
             else:
                 key, written, meant = keyed
@@ -277,9 +294,11 @@ class Api:
 
     def _require_no_repetition(self, exchange: BaseExchange, user: User, misfit: Exception) -> None:
         """
-        A migration may have changed a method since its command ran. Then "correct the request" would run it twice.
+        Raise `ANSWER_NOT_KEPT` if a request that doesn't match the class is a retry of a command that already ran.
 
-        This server has applied the switch, so it has each key of the earlier class.
+        A migration may have changed the method since the command ran. The ordinary error (`misfit`) would tell the
+        client to correct its request, which would run the command twice. This server has applied the switch, so it
+        knows every idempotency key used with the earlier class.
         """
         if exchange.method == b"POST" and user.may_write and self._machine.switching.switched_index:
             key = key_of(exchange)
@@ -294,7 +313,11 @@ def _refuse(calls: list[_Call], refusal: Refusal) -> None:
 
 
 def _user_and_password(credentials: bytes) -> tuple[str, bytes]:
-    """:raises Problem: this isn't HTTP's basic authentication."""
+    """
+    Parse an Authorization header into the user name and the password.
+
+    :raises Problem: the header isn't valid HTTP Basic authentication.
+    """
     scheme, _, value = credentials.partition(b" ")
     try:
         name, colon, password = base64.b64decode(value.strip(), validate=True).partition(b":")
@@ -307,9 +330,10 @@ def _user_and_password(credentials: bytes) -> tuple[str, bytes]:
 
 def _wants_events(exchange: BaseExchange, method: MethodInfo) -> bool:
     """
-    Return whether the client prefers events to JSON. A generated client may name both types for each call.
+    Return whether the Accept header prefers server-sent events to JSON. A generated client may list both for every
+    call.
 
-    :raises Problem: it accepts only events, and the method is a command.
+    :raises Problem: the client prefers events, but the method is a command.
     """
     accepted = b",".join(exchange.headers.get(b"Accept", ())).lower()
     if b"text/event-stream" not in accepted or exchange.method == b"HEAD":
@@ -317,7 +341,7 @@ def _wants_events(exchange: BaseExchange, method: MethodInfo) -> bool:
     weights = {}
     for media_range in accepted.split(b","):
         media_type, *options = (each.strip() for each in media_range.split(b";"))
-        # These numbers have one digit before the point, so their texts have the same order.
+        # A q-value has one digit before the point, so comparing the strings is the same as comparing the numbers.
         weights[media_type] = next((each[2:].rstrip(b"0.") for each in options if each[:2] == b"q="), b"1")
     if weights.get(b"text/event-stream", b"") <= weights.get(b"application/json", b""):
         return False

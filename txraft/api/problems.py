@@ -43,12 +43,12 @@ class Kind(enum.Enum):
 
     @property
     def uri(self) -> str:
-        """The member `type` of such a problem."""
+        """The value of the `type` member in the JSON of such a problem."""
         return f"urn:txraft:{self.name.lower()}"
 
 
 class Problem(Exception):
-    """An answer that isn't a result. `members` are further members of its JSON."""
+    """An HTTP error response, raised as an exception. `members` are additional members of its JSON body."""
 
     def __init__(self, kind: Kind, detail: str, headers: Mapping[str, str] = {}, **members: object) -> None:
         super().__init__(detail)
@@ -78,7 +78,10 @@ _KINDS: tuple[tuple[type[Exception] | tuple[type[Exception], ...], Kind], ...] =
 
 
 def problem_of(error: BaseException | None) -> Problem:
-    """Return what a client is told of an exception. An unexpected one is an `INTERNAL_ERROR`, without its text."""
+    """
+    Convert an exception to the `Problem` sent to the client. An unexpected one becomes `INTERNAL_ERROR`, without its
+    text.
+    """
     match error:
         case Problem():
             return error
@@ -87,7 +90,7 @@ def problem_of(error: BaseException | None) -> Problem:
         case WrongArguments():
             return Problem(Kind.WRONG_ARGUMENTS, str(error))
         case MethodRaised():
-            # Without its notes, which name files and lines.
+            # Omit the exception's notes, which reveal file names and line numbers.
             return Problem(Kind.RAISED, error.message, exception=error.name, attributes=error.attributes)
         case TooManyKeys():
             return Problem(Kind.TOO_MANY_KEYS, str(error), {"Retry-After": str(math.ceil(error.wait_ms / 1000) or 1)})
