@@ -33,13 +33,15 @@ class AsyncClient(Generic[M]):
         async with AsyncClient(Bank, "10.0.0.1:29921,10.0.0.2:29921") as client:
             await client.call(Bank.deposit, "ann", 20)
 
-    Any number of calls may be under way at the same time. They may be executed in any order. Other threads may
-    call, too, with event loops of their own.
+    Any number of calls may be in progress concurrently, and they may be executed in any order. Other threads may make
+    calls too, from their own event loops.
 
     :param machine: the class of the state machine that the servers run.
-    :param servers: some of the cluster's servers. See `txraft.client.connect`, also for the errors of calls.
+    :param servers: some of the cluster's servers. See `txraft.client.connect`, which also lists the errors that calls
+        raise.
     :param timeout: how many seconds a call may take.
-    :param tls_dir: directory with this client's certificate, as for `connect`. So are `user` and `password`.
+    :param tls_dir: the directory with this client's certificate. This, `user` and `password` are the same as for
+        `connect`.
     :param spread: use one of the listed `servers`, chosen at random, instead of the leader. See `connect`.
     """
 
@@ -89,21 +91,22 @@ class AsyncClient(Generic[M]):
     @typed_like(AnyClient.watch)
     async def watch(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> AsyncGenerator[R, None]:
         """
-        Yield the result of a query now, and again whenever it has changed.
+        Yield the result of a query now, and again whenever it changes.
 
             async for balance in client.watch(Bank.balance, "ann"):
                 print(balance)
 
-        The last result always comes. Earlier ones may be left out, but they never come in another order. If the query
-        raises an exception, this raises it, too. `Unavailable` means that no server could say for `timeout` seconds
-        whether the result has changed. In both cases, the watch is over.
+        The latest result is always delivered. Intermediate results may be skipped, but are never reordered. If the
+        query raises an exception, so does this generator. `Unavailable` means that for `timeout` seconds, no server
+        could tell whether the result had changed. Either error ends the watch.
 
         :param method: such as `Bank.balance`.
         """
         method, seen = self._methods[method], b""
         while True:
             result, seen = news_of(method, await self._outcome(method, args, kwargs, seen))
-            # While the caller uses the result, nothing is pending. So a slow caller costs nothing, and may stop here.
+            # No request is pending while the caller handles the result, so a slow caller costs nothing and may stop
+            # here.
             yield cast(R, result)
 
     @typed_like(AnyClient.part)
@@ -132,7 +135,7 @@ class AsyncClient(Generic[M]):
     def _connect(self, link: Link, host: str, port: int) -> None:
         attempt = asyncio.ensure_future(_connect(link, host, port, self._tls))
         link.abort = attempt.cancel
-        # asyncio itself keeps no reference to a task.
+        # asyncio doesn't keep a strong reference to a task.
         self._attempts.add(attempt)
         attempt.add_done_callback(self._attempts.discard)
 
@@ -164,11 +167,14 @@ async def _find_addresses(host: str, port: int) -> list[tuple[str, int]]:
 
 
 class _Connection(asyncio.BufferedProtocol):
-    """Has a buffer of its own. asyncio would allocate 256 KiB for each reply, at the cost of three system calls."""
+    """
+    An asyncio protocol with a reusable buffer. Otherwise asyncio allocates 256 KiB per reply, costing three system
+    calls.
+    """
 
     def __init__(self, link: Link) -> None:
         self._link = link
-        # Unlike a bytearray, this takes memory only as far as replies fill it.
+        # Unlike a bytearray, an anonymous mapping only uses memory for the pages that replies actually fill.
         self._buffer = memoryview(mmap.mmap(-1, RECEIVE_BYTES, access=mmap.ACCESS_COPY))
 
     def get_buffer(self, sizehint: int) -> memoryview:
@@ -186,7 +192,7 @@ class _Connection(asyncio.BufferedProtocol):
 
 
 class _EncryptedConnection(_Connection):
-    """Has a TLS layer of its own. That of asyncio makes a dozen calls for each reply, and takes 256 KiB."""
+    """A connection with its own TLS layer, because asyncio's makes a dozen calls per reply and allocates 256 KiB."""
 
     def __init__(self, link: Link, tls: ssl.SSLContext) -> None:
         super().__init__(link)

@@ -1,12 +1,12 @@
 """
-One thread for what a client does without its program, such as to renew leases.
+A client's background thread, for work that must continue independently of the program, such as renewing leases.
 
-It has timers, and one connection on which any number of calls wait at once. It never blocks on a server, so a timer is
-on time whatever the calls do. The thread runs only while there is something to do.
+The thread has timers, and one connection on which any number of calls can be pending. It never blocks on a server, so
+timers fire on time regardless of the calls. The thread runs only while it has work.
 
-It is a thread of the operating system also after gevent's `patch_all()`, since a greenlet stands still while the
-program computes. So this module uses only what gevent hasn't replaced. It takes no lock that could wait, because signal
-handlers and the garbage collector may call it.
+It is a real OS thread even after gevent's `patch_all()`, because a greenlet doesn't run while the program is computing.
+So this module uses only primitives that gevent hasn't patched. It never blocks on a lock, because signal handlers and
+the garbage collector may call it.
 """
 
 from __future__ import annotations
@@ -40,20 +40,21 @@ from txraft.util.signals import raise_if_from_handler
 
 MIN_SWEEP_S, MAX_SWEEP_S = 0.02, 1.0
 """
-How often the thread drops cancelled timers, and ends if nothing is left.
+The bounds of the interval at which the thread discards cancelled timers, and exits if no work is left.
 
-The pause doubles each time. So a program that makes a client for each short lock doesn't pile up threads.
+The interval starts short and doubles each time, so that a program which creates a client for each short lock doesn't
+accumulate threads.
 """
 
 _RECEIVE_BYTES = 64 << 10
 _SELECT_S = 0.2
-"""On Windows, Ctrl-C takes effect only when `select` returns."""
+"""The longest wait in `select`. On Windows, Ctrl-C takes effect only when `select` returns."""
 
 _log = logging.getLogger("txraft.client")
 
 
 def start_real_thread(name: str, work: Callable[[], object]) -> None:
-    """Do something in a thread of the operating system, which doesn't delay the end of the program."""
+    """Run `work` in a daemon OS thread, even if gevent has patched `threading`."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_module_patched("threading"):
         original(_thread, "start_new_thread")(work, ())
@@ -62,7 +63,9 @@ def start_real_thread(name: str, work: Callable[[], object]) -> None:
 
 
 class Timer:
-    """A function that is called later. `is_own`: it is the driver's, and no reason to keep the thread."""
+    """
+    A scheduled call of a function. If `is_own`, it is one of the driver's timers, which don't keep the thread alive.
+    """
 
     __slots__ = ("function", "is_own")
 
@@ -71,17 +74,17 @@ class Timer:
         self.is_own = is_own
 
     def cancel(self) -> None:
-        """Don't call it. Any thread may do this, at any time."""
+        """Cancel the timer. This is safe from any thread, at any time."""
         self.function = None
 
 
 class Background:
     """
-    The thread of one client in one process. Any thread may call its methods. What it calls must not block.
+    The background thread of one client in one process. Any thread may call its methods. Callbacks must not block.
 
-    :param known: returns a protocol object of the client that has learned the other servers.
-    :ivar keeper: for `txraft.parts.leases`, which has one object for each thread.
-    :ivar before_stop: coroutine functions that an embedded server awaits before it stops. They give things back.
+    :param known: returns one of the client's protocol objects, from which to copy the known servers.
+    :ivar keeper: where `txraft.parts.leases` stores its object for this thread.
+    :ivar before_stop: coroutine functions that an embedded server awaits before it stops, to release held leases.
     """
 
     def __init__(self, settings: ClientSettings, known: Callable[[], ClientProtocol]) -> None:
@@ -91,9 +94,9 @@ class Background:
         later = partial(self._add, is_own=True)
         self._driver = Driver(object, settings, monotonic, later, partial(later, 0), self._connect)
         self._call_count = 0
-        self._connections: dict[int, _Connection] = {}  # By file. The second one is a scout's.
+        self._connections: dict[int, _Connection] = {}  # By file descriptor. A second entry is a scout's.
         self._numbers = count()
-        # Only the thread touches the heap. It takes new timers from `_arrivals`.
+        # Only the background thread touches the heap. New timers reach it through `_arrivals`.
         self._timers: list[tuple[float, int, Timer]] = []
         self._arrivals: deque[tuple[float, int, Timer]] = deque()
         self._wakes_at = -inf
@@ -101,11 +104,15 @@ class Background:
         self._bell: Bell | None = None
 
     def call_later(self, seconds: float, function: Callable[[], object]) -> Timer:
-        """Call a function in the thread. :raises RuntimeError: the thread can't be started."""
+        """
+        Schedule `function` to be called in the background thread after `seconds`.
+
+        :raises RuntimeError: the thread can't be started.
+        """
         return self._add(seconds, function, is_own=False)
 
     def call(self, method: Callable[..., Any], args: Any, timeout_s: float | None, on_outcome: OnOutcome) -> None:
-        """Begin a call of a machine's method. The thread passes its outcome to `on_outcome`."""
+        """Start a call of a machine's method. `on_outcome` is called with its outcome, in the background thread."""
         self.call_later(0, partial(self._begin, method, args, timeout_s, on_outcome))
 
     def _add(self, seconds: float, function: Callable[[], object], is_own: bool) -> Timer:
@@ -120,25 +127,25 @@ class Background:
     # -- in the thread
 
     def _run(self) -> None:
-        # Two threads may have been started at once. One of them does the work.
+        # Two threads may have been started concurrently. Only the one that gets the lock does the work.
         while self._running.acquire(False):
             try:
                 self._work()
             finally:
                 self._bell = None
                 self._running.release()
-            # A timer may have been added while this thread still seemed to run.
+            # A timer may have been added while this thread still held the lock, so check again before exiting.
             if all(timer.is_own for _, _, timer in self._arrivals.copy()):
                 return
 
     def _work(self) -> None:
-        """Run until there is nothing to do. The session stays for the next time."""
+        """Run the event loop until no work is left, then disconnect. The session is kept for the next run."""
         pause_s = MIN_SWEEP_S
         while self._sweep():
             if self._bell is None:
                 with contextlib.suppress(OSError):
                     self._bell = Bell()
-            # Without files for a bell, only this look finds new timers.
+            # If the bell's sockets couldn't be created, new timers are only noticed by polling at this interval.
             end = monotonic() + (pause_s if self._bell else MIN_SWEEP_S)
             while monotonic() < end:
                 self._fire()
@@ -159,9 +166,11 @@ class Background:
                 _guarded(function)
 
     def _wait(self, end: float) -> None:
-        """Wait for the next timer, a new one or the server, until `end` at most."""
+        """
+        Wait until a timer is due or added, or a socket is ready, but not beyond `end`. Then do the pending socket I/O.
+        """
         self._take_arrivals()
-        # First this, then the look at `_arrivals`. So each new timer is either seen, or rings the bell.
+        # Set this before checking `_arrivals`, so that each new timer is either seen here or rings the bell.
         self._wakes_at = min(end, self._timers[0][0]) if self._timers else end
         wait_s = 0 if self._arrivals else max(0, self._wakes_at - monotonic())
         files, bell = {file: bool(each.unsent) for file, each in self._connections.items()}, self._bell
@@ -195,13 +204,13 @@ class Background:
             end(error)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
-        """Connect in another thread, since the look-up and the handshakes block."""
+        """Connect in a separate thread, because name resolution and the TCP and TLS handshakes block."""
 
         def work() -> None:
             try:
                 made = _Connection(link, host, port, self._tls_dir)
             except Exception as error:
-                # Not only the network: this reads the certificate's files, for example.
+                # Not only network errors: this also reads the certificate files, for example.
                 self.call_later(0, partial(link.lost, str(error)))
             else:
                 self.call_later(0, partial(link_up, made))
@@ -221,7 +230,7 @@ class Background:
 
 
 def _guarded(function: Callable[[], object]) -> None:
-    """Call a function. Its mistake must not end the thread on which all leases depend."""
+    """Call a function and log any exception, so that a bug in it can't kill the thread on which all leases depend."""
     try:
         function()
     except Exception:
@@ -229,10 +238,14 @@ def _guarded(function: Callable[[], object]) -> None:
 
 
 class Bell:
-    """Two sockets that wake a thread. They are closed with the last reference, so `ring` never hits another file."""
+    """
+    A socket pair for waking a thread from `poll` or `select`.
+
+    The sockets are closed only when the last reference is dropped, so `ring` can't write to a reused file descriptor.
+    """
 
     def __init__(self) -> None:
-        # gevent leaves `_socket` alone. On Windows, it lacks the function, and `socket` makes a pair with TCP.
+        # gevent doesn't patch `_socket`. On Windows, `_socket` has no `socketpair`, and `socket` emulates it with TCP.
         ends: Sequence[_socket.socket] = getattr(_socket, "socketpair", socket.socketpair)()
         self.heard, self._rung = ends
         for end in ends:
@@ -242,7 +255,7 @@ class Bell:
             self._rung.setsockopt(socket.IPPROTO_TCP, socket.TCP_NODELAY, 1)
 
     def ring(self) -> None:
-        """Make `heard` readable."""
+        """Wake the waiting thread, by making the socket `heard` readable."""
         with contextlib.suppress(BlockingIOError):
             self._rung.send(b"!")
 
@@ -251,15 +264,15 @@ def wait_for_sockets(
     files: dict[int, bool], bell: Bell | None, wait_s: float, find: Callable[[Any, str], Any] = getattr
 ) -> Collection[int]:
     """
-    Wait until a socket can be read, its unsent data can be sent, or the bell rings. Return the ready files.
+    Wait until a socket is readable, its unsent data can be sent, or the bell rings. Return the ready file descriptors.
 
-    :param files: whether each socket has unsent data. This function adds the bell's socket.
-    :param find: looks up a function of a module. gevent may have replaced that function after the import.
+    :param files: for each file descriptor, whether it has unsent data. This function adds the bell's socket.
+    :param find: looks up a function in a module at call time, because gevent may have patched it after the import.
     """
     ready: Collection[int] = ()
     if bell is not None:
         files[bell.heard.fileno()] = False
-    # Windows lacks `poll`, and eventlet removes it.
+    # Windows has no `poll`, and eventlet removes it.
     if hasattr(select, "poll"):
         poll = find(select, "poll")()
         for file in files:
@@ -279,12 +292,12 @@ def open_socket(
     host: str, port: int, turn: int, find: Callable[[Any, str], Any] = getattr, limit_s: float = CONNECT_S
 ) -> socket.socket:
     """
-    Connect to any address of a host. This blocks. The socket has the timeout `limit_s`.
+    Connect to the first reachable address of a host. This blocks. The socket has the timeout `limit_s`.
 
-    :param turn: see `in_turn`.
+    :param turn: selects the address to try first; see `in_turn`.
     :param find: see `wait_for_sockets`.
     :raises OSError: no address can be reached.
-    :raises TimeoutError: an address has been silent for `limit_s`, so the time for this attempt is over.
+    :raises TimeoutError: an address didn't respond within `limit_s`. The remaining addresses aren't tried.
     """
     problem = OSError(f"{host} has no address")
     for address in in_turn(find_addresses(host, port, limit_s, find(time, "sleep")), turn):
@@ -308,7 +321,9 @@ def open_socket(
 
 
 class _Connection:
-    """A socket that never blocks once it is made. TLS is done in memory, since gevent replaces its sockets, too."""
+    """
+    A socket that is non-blocking once connected. TLS is done in memory, because gevent also patches `ssl` sockets.
+    """
 
     def __init__(self, link: Link, host: str, port: int, tls_dir: str | None) -> None:
         """Connect. This blocks."""
@@ -334,11 +349,11 @@ class _Connection:
         return data
 
     def write(self, data: bytes) -> None:
-        """Send data as soon as the socket takes it."""
+        """Buffer data, to be sent when the socket is writable."""
         self.unsent += data if self._tls is None else self._tls.encrypt(data)
 
     def exchange(self) -> None:
-        """Send and receive what is possible now, and tell the link."""
+        """Send and receive as much as possible without blocking, and report received data or an error to the link."""
         data = b""
         try:
             with contextlib.suppress(BlockingIOError):

@@ -38,35 +38,35 @@ def connect(
     spread: bool = False,
 ) -> M:
     """
-    Return an object that has the machine's commands, queries, helpers and parts.
+    Return a proxy object that has the machine's commands, queries, helpers and parts.
 
         with connect(Bank, "10.0.0.1:29921,10.0.0.2:29921") as bank:
             bank.deposit("ann", 20)
 
-    The end of `with` closes the connection. Without `with`, it stays open until `disconnect(bank)`, or until the
+    Leaving the `with` block closes the connection. Without `with`, it stays open until `disconnect(bank)`, or until the
     program ends.
 
-    The servers execute each command once, also if the leader fails meanwhile. A call raises what the method raises on
-    the servers, and:
+    The servers execute each command once, even if the leader fails during the call. A call raises whatever the method
+    raises on the servers, and:
 
     - `Unavailable`: no server answered in time. The command was not executed.
-    - `OutcomeUnknown`: the same, but the command may have been executed, or may still be, even after a query. Repeat
-      it only if it is safe to run twice; see docs/clients.md#repeat-a-command-safely.
+    - `OutcomeUnknown`: the same, but the command may have been executed, or may still be, even after a query. Repeat it
+      only if it is safe to run twice; see docs/clients.md#repeat-a-command-safely.
     - `NotAllowed`: the user may not do this, or the password is wrong.
 
-    Threads may share the object. Their calls are under way at the same time, on one connection. Other processes can use
-    it, too, after a fork or `pickle`. Each makes a connection of its own. A signal handler that may interrupt a call
-    needs an object of its own.
+    Threads may share the object. Their calls run concurrently, on one connection. Other processes can use it too, after
+    a fork or `pickle`, and each opens its own connection. A signal handler that may interrupt a call needs a separate
+    object.
 
     :param machine: the class of the state machine that the servers run.
     :param servers: some of the cluster's servers, as `host:port,host:port`. The default port is 29921. The client
         learns the others from them.
     :param timeout: how many seconds a call may take.
-    :param tls_dir: directory with this client's certificate, which `raftctl certs --client NAME` has made. None: the
-        servers don't encrypt.
-    :param user: the user as which this client logs in, with this `password`. Empty: the cluster has no users.
-    :param spread: use one of the listed `servers`, chosen at random, instead of the leader, so that many clients
-        spread their queries over the cluster. Queries remain linearizable, and commands still run exactly once. See
+    :param tls_dir: the directory with this client's certificate, as created by `raftctl certs --client NAME`. None if
+        the servers don't use TLS.
+    :param user: the user as which this client logs in, with this `password`. Empty if the cluster has no users.
+    :param spread: use one of the listed `servers`, chosen at random, instead of the leader, so that many clients spread
+        their queries over the cluster. Queries remain linearizable, and commands still run exactly once. See
         docs/clients.md#spread-queries-over-the-servers.
     :raises ValueError: `servers` isn't a list of addresses, or a file in `tls_dir` can't be used.
     """
@@ -111,7 +111,7 @@ def watch(query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterat
 
 
 class BlockingClient(Protocol):
-    """What makes the calls of an object from `connect`. `_Client` and its base describe the methods."""
+    """The interface of the client behind a proxy from `connect`. `_Client` and its base class document the methods."""
 
     def outcome(
         self, method: Callable[..., Any], args: Any, kwargs: Any, seen: bytes | None = None
@@ -125,13 +125,13 @@ class BlockingClient(Protocol):
 
 
 def proxy_for(machine: type[M], client: BlockingClient) -> M:
-    """Return what `connect` returns, for any client."""
+    """Return a proxy like the one that `connect` returns, which makes its calls through `client`."""
     name_parts(machine)
     return cast(M, _Proxy(machine, client))
 
 
 class _Proxy(StandIn):
-    """What `connect` returns, and each of its parts."""
+    """The proxy that `connect` returns for a machine, and also the proxy for each of its parts."""
 
     txraft_client: BlockingClient
 
@@ -169,7 +169,9 @@ class _Method:
 
 
 class _Client(BlockingConnection):
-    """The program's own connection, and a pool of further ones for the calls of helpers."""
+    """
+    The client behind `connect`: a connection for the program's own calls, and a pool of others for helpers' calls.
+    """
 
     def on_begin(self) -> None:
         self._pool = BlockingPool(self.settings, self.protocol)
@@ -182,7 +184,7 @@ class _Client(BlockingConnection):
         self._pool.close()
 
     def caller(self) -> BlockingCaller:
-        """Return what makes the calls of helpers. Each of those can be ended from another thread."""
+        """Return the `Caller` that helpers use. Each of its calls can be aborted from another thread."""
         self.notice_fork()
         return self._helping
 
@@ -199,7 +201,11 @@ _unpickled_clients: dict[tuple[ClientSettings, Numbering | None], _Client] = {}
 def _unpickled(
     servers: str, timeout_s: float, tls_dir: str | None, login: Any, numbering: Any = None, spread: bool = False
 ) -> _Client:
-    """Return an open client. A pool unpickles one for each task, and these shouldn't each open a session."""
+    """
+    Return an open client for these pickled settings, reusing an earlier one if possible.
+
+    A process pool unpickles a client for each task, and those shouldn't each open a session.
+    """
     key = ClientSettings(servers, timeout_s, tls_dir, login, spread), numbering
     if key not in _unpickled_clients or _unpickled_clients[key].is_closed:
         _unpickled_clients[key] = _Client(*key)

@@ -1,4 +1,4 @@
-"""A blocking connection to a cluster, which any number of threads share. It needs a thread only to connect."""
+"""A blocking connection to a cluster, shared by any number of threads. It starts a thread only while connecting."""
 
 from __future__ import annotations
 
@@ -36,24 +36,25 @@ from txraft.util.real_time import monotonic
 from txraft.util.signals import raise_if_from_handler
 
 RECEIVE_BYTES = 64 << 10
-"""From 128 KiB on, the C library would map and unmap the memory for each `recv`."""
+"""The size of each `recv`. At 128 KiB or more, the C library would map and unmap memory for every call."""
 
 LOST_S = 1.0
 """
-Ctrl-C may hit a thread just when it passes an outcome or the connection to another one.
+A fallback for lost wake-ups: Ctrl-C may interrupt a thread just as it hands an outcome or the connection to another.
 
-So a thread that sleeps looks again this often, and a call without an outcome ends this long after its timeout.
+So a sleeping thread rechecks at this interval, and a call without an outcome ends this long after its timeout.
 """
 
 UNSHARED_S = 0.01
 """
-A bell takes two files, and a program may have hundreds of clients. So a client gets one only when threads share it.
+How often the thread that waits for the server polls for other threads' calls, while the client has no `Bell`.
 
-Until then, a thread that waits for the server looks for other threads this often.
+A `Bell` uses two file descriptors, and a program may have hundreds of clients, so a client creates one only when
+threads actually share it.
 """
 
 IDLE_S = 0.01
-"""After a pause of this length, a call first reads what the server has sent meanwhile."""
+"""If the connection has been idle for this long, a call first reads whatever the server sent in the meantime."""
 
 CLOSED = "the client was closed"
 
@@ -62,11 +63,11 @@ _NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 class _Call:
     """
-    The call of one thread. Other threads only set `outcome` and `id`, and `wake` it.
+    One thread's pending call. Other threads only set `outcome` and `id`, and call `wake`.
 
-    :ivar start: begins the call in the protocol object. None: the thread closes the client instead.
-    :ivar is_serving: whether its thread knows that it has the connection.
-    :ivar is_over: whether its thread has left.
+    :ivar start: starts the call in the protocol object. None if the thread is closing the client instead.
+    :ivar is_serving: whether the call's thread has taken over the I/O for all calls.
+    :ivar is_over: whether the call's thread has stopped waiting for it.
     """
 
     __slots__ = ("gate", "id", "is_over", "is_serving", "outcome", "start")
@@ -87,15 +88,16 @@ class _Call:
 
 class BlockingConnection:
     """
-    Does what the protocol object says, on one socket, for any number of threads or greenlets.
+    Drives a `ClientProtocol` over one socket, on behalf of any number of threads or greenlets.
 
-    The thread with the oldest call serves all: only it touches the protocol object and the socket. The others hand it
-    their calls, which it sends at once, and sleep until they have an outcome or are the oldest. So there is no extra
-    thread, a single caller pays for no switch, and no lock is held that Ctrl-C or a fork could leave behind.
+    The thread with the oldest call does the I/O for all, and is the only one that touches the protocol object and the
+    socket. The other threads hand it their calls, which it sends immediately, and sleep until they have an outcome or
+    their call is the oldest. So there is no extra thread, a single caller needs no context switch, and no lock can be
+    left held by Ctrl-C or a fork.
 
-    Each process has its own connection and session. Otherwise, the servers would take a command of one process for a
-    repeated one of the other, and not carry it out. Each call compares the process id, because some programs, such as
-    uWSGI, fork without Python's hooks.
+    Each process has its own connection and session. Otherwise, the servers would mistake one process's command for a
+    retry of another's, and not execute it. Each call checks the process id, because some programs, such as uWSGI, fork
+    without running Python's fork hooks.
     """
 
     def __init__(self, settings: ClientSettings, numbering: Numbering | None = None) -> None:
@@ -110,7 +112,7 @@ class BlockingConnection:
         self._begin(numbering or Numbering())
 
     def clone(self) -> Self:
-        """Return a client with the same settings, and a connection of its own. It is for one thread."""
+        """Return a client with the same settings but a separate connection, for use by a single thread."""
         clone = object.__new__(type(self))
         vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
         clone._begin(self.protocol.calls.numbering)
@@ -118,7 +120,7 @@ class BlockingConnection:
         return clone
 
     def _begin(self, numbering: Numbering) -> None:
-        """Begin without a connection, a session and calls."""
+        """Reset this client to its initial state, with no connection, session or calls."""
         self._disconnect()
         self.protocol = ClientProtocol(self.settings, random.Random())
         self.protocol.calls.numbering = numbering
@@ -127,7 +129,8 @@ class BlockingConnection:
             self.protocol.close(monotonic())
         self._tasks: dict[tuple[int, int], _Call] = {}
         self._calls: deque[_Call] = deque()  # The oldest first.
-        self._news: deque[_Call] = deque()  # Calls that have come or left, and the protocol object doesn't know it.
+        # Calls that have started or ended, and that the protocol object hasn't been told about.
+        self._news: deque[_Call] = deque()
         self._begun: dict[int, _Call] = {}
         self._bell: Bell | None = None
         self._outcomes: list[tuple[int, bytes | Exception]] = []
@@ -136,22 +139,24 @@ class BlockingConnection:
         self._turns = count(random.Random().getrandbits(16))
         self._read_at = -inf
         self.on_begin()
-        # This comes last, since it lets other threads pass `notice_fork`.
+        # Set this last, because it lets other threads pass `notice_fork`.
         self._pid = os.getpid()
 
     def on_begin(self) -> None:
-        """For a subclass: `protocol` is new, because this object is new, a clone, or in a forked process."""
+        """Hook for subclasses: `protocol` was just created, for a new client, for a clone, or after a fork."""
 
     def on_close(self) -> None:
-        """For a subclass: the calls of all threads have ended, and the connection is about to be closed."""
+        """Hook for subclasses: the calls of all threads have ended, and the connection is about to be closed."""
 
     @property
     def _lock(self) -> threading.Lock:
-        """The lock of this process. That of the parent may have been held at the fork."""
+        """
+        The lock for the current process. The parent's lock can't be reused, because it may have been held at the fork.
+        """
         return self._locks.setdefault(os.getpid(), threading.Lock())
 
     def notice_fork(self) -> None:
-        """Begin anew if this is another process than at the last call."""
+        """Reset the connection and the session if the process has forked since the last call."""
         if self._pid != os.getpid():
             with self._lock:
                 if self._pid != os.getpid():
@@ -168,9 +173,9 @@ class BlockingConnection:
         limit: Limit | None = None,
     ) -> bytes | Exception:
         """
-        Call a method, and return its outcome.
+        Call a machine's method, and block until it has an outcome: the encoded result, or an exception to raise.
 
-        :param seen: see `begin`. This and `limit` are only for a client that no other thread uses meanwhile.
+        :param seen: see `begin`. Pass `seen` or `limit` only if no other thread uses this client during the call.
         """
         timeout_s = self.settings.timeout_s
         if type(method) is Timed:
@@ -196,19 +201,19 @@ class BlockingConnection:
         self._take_part(_Call(None), None, inf)
 
     def wake(self) -> None:
-        """Let the thread that waits for the server look at the new calls, and at its limit."""
+        """Wake the thread that is waiting for the server, so that it notices new calls and rechecks its `Limit`."""
         if self._is_polling and (bell := self._bell) is not None:
             self._is_polling = False
             bell.ring()
 
     def _require_no_call(self) -> tuple[int, int]:
         """
-        Return the `current_task`.
+        Check that the current thread or greenlet isn't already inside a call of this client. Return `current_task()`.
 
-        :raises RuntimeError: it is in the middle of a call. To wait for its end would take for ever.
+        :raises RuntimeError: it is, as when a signal handler interrupts a call. Waiting for that call would deadlock.
         """
         task = current_task()
-        # While gevent's hub runs a handler, all greenlets of its thread stand still.
+        # While gevent's hub runs a signal handler, all greenlets of its thread are suspended.
         if self._tasks and (task in self._tasks or (is_in_hub() and task[0] in dict([*self._tasks]))):
             raise RuntimeError(
                 "this interrupts another call of the same client; a signal handler needs a client of its own"
@@ -216,10 +221,12 @@ class BlockingConnection:
         return task
 
     def _take_part(self, call: _Call, limit: Limit | None, end: float) -> None:
-        """Wait until the call has an outcome. While it is the oldest, serve all calls, until `end` at most."""
+        """
+        Queue the call and block until it has an outcome. While it is the oldest, do the I/O for all calls, until `end`.
+        """
         task = self._require_no_call()
         tasks, calls = self._tasks, self._calls
-        # Python handles signals only in calls and loops. So Ctrl-C can't come between these lines and their undoing.
+        # Python runs signal handlers only at calls and loops, so Ctrl-C can't come between this line and the `try`.
         tasks[task] = call
         try:
             calls.append(call)
@@ -242,9 +249,9 @@ class BlockingConnection:
                     if calls:
                         calls[0].wake()
                         if call.outcome is None:
-                            self.wake()  # The thread that serves must withdraw this call.
+                            self.wake()  # The thread that does the I/O must withdraw this call.
                 except IndexError:
-                    pass  # That thread has just left.
+                    pass  # The other thread's call has just ended.
 
     # -- in the thread with the oldest call
 
@@ -270,7 +277,7 @@ class BlockingConnection:
                     self._send()
             is_intact = True
         except BaseException:
-            # Such as Ctrl-C or `gevent.Timeout`. It mostly comes during a wait, and then concerns only this call.
+            # Such as Ctrl-C or `gevent.Timeout`. It usually arrives during a wait, and then affects only this call.
             if self._is_waiting:
                 self.protocol.calls.give_up(call.id)
                 self._act(monotonic())
@@ -280,15 +287,17 @@ class BlockingConnection:
             raise
         finally:
             if not is_intact:
-                # It may have come between any two steps. The next thread sends all calls again.
+                # The exception may have come between any two steps, so disconnect. The next thread resends all calls.
                 self.protocol.interrupted(monotonic())
                 self._disconnect()
 
     def _take_news(self) -> None:
-        """Tell the protocol object of calls that have come or left. The next thread goes on if this is interrupted."""
+        """
+        Tell the protocol object about calls that have started or ended. If interrupted, the next thread resumes this.
+        """
         news = self._news
         if self._is_starting:
-            # The protocol object may have the interrupted call, but hasn't sent it yet.
+            # An earlier run was interrupted while starting a call. The protocol object may have it, but hasn't sent it.
             self.protocol.calls.give_up_all_but(self._begun)
         while news:
             call = news[0]
@@ -318,9 +327,11 @@ class BlockingConnection:
             self.protocol.calls.note_due(call.id)
 
     def _act(self, now: float) -> Ready:
-        """Ask the protocol object, hand out the outcomes, and begin the attempts to connect."""
+        """
+        Carry out the protocol object's next actions: deliver outcomes, queue data, disconnect, and start connecting.
+        """
         ready = self.protocol.ready(now)
-        # They stay here until all are handed out, in case this thread is interrupted.
+        # Keep the outcomes in an attribute until all are delivered, in case this thread is interrupted.
         self._outcomes += ready.outcomes
         for call_id, outcome in self._outcomes:
             if (call := self._begun.get(call_id)) is not None:
@@ -333,7 +344,7 @@ class BlockingConnection:
             self._disconnect()
         self._unsent += ready.data
         if ready.connect or ready.scout or self._scouting:
-            # Also if this call is over, since the protocol object waits for the attempts.
+            # Do this even if this thread's call is over, because the protocol object is waiting for the attempts.
             self._dial(ready)
         return ready
 
@@ -346,16 +357,17 @@ class BlockingConnection:
 
     def _catch_up(self) -> None:
         """
-        Read what has come between two calls. The server may have closed the connection.
+        Read whatever arrived since the previous call, to detect whether the server has closed the connection.
 
-        A command that was sent there would count as possibly executed, so it couldn't move to a new session.
+        A command sent on a closed connection would count as possibly executed, so it couldn't be retried in a new
+        session.
         """
         self._end_dialling()
         while self._socket is not None and self.protocol.is_connected and self._receive(self._socket):
             pass
 
     def _dial(self, ready: Ready) -> None:
-        """Begin the attempts to connect that the protocol object asks for."""
+        """Start the connection attempts and scout requests that the protocol object asks for."""
         scouting = self._scouting
         if ready.connect is not None:
             is_scouted = scouting and scouting.scout and scouting.scout.has_reached(ready.connect)
@@ -369,7 +381,7 @@ class BlockingConnection:
             scouting.start()
 
     def _end_dialling(self) -> bool:
-        """Return whether the attempt to connect has just ended, and report that."""
+        """If the connection attempt has finished, report its result to the protocol object and return True."""
         if (dialling := self._dialling) is None or not (dialling.socket or dialling.error):
             return False
         self._dialling = None
@@ -378,7 +390,7 @@ class BlockingConnection:
             self.protocol.connected(monotonic())
         elif not isinstance(dialling.error, OSError):
             raise dialling.error
-        elif not isinstance(dialling.error, TimeoutError):  # The protocol object has the same timeout.
+        elif not isinstance(dialling.error, TimeoutError):  # The protocol object enforces the same timeout.
             self._fail(dialling.error)
         return True
 
@@ -388,7 +400,10 @@ class BlockingConnection:
         self._disconnect()
 
     def _exchange(self, wait_s: float, limit: Limit | None) -> None:
-        """Send what is possible. Then wait for the server or for another thread, for `wait_s` at most."""
+        """
+        Send buffered data, wait up to `wait_s` for the server or for another thread's call, and receive what has
+        arrived.
+        """
         if self._scouting is not None:
             wait_s = min(wait_s, UNSHARED_S)
         if (connection := self._socket) is None:
@@ -403,7 +418,7 @@ class BlockingConnection:
                 raise_if_from_handler(error)
         if (bell := self._bell) is None:
             wait_s = min(wait_s, self._unshared_s)
-        # First this, then the look at the news. So each of them is either seen, or rings the bell.
+        # Set the flag before checking `_news`, so that each new call is either seen here or rings the bell.
         self._is_polling = self._is_waiting = True
         has_news = self._news or (limit is not None and limit.closed.is_set)
         ready = wait_for_sockets({connection.fileno(): bool(self._unsent)}, bell, 0 if has_news else wait_s)
@@ -419,11 +434,13 @@ class BlockingConnection:
         elif limit is not None:
             limit.closed.wait(wait_s)
         else:
-            # Briefly, since another thread may begin a call with a shorter timeout.
+            # Sleep only briefly, since another thread may start a call with a shorter timeout.
             time.sleep(min(wait_s, self._unshared_s))
 
     def _receive(self, connection: socket.socket) -> bool:
-        """Return whether the server has sent something."""
+        """
+        Read from the socket without blocking, and pass the data to the protocol object. Return whether there was any.
+        """
         try:
             if not (data := connection.recv(RECEIVE_BYTES)):
                 raise ConnectionError(SERVER_CLOSED)
@@ -438,7 +455,7 @@ class BlockingConnection:
         return True
 
     def _send(self) -> bool:
-        """Return False if the connection is lost."""
+        """Send as much buffered data as the socket accepts. Return False if the connection is lost."""
         assert self._socket is not None
         try:
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
@@ -464,12 +481,13 @@ class BlockingConnection:
 
 class _Dialling:
     """
-    Connects in a thread, so that the client can try another server meanwhile. It also asks a scout's questions there.
+    A connection attempt that runs in its own thread, so that the client can try another server concurrently.
 
-    The socket is closed when both that thread and the client have dropped this object.
+    For a scout, the thread also sends the scout's requests and waits for the answers. The socket is closed once both
+    that thread and the client have dropped this object.
 
-    :ivar socket: None until the connection is made. If it can't be made, `error` says why.
-    :ivar ended: is set when one of the two is there.
+    :ivar socket: None until the connection is established. If the attempt fails, `error` holds the reason.
+    :ivar ended: set once `socket` or `error` is available.
     """
 
     def __init__(self, server: tuple[str, int], client: BlockingConnection, scout: Scout | None = None):
@@ -482,7 +500,7 @@ class _Dialling:
         self.start()
 
     def start(self) -> None:
-        """Connect if necessary, and send the scout's `hello`."""
+        """Start a thread that connects if necessary, and sends the scout's `hello` if there is a scout."""
         thread = threading.Thread(target=self._run, name="txraft connecting", daemon=True)
         try:
             if sys.is_finalizing() or is_partly_gevent() or is_partly_eventlet():
@@ -490,7 +508,7 @@ class _Dialling:
             thread.start()
         except RuntimeError as error:
             raise_if_from_handler(error, thread)
-            # Or the program has too many threads.
+            # No thread can be started, for the reason above or because the program has too many.
             if self.scout is None:
                 self._run(min(CONNECT_S, self._timeout_s), is_in_caller=True)
             else:
@@ -520,7 +538,7 @@ class _Dialling:
         return connection
 
     def take(self) -> socket.socket:
-        """Return the socket, which the caller then owns. It doesn't block."""
+        """Transfer ownership of the connected socket to the caller, in non-blocking mode."""
         assert self.socket is not None
         self.socket.setblocking(False)
         self._closing.detach()
@@ -562,14 +580,16 @@ class Flag:
     def wait(self, seconds: float) -> bool:
         """Wait for the flag, for `seconds` at most. Return whether it is set."""
         if not self.is_set and acquire(self._gate, min(max(0.0, seconds), threading.TIMEOUT_MAX)):
-            # For the next thread that waits.
+            # Release the gate again, to wake the next waiting thread.
             self.set()
         return self.is_set
 
 
 @attrs.frozen
 class Limit:
-    """What ends a call of a `BlockingCaller` before the client's timeout."""
+    """
+    The conditions that end a `BlockingCaller`'s call before the client's timeout: being closed, or its own deadline.
+    """
 
     closed: Flag
     timeout_s: float
@@ -577,5 +597,5 @@ class Limit:
 
     @property
     def due_at(self) -> float:
-        """When to withdraw a command."""
+        """The time, shortly before the deadline, at which a command is withdrawn from the server's queue."""
         return self.deadline - margin_s(self.timeout_s)

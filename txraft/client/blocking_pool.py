@@ -1,7 +1,7 @@
 """
-Blocking calls for the helpers of a machine, such as the loop of a job's worker. All three clients have such a pool.
+Blocking connections for a machine's helpers, such as a job worker's loop. All three clients have such a pool.
 
-Each call has a connection to itself, so another thread can end it without harm to the others.
+Each call has exclusive use of a connection, so another thread can abort it without affecting other calls.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ from txraft.errors import Unavailable
 from txraft.util.real_time import monotonic
 
 MAX_IDLE = 8
-"""A `BlockingPool` keeps this many connections open for later calls."""
+"""A `BlockingPool` keeps up to this many idle connections open for later calls."""
 
 
 class BlockingPool:
@@ -28,7 +28,7 @@ class BlockingPool:
 
     Each call borrows a connection, with its session. Any thread may use the pool.
 
-    :param known: the client's own protocol object, which has learned the other servers.
+    :param known: the client's own protocol object, from which new connections copy the known servers.
     """
 
     def __init__(self, settings: ClientSettings, known: ClientProtocol) -> None:
@@ -43,7 +43,7 @@ class BlockingPool:
         return BlockingCaller(self)
 
     def background(self) -> Background:
-        """Return the client's thread in this process. A forked child lacks that of its parent."""
+        """Return the client's `Background` thread for this process. A forked child gets a new one."""
         pid = os.getpid()
         if pid not in self._backgrounds:
             self._backgrounds.setdefault(pid, Background(self._settings, lambda: self._known))
@@ -51,7 +51,7 @@ class BlockingPool:
 
     @contextlib.contextmanager
     def borrowed(self) -> Iterator[BlockingConnection]:
-        """Use a client that no other thread uses."""
+        """Borrow a connection for exclusive use within a `with` block."""
         try:
             client = self._idle.pop()
         except IndexError:
@@ -60,13 +60,15 @@ class BlockingPool:
         try:
             yield client
         finally:
-            # The program's own client may never have been connected.
+            # Remember the servers that this connection has learned, since the program's own client may never connect.
             self._known = client.protocol if client.protocol.knows_members else self._known
             self._idle.append(client)
             self._keep(0 if self._is_closed else MAX_IDLE)
 
     def close(self) -> None:
-        """Keep no connection open from now on. The callers still work, so that they can release locks and jobs."""
+        """
+        Close idle connections, and stop pooling them. Callers still work, so that they can release locks and jobs.
+        """
         self._is_closed = True
         self._keep(0)
 

@@ -1,13 +1,15 @@
 """
-All calls of one client, from their start to their outcome. There is no I/O here, and no choice of a server.
+Track all calls of one client, from their start to their outcome. This module does no I/O and doesn't choose servers.
 
-A call waits in a queue until the server has room for it, and is then in flight. After a lost connection or a refusal
-for now, it returns to its queue. Commands belong to a session, so the cluster executes each of them once; see
-docs/sessions.md. A query runs again each time, so `CallTable.abandon` limits how often moves repeat it.
+A call waits in a queue until the server has capacity for it, and is then in flight. After a lost connection or a
+transient refusal, it returns to its queue. Commands belong to a session, so the cluster executes each only once; see
+docs/sessions.md. A query runs again whenever it is resent, so `CallTable.abandon` limits how often a move to another
+server repeats it.
 
-A busy server lets requests wait in its own queue, see `txraft.frontend.admission`. A command must not stay there after
-its caller has left, so the client *withdraws* it with `Forget`: when it is given up, shortly before its timeout, and
-before a move. Only the server's refusal shows that it did nothing.
+A busy server holds requests in its own queue; see `txraft.frontend.admission`. A command must not stay there after its
+caller has stopped waiting, so the client *withdraws* it by sending `Forget`: when the caller gives up, shortly before
+the timeout, and before moving to another server. Only the server's refusal proves that a withdrawn command wasn't
+executed.
 """
 
 from __future__ import annotations
@@ -63,7 +65,7 @@ _REPLIES: tuple[tuple[type[Reply], ...], ...] = (
     (Result, Refused, Unchanged),
     (Opened, Refused),
 )
-"""Which replies a call may get, by its kind."""
+"""The reply types that are valid for a call, indexed by its kind."""
 
 _NOT_AGAIN = (
     "no answer in time, and another server hasn't answered this query either. It isn't sent a third time, because a "
@@ -74,12 +76,12 @@ _NOT_AGAIN = (
 @attrs.define
 class InFlight:
     """
-    The calls that the present server has. Each connection begins with a new one.
+    The calls that have been sent to the current server. Each connection starts with a new instance.
 
-    :ivar pending: the requests without an answer, except for watches.
-    :ivar watches: the watches without a result.
-    :ivar forgotten: the calls that are withdrawn, and whose `Forget` has yet to be sent.
-    :ivar costs: None until the server allows packs.
+    :ivar pending: the unanswered requests, except for watches.
+    :ivar watches: the watches that are waiting for a result.
+    :ivar forgotten: the withdrawn calls whose `Forget` hasn't been sent yet.
+    :ivar costs: the server's estimates of how long calls take; None until the server allows packs.
     """
 
     pending: dict[int, Call] = attrs.field(factory=dict)
@@ -89,7 +91,8 @@ class InFlight:
     costs: CallCosts | None = None
 
     def add(self, call: Call) -> None:
-        # A withdrawal belongs to one attempt. A late attempt runs only if the server has room for it at once.
+        # A withdrawal applies to one attempt only. An attempt near its deadline is withdrawn immediately, so it runs
+        # only if the server can admit it without queueing.
         call.is_withdrawn = False
         if call.kind is WATCH:
             self.watches[call.id] = call
@@ -111,16 +114,17 @@ class InFlight:
         return not (self.pending and is_full)
 
     def withdraw(self, call: Call) -> None:
-        """Withdraw the present attempt of a call or a pack, if there is one."""
+        """Queue a `Forget` for a call or pack, if it is in flight and hasn't been withdrawn already."""
         if not call.is_withdrawn and (call.id in self.pending or call.id in self.watches):
             call.is_withdrawn = True
             self.forgotten.append(call)
 
     def take_forgets(self, is_leaving: bool) -> bytes:
         """
-        Return the frames for the calls that were withdrawn since the last time.
+        Return the encoded `Forget` frames for the calls withdrawn since this was last called.
 
-        :param is_leaving: withdraw all commands, or the server would admit them at once when the connection ends.
+        :param is_leaving: first withdraw all commands, because the server would otherwise admit them immediately when
+            the connection closes.
         """
         for call in self.pending.values() if is_leaving else ():
             if call.kind is COMMAND and not call.is_goodbye:
@@ -136,31 +140,32 @@ def _cause_of(call: Call, is_leaving: bool) -> Cause:
         return Cause.GIVEN_UP
     if is_leaving:
         return Cause.MOVES
-    # This is a pack, and only some of its callers have left. If it may be in the log, it can't be taken apart.
+    # This is a pack of which only some callers have given up. If it may be in the log, it can't be split.
     return Cause.MUST_RUN if call.may_have_run else Cause.MOVES
 
 
 def _is_better_apart(pack: Call, refused: Refused) -> bool:
-    """Return whether to send the calls of a refused pack one by one, without a pause."""
+    """Return whether to resend the calls of a refused pack individually and immediately."""
     if refused.reason is Reason.OVERLOADED:
-        # It was withdrawn for a caller that has left. Alone, the others can't lose their place in the queue again.
+        # The pack was withdrawn because one caller gave up. Sent alone, the others can't lose their place again.
         return pack.wanted < len(pack.members)
-    # They may be welcome, for example if the leader has a lower `max_command_bytes`.
+    # The individual calls may be accepted, for example if the leader has a lower `max_command_bytes`.
     return refused.reason is Reason.REFUSED
 
 
 class CallTable:
     """
-    The calls without an outcome, and their session. `ClientProtocol` explains the arguments.
+    A client's unfinished calls, and their session. `ClientProtocol` explains the arguments.
 
-    :ivar by_id: all calls, the oldest first.
-    :ivar commands: what to send next, like `queries`. Commands that have a place in the session come first.
-    :ivar refused: what a server has refused for now. Call `retry` at the time `retry_at`.
-    :ivar outcomes: those that the driver has yet to get, by the call's id.
-    :ivar needs_leader: False until a call that isn't a stale query.
-    :ivar problem: the last reason why calls got no answer, for the error of a timeout.
-    :ivar why_closed: empty until `close`.
-    :ivar numbering: a driver that has the machine's class replaces this.
+    :ivar by_id: all unfinished calls, oldest first.
+    :ivar commands: the commands waiting to be sent; `queries` holds the other calls. Commands that already have a
+        sequence number in the session come first.
+    :ivar refused: the calls that a server has refused transiently. Call `retry` at the time `retry_at`.
+    :ivar outcomes: the (call id, outcome) pairs that haven't been delivered to the driver yet.
+    :ivar needs_leader: False as long as the client has made only stale queries.
+    :ivar problem: the most recent reason why calls got no answer, which timeout errors quote.
+    :ivar why_closed: the reason passed to `close`; empty until then.
+    :ivar numbering: replaced by a driver that has the machine's class. See `txraft.typed.model.numbering`.
     """
 
     def __init__(self, rng: random.Random, timeout_s: float) -> None:
@@ -178,20 +183,21 @@ class CallTable:
         self._rng = rng
         self._timeout_s = float(timeout_s)
         self._margin = Margin()
-        # A heap of when to check a call's deadline, with its id. Most calls end too soon to need a timer. So the calls
-        # after `_planned_id` get theirs only at `_plan_at`, when the first of them may be due.
+        # A heap of (time to check the deadline, call id). Most calls finish too soon to need a timer, so calls with ids
+        # above `_planned_id` get theirs only at `_plan_at`, the earliest time at which one of them may be due.
         self._timers: list[tuple[float, int]] = []
         self._planned_id = 0
         self._plan_at = inf
         self._ids = count(1)
         self._session: Session | None = None
         self._is_opening = False
-        # The ids of the queries and watches that a move has repeated, until a server answers them.
+        # The ids of the unanswered queries and watches that were resent after a move to another server.
         self._repeats: set[int] = set()
-        # Until the next `Welcome`: the queries that a second server has left unanswered, with that server's address.
+        # The queries that a second server also left unanswered, with that server's address. Kept until the next
+        # `Welcome`.
         self._suspects: dict[Call, str] = {}
 
-    # -- what callers do
+    # -- starting and ending calls
 
     def begin(
         self,
@@ -203,7 +209,9 @@ class CallTable:
         max_age_ms: int = 0,
         timeout_s: float | None = None,
     ) -> int:
-        """Begin a `COMMAND`, a `QUERY` or a `WATCH`, and return its id. See `ClientProtocol.command` and its kin."""
+        """
+        Start a `COMMAND`, `QUERY` or `WATCH`, and return its id. See `ClientProtocol.command`, `query` and `watch`.
+        """
         call_id = next(self._ids)
         timeout_s = timeout_s or self._timeout_s
         deadline = now + timeout_s
@@ -222,48 +230,57 @@ class CallTable:
         return call_id
 
     def make_goodbye(self, call_id: int) -> None:
-        """Never let a server drop this command, which has just begun."""
+        """
+        Mark a newly started command as one that a busy server must run even if its caller stops waiting. See `Goodbye`.
+        """
         if (call := self.by_id.get(call_id)) is not None and call.kind is COMMAND:
             call.is_goodbye = call.is_alone = True
 
     def note_due(self, call_id: int) -> None:
-        """The timeout of a call is near. If it is a command, withdraw it, so that its caller learns whether it ran."""
+        """
+        Handle a call whose timeout is near: withdraw it if it is a command, so that its caller learns whether it ran.
+        """
         call = self.by_id.get(call_id)
         if call is None or call.kind is not COMMAND or call.is_due or call.is_goodbye:
             return
         call.is_due = call.is_alone = True
         sent = call.pack or call
-        # The last call of a pack is usually due last, so this ends early for the others.
+        # A pack's last call is usually due last, so iterating in reverse exits early for the other calls.
         if all(each.is_due or each.is_over for each in reversed(sent.members)):
             sent.is_due = True
             self.in_flight.withdraw(sent)
 
     def give_up(self, call_id: int) -> None:
-        """Forget a call, if it isn't over. A command is withdrawn, but may still be executed."""
+        """Drop an unfinished call without delivering an outcome. A command is withdrawn, but may still be executed."""
         if call_id in self.by_id:
             self._forget(self.by_id[call_id])
 
     def give_up_all_but(self, call_ids: Container[int]) -> None:
-        """Forget the calls whose ids the driver never got, because an exception has interrupted it."""
+        """Give up all calls except `call_ids`. This cleans up calls whose ids an interrupted driver never recorded."""
         for call_id in [each for each in self.by_id if each not in call_ids]:
             self.give_up(call_id)
 
     def expire(self, call_id: int, why: str) -> None:
-        """End a call before its timeout, if it isn't over. Its outcome is the error of a timeout, which says `why`."""
+        """Fail an unfinished call now, as if it had timed out, with the message `why`."""
         if call_id in self.by_id:
             self._stop_waiting(self.by_id[call_id], why)
 
     def end_late(self, call_id: int, timeout_s: float, problem: str) -> None:
-        """End a call that had a shorter timeout of its own. For a watch, that is no failure of the cluster."""
+        """
+        Fail a call whose own, shorter timeout has expired.
+
+        A watch fails with `TimeoutError` instead of `Unavailable`, because an unchanged result isn't a cluster failure.
+        """
         if call_id in self.by_id and self.by_id[call_id].kind is WATCH:
             self._end(self.by_id[call_id], TimeoutError("the query hasn't had the result in time"))
         self.expire(call_id, f"no answer within {timeout_s:g} s; last problem: {problem}")
 
     def close(self, why: str) -> bytes:
         """
-        End all calls, also later ones, with an error that says `why`. A script may send commands, and exit.
+        Fail all current and future calls with the message `why`, and return the final frames to send to the server.
 
-        Return the last frames for the server: the wanted calls of withdrawn packs, whose refusals will come too late.
+        A script may send commands and exit without waiting for them. So the frames resend the calls of withdrawn packs
+        that were still wanted, because the refusals of those packs will arrive too late for a retry.
         """
         self.why_closed = why
         frames = []
@@ -279,9 +296,9 @@ class CallTable:
 
     def requests(self, welcome: Welcome, is_leaving: bool) -> list[bytes]:
         """
-        Return the frames with all calls for which there is room. Call this only if a queue has a call.
+        Dequeue as many calls as may be in flight, and return their frames. Call this only if a queue isn't empty.
 
-        :param is_leaving: whether the client only waits for its last answers, and then moves to another server.
+        :param is_leaving: whether the client is only waiting for outstanding answers before it moves to another server.
         """
         if self.commands and self._session is None and not self._is_opening and not welcome.no_commands:
             self._is_opening = True
@@ -289,7 +306,7 @@ class CallTable:
         queue = self.commands or self.queries
         if len(self.commands) + len(self.queries) > 1 or self.in_flight.pending or queue[0].members:
             return [] if is_leaving else self._many_requests(welcome)
-        # The same, more quickly, for a client that makes one call at a time.
+        # The fast path of `_many_requests`, for a client that makes one call at a time.
         if not self._prepare(queue[0], welcome) or (call := queue.popleft()).is_over:
             return []
         self.in_flight.add(call)
@@ -297,10 +314,10 @@ class CallTable:
 
     def _many_requests(self, welcome: Welcome) -> list[bytes]:
         """
-        Do what `requests` does, for any number of calls.
+        The general case of `requests`, for any number of queued calls.
 
-        If the oldest call has no room, the others wait, too. Otherwise, a client that always has more queries would
-        never send a command.
+        If there is no capacity for the oldest call, the others wait too. Otherwise, a steady stream of queries would
+        starve the commands.
         """
         in_flight = self.in_flight
         frames: list[bytes] = []
@@ -338,7 +355,7 @@ class CallTable:
         return frames
 
     def _pack_first(self, costs: CallCosts, welcome: Welcome) -> Call:
-        """Replace the first commands that wait by a pack, if at least two fit into one. Return the first command."""
+        """Combine the commands at the head of the queue into a pack, if at least two fit. Return the new head."""
         queue, session = self.commands, self._session
         if session is None or welcome.no_commands:
             return queue[0]
@@ -355,11 +372,15 @@ class CallTable:
         return pack
 
     def _prepare(self, call: Call, welcome: Welcome) -> bool:
-        """Return False if the call must wait. Ends the call if it can't be sent at all."""
+        """
+        Prepare a call for sending, and assign a command its sequence number. Return False if the call must wait.
+
+        A call that can't be sent at all is failed, and True is returned so that the caller dequeues it.
+        """
         if call.is_over:
             return True
         if call.kind is OPEN:
-            # No caller waits for it. If the user has lost the right since its first attempt, the commands fail below.
+            # No caller waits for an OPEN. If the user may no longer write, drop it; the commands then fail below.
             if welcome.no_commands:
                 call.is_over, self._is_opening = True, False
             return True
@@ -382,9 +403,9 @@ class CallTable:
 
     def take(self, reply: Result | Refused | Unchanged | Opened, now: float) -> None:
         """
-        Take the server's reply to a request. After `Reason.NOT_LEADER`, the client must leave that server.
+        Process the server's reply to a request. After `Reason.NOT_LEADER`, the client must disconnect from that server.
 
-        :raises ProtocolError: the reply fits no request.
+        :raises ProtocolError: the reply doesn't match any request.
         """
         in_flight = self.in_flight
         call = in_flight.pending.get(reply.id) or in_flight.watches.get(reply.id)
@@ -425,7 +446,8 @@ class CallTable:
         for call, outcome in zip(members, outcomes, strict=True):
             call.pack = None
             if outcome.startswith(b"?"):
-                # It did nothing. Alone, it gets the advice and the methods that a narrower call needs.
+                # This call wasn't executed. If resent alone, its refusal includes the advice and the methods needed to
+                # narrow it.
                 call.is_alone = True
             elif outcome.startswith(packs.NOT_KEPT):
                 self._end(call, AnswerNotKept(outcome[1:].decode(errors="replace")))
@@ -434,7 +456,11 @@ class CallTable:
         self._send_again(members)
 
     def _send_narrowed(self, call: Call, refusal: Result, now: float) -> bool:
-        """Send a call again that the active version has refused. Return False if that version has no such call."""
+        """
+        Adapt a call that the active version of the class has refused to that version, and queue it again.
+
+        Return False if the call can't be expressed in that version.
+        """
         narrow, call.narrow = call.narrow, None
         plain = marked(call.body, call.mark)
         if call.is_over or not self.numbering.learn(plain, refusal.version, refusal.marks or {}):
@@ -443,7 +469,7 @@ class CallTable:
         if not body and mark == call.mark:
             return False
         body, call.mark = marked(body or plain, mark), mark
-        # This is another command, so it needs another sequence. The first one did nothing.
+        # This is now a different command, so it needs a new sequence number. The original wasn't executed.
         if call.session is not None:
             call.session.unanswered.pop(call.sequence, None)
         call.body, call.session, call.may_have_run = body, None, False
@@ -479,12 +505,12 @@ class CallTable:
     # -- sending again
 
     def retry(self) -> None:
-        """Send the calls again that a server has refused for now."""
+        """Requeue the calls that a server has refused transiently."""
         refused, self.refused, self.retry_at = self.refused, [], inf
         self._send_again(refused)
 
     def send_all_again(self, now: float) -> None:
-        """The connection has ended. The next server gets all calls that have no outcome."""
+        """Requeue all unfinished calls for the next server, because the connection has ended."""
         for call in self.in_flight.pending.values():
             call.may_have_run = True
         for call in self.in_flight.watches.values():
@@ -501,9 +527,9 @@ class CallTable:
         again = dict.fromkeys(call.pack or call for call in calls if not call.is_over)
         self.queries.extend(call for call in again if call.kind is not COMMAND)
         commands = [*(call for call in again if call.kind is COMMAND), *self.commands]
-        # A new command may have to wait until one of the others has its result.
+        # Retries go first, because a new command may have to wait for one of them to free space in the session window.
         commands.sort(key=lambda call: call.session is None or call.session is not self._session)
-        # The same queue, since `_many_requests` may be emptying it.
+        # Keep the same deque object, because `_many_requests` may be iterating over it.
         self.commands.clear()
         self.commands += commands
 
@@ -511,18 +537,18 @@ class CallTable:
 
     def abandon(self, address: str) -> None:
         """
-        Prepare a move: the client's own decision to leave this server, because it is silent or another one is better.
+        Prepare for a move: the client's own decision to leave this server, because it is silent or another is better.
 
-        The server may be running a slow query, which would then stall each further server, too. The client can't tell
-        which query that is, so a move repeats each query only once. While a server has such a query:
+        The server may be running a slow query, which would stall every server that it is resent to. The client can't
+        tell which query is responsible, so moves resend each query only once. While a server has such a resent query:
 
-        - The client doesn't move early. Only a timeout of the connection makes it leave.
-        - It even stays longer if nothing else waits, because only this server can still answer.
+        - The client doesn't move early. It leaves only when the connection times out.
+        - If no other calls are waiting, it stays even beyond that timeout, because only this server can still answer.
         - If it leaves for the sake of other calls, the query fails, unless a slow command explains the silence. The
-          next server knows that, since each server runs all commands. See `judge_suspects`.
+          next server knows whether there was one, because every server runs all commands. See `judge_suspects`.
 
-        Only the first point holds for a watch, which must outlive any number of failed servers. After a lost connection
-        or a refusal, all calls are sent again.
+        Only the first point applies to a watch, which must survive any number of server failures. After a lost
+        connection or a refusal, all calls are resent.
         """
         for call in [*self.in_flight.pending.values(), *self.in_flight.watches.values()]:
             if call.kind is QUERY and call.id in self._repeats:
@@ -531,7 +557,12 @@ class CallTable:
                 self._repeats.add(call.id)
 
     def judge_suspects(self, welcome: Welcome) -> None:
-        """Fail the queries that may have blocked two servers, before the server that has just greeted gets them."""
+        """
+        Fail the queries that may have stalled two servers, so that they aren't sent to the new server.
+
+        They are kept if the new server's `welcome` reports that it was stalled too, which points to a slow command
+        instead.
+        """
         if not welcome.was_stalled:
             for call, address in self._suspects.items():
                 self._end(call, Unavailable(f"{address}: {_NOT_AGAIN}"))
@@ -539,20 +570,24 @@ class CallTable:
 
     @property
     def forbids_early_move(self) -> bool:
-        """Whether the server has a query or a watch that a move has repeated."""
+        """
+        Whether the client must not move early, because a query or watch in flight was already resent after a move.
+        """
         in_flight, repeats = self.in_flight, self._repeats
         return not (in_flight.pending.keys().isdisjoint(repeats) and in_flight.watches.keys().isdisjoint(repeats))
 
     @property
     def forbids_timeout(self) -> bool:
-        """Whether the server has a query that a move has repeated, and the client has no other kind of call."""
+        """
+        Whether the connection must not time out, because all remaining calls are queries already resent after a move.
+        """
         calls = self.by_id.values()
         return self.forbids_early_move and all(call.kind is QUERY and call.id in self._repeats for call in calls)
 
     # -- deadlines and outcomes
 
     def end_late_calls(self, now: float, problem: Callable[[], str]) -> float:
-        """End the calls whose deadline has passed, and return when to call this again. Errors quote `problem`."""
+        """Fail the calls whose deadline has passed, and return the time of the next check. Errors quote `problem()`."""
         if now >= self._plan_at:
             self._plan_timers()
         timers = self._timers
@@ -568,7 +603,7 @@ class CallTable:
         return self._plan_at
 
     def _plan_timers(self) -> None:
-        """Give the new calls their timers, and drop those of ended calls if they are the majority."""
+        """Create timers for the new calls. Discard the timers of finished calls if those are the majority."""
         if len(self._timers) > 2 * len(self.by_id):
             self._timers = sorted(timer for timer in self._timers if timer[1] in self.by_id)
         for call in reversed(self.by_id.values()):
@@ -593,7 +628,7 @@ class CallTable:
         return call.deadline
 
     def _unconfirm(self, call: Call, now: float) -> None:
-        """The server doesn't watch this call any more. Its deadline counts from now on."""
+        """Note that the server is no longer watching this call. If its deadline was suspended, restart it from now."""
         if call.is_unchanged and not call.is_over:
             call.deadline = now + call.timeout_s
         call.is_unchanged = False
@@ -605,14 +640,17 @@ class CallTable:
         self._fail(call, Unavailable(why))
 
     def _fail(self, call: Call, error: Refusal) -> None:
-        """End a call of which the last attempt did nothing. An earlier attempt may still be carried out."""
+        """
+        Fail a call whose last attempt did nothing. If an earlier attempt of a command may have run, report
+        `OutcomeUnknown`.
+        """
         is_unknown = call.may_have_run and call.kind is COMMAND
         self._end(call, OutcomeUnknown(0, str(error)) if is_unknown else error)
 
     def _end(self, call: Call, outcome: bytes | Exception) -> None:
         if call.members:
             for member in unpack(call):
-                # Each caller raises its own, or the tracebacks would add up.
+                # Each caller gets its own copy of the exception, or the tracebacks would accumulate.
                 self._end(member, copy.copy(outcome))
         elif not call.is_over:
             self._forget(call)

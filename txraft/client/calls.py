@@ -11,16 +11,20 @@ import msgspec
 from txraft.typed.calls.wire import Command, Open, Pack, Query, Request, StaleQuery, Watch, Welcome
 
 COMMAND, QUERY, WATCH, OPEN = range(4)
-"""What a call asks for. This isn't an enum, because Python takes much longer to find a member of one."""
+"""The kinds of calls. These are plain integers, because looking up an enum member is much slower."""
 
 Narrow = Callable[[bytes, bytes], bytes]
-"""Gets a call and `Result.methods`. Returns the call as the active version has it, or empty bytes."""
+"""
+A function that adapts an encoded call to the active version of the class, given that version's `Result.methods`.
+
+It returns the adapted call, or empty bytes if the call can't be adapted.
+"""
 
 MARGIN, MAX_MARGIN_S = 0.1, 0.4
-"""A command is withdrawn so early: by this share of its time limit, and by these seconds at most."""
+"""A command is withdrawn before its timeout by the fraction `MARGIN` of that timeout, but by at most `MAX_MARGIN_S`."""
 WIDENING = 4
 WIDE_S = 10.0
-"""A margin that was too short becomes `WIDENING` times as wide, for this long."""
+"""If the withdrawal margin proves too short, it is multiplied by `WIDENING` for this long."""
 
 
 def margin_s(timeout_s: float) -> float:
@@ -31,11 +35,13 @@ def margin_s(timeout_s: float) -> float:
 @attrs.define
 class Margin:
     """
-    How early a client withdraws its commands, so that those which a busy server admits still get their answers.
+    How long before their timeouts a client withdraws commands, so that any which a busy server admits are answered in
+    time.
 
-    It is only wide after a failure under overload. Otherwise, it would fail a batch that needs 0.8 s and has 1 s.
+    The margin is widened only after a failure under overload. A permanently wide margin would fail a batch that needs
+    0.8 s and has a timeout of 1 s.
 
-    :ivar overloaded_at: when a command has last timed out in a server's queue.
+    :ivar overloaded_at: when a command last timed out in a server's queue.
     """
 
     overloaded_at: float = -inf
@@ -43,14 +49,16 @@ class Margin:
     _wide_until: float = -inf
 
     def seconds(self, timeout_s: float, now: float) -> float:
-        """Return the margin of a command with this timeout."""
+        """Return the current withdrawal margin for a command with this timeout."""
         usual_s = margin_s(timeout_s)
         return max(usual_s, min(self._wide_s, WIDENING * usual_s)) if now < self._wide_until else usual_s
 
     def widen(self, timeout_s: float, now: float) -> None:
-        """Withdraw earlier, since a command with this timeout got neither a result nor a refusal in time."""
+        """
+        Temporarily widen the margin, because a withdrawn command got neither a result nor a refusal before its timeout.
+        """
         if now > self.overloaded_at + WIDE_S:
-            return  # No margin helps against a stalled disk or a failover.
+            return  # Not an overload. A wider margin doesn't help with a stalled disk or a failover.
         wide_s = min(WIDENING * margin_s(timeout_s), MAX_MARGIN_S)
         if wide_s >= self._wide_s or now >= self._wide_until:
             self._wide_s = wide_s
@@ -58,29 +66,33 @@ class Margin:
 
 
 class Goodbye(float):
-    """The time limit of a command that ends a lease. It should run even if its caller can't wait any longer."""
+    """
+    A timeout that marks its command as releasing a lease. Such a command should run even if its caller stops waiting.
+    """
 
 
 class Call(msgspec.Struct, eq=False):
     """
-    A call without an outcome, or a pack of such calls.
+    An unfinished call, or a pack of such calls.
 
-    A pack is a command that only the session and the connection know. Its members have the callers and the deadlines.
+    A pack is a command that is visible only to the session and the connection. The callers and deadlines belong to its
+    members.
 
-    :ivar seen: for a watch, the digest of the outcome that the caller knows.
-    :ivar mark: the one that `body` has; see `txraft.typed.model.numbering`.
-    :ivar max_age_ms: for a stale query, its bound; else 0.
-    :ivar timeout_s: the client's timeout, or that of `within`.
-    :ivar is_unchanged: whether the server has said so, and will tell when it changes. Then no deadline counts.
-    :ivar refusals: how often a server has refused it for now.
-    :ivar may_have_run: whether an attempt may have been applied, although it has no answer.
-    :ivar is_due: whether the timeout of a command is so near that no attempt may wait in a server's queue any more.
-    :ivar is_withdrawn: whether the present attempt has its `Forget`, or must get none.
-    :ivar is_goodbye: whether it had a `Goodbye` as its limit.
-    :ivar is_alone: whether it must not travel in a pack.
-    :ivar pack: the pack in which it travels.
-    :ivar members: the calls of a pack.
-    :ivar wanted: how many of them aren't over.
+    :ivar seen: for a watch, the digest of the outcome that the caller already has.
+    :ivar mark: the numbering mark in `body`; see `txraft.typed.model.numbering`.
+    :ivar max_age_ms: for a stale query, the maximum age of its result; else 0.
+    :ivar timeout_s: the client's timeout, or the one set by `within`.
+    :ivar is_unchanged: for a watch, whether the server has confirmed that the outcome is unchanged, and will report the
+        next change. The deadline is suspended while this is true.
+    :ivar refusals: how often a server has refused the call transiently.
+    :ivar may_have_run: whether an unanswered attempt may have been applied.
+    :ivar is_due: whether a command's timeout is so near that no attempt may wait in a server's queue any more.
+    :ivar is_withdrawn: whether a `Forget` has been queued for the current attempt, or none may be sent.
+    :ivar is_goodbye: whether its timeout was a `Goodbye`.
+    :ivar is_alone: whether it must not be put into a pack.
+    :ivar pack: the pack that contains this call.
+    :ivar members: for a pack, its calls.
+    :ivar wanted: for a pack, how many of its calls still have a caller waiting.
     """
 
     id: int
@@ -110,10 +122,11 @@ class Call(msgspec.Struct, eq=False):
 @attrs.define(eq=False)
 class Session:
     """
-    A session on the servers.
+    The client's view of its session on the servers.
 
-    :ivar stop: commands below this sequence have room. It rises later than `lowest`, to look that up less often.
-    :ivar unanswered: the calls whose results are still wanted, by sequence, in ascending order.
+    :ivar stop: sequence numbers below this are within the window. It is a cache of `lowest + window` that is updated
+        only when it is reached.
+    :ivar unanswered: the calls whose results are still wanted, by sequence number, in ascending order.
     """
 
     id: str
@@ -128,12 +141,12 @@ class Session:
 
     @property
     def room(self) -> int:
-        """How many more calls may be under way."""
+        """How many more calls fit into the session's window."""
         return self.lowest + self.window - self.last_sequence - 1
 
     def add(self, call: Call) -> bool:
-        """Give a call its place in the session. Return False if there is no room now."""
-        # A pack skips a number for each further call. So the window bounds the outcomes that the servers keep.
+        """Assign a call its sequence number in the session. Return False if the window is full."""
+        # A pack uses up one sequence number per member, so that the window bounds the outcomes that the servers retain.
         last = self.last_sequence + (len(call.members) or 1)
         if last >= self.stop:
             self.stop = self.lowest + self.window
@@ -146,14 +159,14 @@ class Session:
 
 
 def request_of(call: Call, lowest: int, welcome: Welcome) -> Request:
-    """Return the message for a call. `lowest` is that of its session."""
+    """Return the request message for a call. `lowest` is the lowest unanswered sequence number of its session."""
     if call.session is not None:
         return (Pack if call.members else Command)(call.id, call.session.id, call.sequence, lowest, call.body)
     if call.kind is OPEN:
         return Open(call.id)
     if call.kind is WATCH:
         return Watch(call.id, call.body, call.seen)
-    # A server of release 0.3 gets an ordinary query, whose result is young enough for any bound.
+    # A server of release 0.3 is sent an ordinary query, whose result is fresh enough for any bound.
     if call.max_age_ms and welcome.answers_stale:
         return StaleQuery(call.id, call.body, call.max_age_ms)
     return Query(call.id, call.body)

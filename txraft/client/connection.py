@@ -1,10 +1,11 @@
 """
-A client's connection to one server: the greeting, the checks that the server is alive, and when to leave it.
+A client's connection to one server: the handshake, the liveness checks, and the decision to move to another server.
 
-One server gets all calls: the leader, if possible. If that server is a follower, or is cut off from the leader, a
-`Scout` tries another one. The client moves only when that one has answered, so a server that is out of reach delays no
-call. A client with `spread` scouts for its own server instead of the leader; see `txraft.client.server_choice`. A scout
-also asks another server if this one falls silent; see `txraft.client.silence`. There is no I/O here.
+All calls go to one server: the leader, if possible. If that server is a follower, or is cut off from the leader, a
+`Scout` probes another one. The client moves only once the probed server has answered, so an unreachable server doesn't
+delay any call. A client with `spread` scouts for its own server instead of the leader; see
+`txraft.client.server_choice`. If the current server falls silent, a scout asks another server (a *witness*) about it;
+see `txraft.client.silence`. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -37,21 +38,22 @@ from txraft.typed.calls.wire import (
 CONNECT_S = 2.0
 """How long an attempt to connect may take."""
 SILENCE_S = 4.0
-"""How long a server may send nothing while an answer to `Hello` is missing. Then the client asks another one."""
+"""How long a server may stay silent while a `Hello` is unanswered, before the client moves to another server."""
 LATE_S = 0.02
-"""A client that notices one of these timeouts so late is overloaded itself. It waits longer; see `Patience`."""
+"""A client that notices one of these timeouts this late is overloaded itself, so it waits longer. See `Patience`."""
 
 MIN_CHECK_S, CHECK_S = 0.1, 2.0
 """
-How often the client says `Hello` while requests are pending. A server answers it at once, even without a leader.
+The bounds of the interval at which the client sends `Hello` while requests are pending.
 
-The pause doubles each time, up to `CHECK_S`. So a client that connected during an election soon learns of the leader.
+A server answers `Hello` immediately, even without a leader. The interval starts short and doubles up to `CHECK_S`, so a
+client that connected during an election soon learns of the leader.
 """
 REFRESH_S = 30.0
-"""How often it does so otherwise, to learn about new servers."""
+"""How often the client sends `Hello` while no requests are pending, to learn about new servers."""
 
 DRAIN_S = 0.5
-"""How long a client waits for a follower's answers before it repeats the calls at a better server."""
+"""How long a client waits for a follower's outstanding answers before it resends the calls to a better server."""
 UNREADY_S = 0.5
 """How long a client with `spread` waits for a follower's first answer. The follower may be restoring a snapshot."""
 
@@ -68,23 +70,25 @@ _TLS_ADVICE = {
 
 class ServerConnection:
     """
-    A connection to one server, or the attempt to make one. It sends the calls of a `CallTable`, and passes on replies.
+    A connection, or connection attempt, to one server. It sends the calls of a `CallTable`, and passes the replies to
+    it.
 
-    It only says when it should end: at `leave_at`, if it `has_timed_out`, or if `received` gives a reason. Then
-    `ClientProtocol` replaces it. The arguments other than `address` and `now` belong to the client, and outlive it.
+    It never closes itself, but signals when it should be closed: at `leave_at`, if it `has_timed_out`, or if `received`
+    returns a reason. `ClientProtocol` then replaces it. The arguments other than `address` and `now` belong to the
+    client, and outlive the connection.
 
-    :ivar hello_at: when to say `Hello` next; infinite while an answer is missing.
-    :ivar check_s: how long after the last `Hello` to say it again, if requests are pending.
-    :ivar dead_at: when to give the server up, unless it sends something.
-    :ivar excuses: how often `dead_at` was postponed since the last `Welcome`.
-    :ivar overdue_at: when the server should have sent something; infinite if it owes nothing.
+    :ivar hello_at: when to send the next `Hello`; infinite while one is unanswered.
+    :ivar check_s: the current interval between `Hello` messages while requests are pending.
+    :ivar dead_at: when to give up on the server, unless it sends something first.
+    :ivar excuses: how often `dead_at` has been postponed since the last `Welcome`.
+    :ivar overdue_at: when the server should have sent something; infinite if no reply is expected.
     :ivar sent_at: when the last request was sent.
-    :ivar silence: None until an answer is overdue, and again when the server has sent something.
-    :ivar is_made: whether it is more than an attempt.
-    :ivar welcome: the newest answer to `Hello`. Before the first one, no requests are sent.
+    :ivar silence: set while an answer is overdue, until the server sends something; else None.
+    :ivar is_made: whether the connection has been established.
+    :ivar welcome: the latest answer to `Hello`. No requests are sent before the first one.
     :ivar is_lagging: whether another server may answer sooner, according to `Welcome.is_cut_off` or `UNREADY_S`.
-    :ivar wants_better: whether another server should be tried.
-    :ivar leave_at: when to go to the scout's server at the latest. While this is finite, no requests are sent.
+    :ivar wants_better: whether the client should scout for another server.
+    :ivar leave_at: the latest time to move to the scout's server. While this is finite, no requests are sent.
     """
 
     def __init__(
@@ -120,18 +124,20 @@ class ServerConnection:
 
     @property
     def own_address(self) -> str:
-        """The server's address as the other servers know it, if it has said that."""
+        """The address that the server advertises, or the address connected to if the server hasn't reported one."""
         return (self.welcome and self.welcome.address) or self.address
 
     def made(self, now: float) -> None:
-        """The attempt has succeeded."""
+        """Note that the connection has been established, and schedule the first `Hello`."""
         self.is_made = True
         self.hello_at, self.dead_at = now, inf
 
     # -- sending and receiving
 
     def fill(self, now: float) -> bytes:
-        """Return what to send now: all calls for which there is room, and `Hello` if it is due."""
+        """
+        Return the bytes to send now: as many queued calls as may be in flight, withdrawals, and `Hello` if it is due.
+        """
         calls = self._calls
         frames: list[bytes] = []
         if now >= self._patience.until:
@@ -155,10 +161,10 @@ class ServerConnection:
 
     def received(self, data: bytes, now: float, home: Callable[[], str]) -> str:
         """
-        Take bytes from the server. Return why to leave it, or an empty string to stay.
+        Process bytes from the server. Return a reason to disconnect from it, or an empty string to stay.
 
         :param home: see `ClientProtocol.home`.
-        :raises ProtocolError: the bytes are no replies to this client's requests.
+        :raises ProtocolError: the bytes aren't valid replies to this client's requests.
         """
         if self.dead_at < inf:
             self.dead_at = now + SILENCE_S
@@ -174,14 +180,14 @@ class ServerConnection:
                 why = self._take(reply, now, home)
                 reason = reason or why
         if self._calls.in_flight.pending or self.dead_at < inf:
-            # The longer a call waits at a server that answers, the less often the client checks.
+            # The longer a call has waited at a responsive server, the less often the client checks on that server.
             self.overdue_at = now + max(self._patience.seconds, now - self.sent_at)
         else:
             self.overdue_at = inf
         return reason
 
     def _take(self, reply: Reply, now: float, home: Callable[[], str]) -> str:
-        """Do what `received` does, for one reply."""
+        """Process one reply. Return a reason to disconnect from the server, or an empty string to stay."""
         if isinstance(reply, Welcome):
             return self._welcomed(reply, now, home)
         if isinstance(reply, Costs):
@@ -222,20 +228,21 @@ class ServerConnection:
             return f"this server doesn't belong to the cluster {self._choice.cluster_id}"
         return ""
 
-    # -- another server
+    # -- looking for a better server
 
     def look_around(self, now: float, home: Callable[[], str]) -> float:
         """
-        Try other servers, and set `leave_at` if the client should move. Return when to go on with that.
+        Probe other servers, and set `leave_at` if the client should move. Return the time at which to call this again.
 
-        Call this only while the client `wants_better`, or during a `silence`.
+        Call this only while `wants_better` is true, or during a `silence`.
         """
         if self._calls.forbids_early_move:
             self.leave_at = inf
             return inf
         ask_at = self.silence.ask_at if self.silence else inf
         if (scout := self.scout) and scout.wanted and scout.welcome is None and (self.is_lagging or now >= ask_at):
-            # The connected server is failing, too. Finding any usable one matters more than the return.
+            # The current server is failing too. Finding any usable server matters more than returning to the client's
+            # own.
             self._choice.avoid(scout.wanted, now, MIN_AVOID_S)
             self.scout, self.wants_better = None, self.is_lagging
         wake_at = self._scout(now) if self.wants_better else inf
@@ -244,7 +251,9 @@ class ServerConnection:
         return wake_at if self.wants_better or self.silence is None else self._ask_witness(now, home)
 
     def _scout(self, now: float) -> float:
-        """Look for a better server, and set `leave_at` when one has answered. Return when to go on with that."""
+        """
+        Look for a better server, and set `leave_at` once one has answered. Return the time at which to call this again.
+        """
         choice, is_lagging = self._choice, self.is_lagging
         if (scout := self.scout) is not None:
             if (welcome := scout.welcome) is None or scout.is_lost:
@@ -269,16 +278,19 @@ class ServerConnection:
     # -- a silent server
 
     def begin_silence(self, now: float) -> None:
-        """An answer is overdue. Say `Hello`, unless one is under way."""
+        """
+        Start tracking a silence, because an answer is overdue. Send `Hello` now, unless one is already unanswered.
+        """
         self.overdue_at = inf
-        # A load balancer may have chosen a frozen server, and a member's address may be out of reach.
+        # Behind a load balancer, always ask a witness: it may have chosen a frozen server, and the members' addresses
+        # may be unreachable.
         is_remote = self._choice.has_only_gateways
         may_ask = is_remote or now >= self._patience.crowded_until
         if self.welcome is not None:
             may_ask = self.welcome.term is not None
         if may_ask and self.silence is None:
             if is_remote and self.scout is not None:
-                # A scout to a leader that is out of reach must not keep the witness waiting.
+                # A scout that is trying an unreachable leader must not delay asking a witness.
                 self.scout.dead_at = min(self.scout.dead_at, now + WITNESS_S)
             self.silence = Silence(now, now + self._patience.seconds + self._rng.uniform(0, SPREAD_S))
             if self.hello_at < inf:
@@ -286,14 +298,18 @@ class ServerConnection:
 
     def _end_silence(self, silence: Silence, now: float) -> None:
         self.silence = None
-        # The first answer has also waited for the look-up, the handshakes and the login.
+        # Don't learn from the first answer, whose delay includes name resolution, the handshakes and the login.
         if self.welcome is not None:
             self._patience.learn(now - silence.since, now)
         if not self.wants_better:
             self.scout, self.leave_at = None, inf
 
     def _ask_witness(self, now: float, home: Callable[[], str]) -> float:
-        """Ask another server about the silent one, and set `leave_at` if it gives a reason. Return when to go on."""
+        """
+        Ask another server (a witness) about the silent one, and set `leave_at` if its answer justifies a move.
+
+        Return the time at which to call this again.
+        """
         silence, scout = self.silence, self.scout
         assert silence is not None
         self.leave_at = inf
@@ -302,8 +318,9 @@ class ServerConnection:
         if scout is not None and scout.welcome is not None and not scout.is_lost:
             return self._hear_witness(silence, scout, scout.welcome, now)
         if scout is not None:
-            # A witness may be slow because all clients ask it now, and new attempts would make that worse. But before
-            # a greeting, or through a gateway, the witness may be the silent server itself.
+            # Allow a connected witness extra time: it may be slow because all clients are asking it, and new attempts
+            # would make that worse. But before the first `Welcome`, or through a gateway, the witness may be the silent
+            # server itself.
             is_gateway = self._is_gateway(scout.address)
             dead_at = scout.dead_at + (SILENCE_S if scout.is_made and self.welcome and not is_gateway else 0)
             if self._patience.max_excuses and now > dead_at + LATE_S:
@@ -324,11 +341,15 @@ class ServerConnection:
         return self.scout.dead_at if self.scout else inf
 
     def _is_gateway(self, witness: str) -> bool:
-        """Return whether a connection to this address may reach the silent server this time, and another one next."""
+        """
+        Return whether this address may lead to a different server on each connection, including the silent server.
+        """
         return witness == self.address or witness in self._choice.gateways
 
     def _hear_witness(self, silence: Silence, scout: Scout, welcome: Welcome, now: float) -> float:
-        """Do what `_ask_witness` does, when the scout has an answer."""
+        """
+        Act on a witness's answer: set `leave_at`, or ask again. Return the time at which to call `_ask_witness` again.
+        """
         if welcome is silence.heard:
             scout.ask_again(now + SILENCE_S)
             return scout.dead_at
@@ -343,35 +364,41 @@ class ServerConnection:
         return silence.pause(self._rng, now)
 
     def has_timed_out(self, now: float) -> bool:
-        """`dead_at` has come. Return True to give the server up, or postpone that and return False."""
+        """
+        Decide what to do once `dead_at` has passed: return True to give up on the server, or postpone it and return
+        False.
+        """
         late_s = now - self.dead_at
         if self._calls.forbids_timeout:
-            # Look again soon, since another call may begin.
+            # Check again soon, since another call may start.
             self.dead_at = now + MIN_CHECK_S
             return False
         if late_s >= LATE_S and self.excuses != self._patience.max_excuses:
-            # The answer may wait in this client's own event loop, and a connection takes several turns of that loop.
+            # This client is running late. The answer may be waiting in its own event loop, and connecting takes several
+            # turns of that loop.
             self.dead_at, self.excuses = now + min(10 * late_s, CONNECT_S), self.excuses + 1
             return False
-        # Perhaps all servers are overloaded. Then early questions would only add to that. But a gateway may just have
-        # chosen the same frozen server for each witness, and may do so again.
+        # All servers may be overloaded, in which case asking witnesses early would only add load. But a gateway may
+        # simply have routed every witness request to the same frozen server, and may do so again.
         self._patience.learn(WITNESS_S if self._choice.has_only_gateways else SILENCE_S, now)
         return True
 
     def why_silent(self) -> str:
-        """Return why to give up a server that sends nothing."""
+        """Return the error text for a server that hasn't responded."""
         if not self.is_made:
             return why_no_address(*parse_address(self.address, None)) or "no answer in time"
         return f"no answer in time{_WRONG_PORT if self.welcome is None else ''}"
 
     def lost(self, now: float, cause: BaseException | None) -> str:
-        """The connection is lost, or couldn't be made. Return advice to append to the error; empty if there is none."""
+        """Handle a lost or failed connection. Return advice to append to the error message, or an empty string."""
         if (fault := tls_fault(cause)) is not None:
             return _TLS_ADVICE[fault]
         if self.is_made and self.welcome is None:
-            # Other servers' port, `rpc_port`, closes it without a word. So does a server without room.
+            # The peer port, `rpc_port`, closes a client's connection silently, and so does a server at its connection
+            # limit.
             return _WRONG_PORT
         if self.welcome is not None:
-            # After a crash, all clients connect at once. Witnesses would double the handshakes that they wait for.
+            # After a crash, all clients reconnect simultaneously. Asking witnesses would double the handshakes that
+            # they wait for.
             self._patience.crowded_until = now + SILENCE_S
         return ""

@@ -1,4 +1,4 @@
-"""`within`: gives calls a timeout of their own. `txraft.client.call_table` enforces it."""
+"""`within`, which gives calls their own timeout. `txraft.client.call_table` enforces the timeout."""
 
 from __future__ import annotations
 
@@ -15,7 +15,11 @@ F = TypeVar("F", bound=Callable[..., Any])
 
 @attrs.frozen
 class Timed:
-    """A command or query with a timeout. Programs compute timeouts, so only `function` may be the key of a cache."""
+    """
+    A command or query with its own timeout, as returned by `within`.
+
+    Use only `function` as a cache key, because a program may compute a different timeout for each call.
+    """
 
     function: Callable[..., Any]
     timeout_s: float

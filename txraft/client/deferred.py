@@ -36,12 +36,14 @@ class DeferredClient(Generic[M]):
         client = DeferredClient(reactor, Bank, "10.0.0.1:29921,10.0.0.2:29921")
         balance = await client.call(Bank.deposit, "ann", 20)
 
-    Any number of calls may be under way at the same time. They may be executed in any order.
+    Any number of calls may be in progress concurrently, and they may be executed in any order.
 
     :param machine: the class of the state machine that the servers run.
-    :param servers: some of the cluster's servers. See `txraft.client.connect`, also for the errors of calls.
+    :param servers: some of the cluster's servers. See `txraft.client.connect`, which also lists the errors that calls
+        raise.
     :param timeout: how many seconds a call may take.
-    :param tls_dir: directory with this client's certificate, as for `connect`. So are `user` and `password`.
+    :param tls_dir: the directory with this client's certificate. This, `user` and `password` are the same as for
+        `connect`.
     :param spread: use one of the listed `servers`, chosen at random, instead of the leader. See `connect`.
     :raises ValueError: `servers` isn't a list of addresses, or a file in `tls_dir` can't be used.
     """
@@ -66,7 +68,7 @@ class DeferredClient(Generic[M]):
         self._machine = machine
         self._pool = BlockingPool(settings, self._driver.protocol)
         if not getattr(reactor, "running", True):
-            # twistd reads a .tac file, and then forks to become a daemon.
+            # Don't bind the client to this process yet: twistd loads a .tac file, and then forks to become a daemon.
             self._driver.pid = None
 
     @typed_like(TwistedClient.call)
@@ -114,7 +116,7 @@ class DeferredClient(Generic[M]):
         return outcomes
 
     def close(self, why: str = "the client was closed") -> None:
-        """End the connection. Calls without a result fail, and the error says `why`."""
+        """Close the connection. Pending calls fail with the message `why`."""
         self._pool.close()
         self._driver.close(why)
 
@@ -136,7 +138,7 @@ def _fire(deferred: Deferred[Any], method: Callable[..., Any], outcome: bytes | 
 
 
 def caller_of(client: DeferredClient[Any]) -> LoopCaller:
-    """Return what makes the calls of a client's helpers."""
+    """Return the `Caller` through which helpers make calls with this client."""
     reactor, protocol = client._reactor, client._driver.protocol
     sleep = partial(deferLater, reactor)
     return LoopCaller(
@@ -161,7 +163,7 @@ def _unchanged(endpoint: IStreamClientEndpoint) -> IStreamClientEndpoint:
 
 
 def _tls(directory: str, reactor: Any) -> Callable[[IStreamClientEndpoint], IStreamClientEndpoint]:
-    # Imported only here, because clients without TLS may lack the packages.
+    # Imported here, because clients that don't use TLS may not have the required packages.
     from txraft.net.tls import client_endpoints
 
     return client_endpoints(directory, reactor)

@@ -1,4 +1,6 @@
-"""Runs a `ClientProtocol` in an event loop, for the clients for asyncio and Twisted. It makes no decisions."""
+"""
+Runs a `ClientProtocol` in an event loop, for the asyncio and Twisted clients. All decisions are made by the protocol.
+"""
 
 from __future__ import annotations
 
@@ -29,24 +31,30 @@ FORKED = "this client or server belongs to the process that this one was forked 
 
 OnOutcome = Callable[[bytes | Exception], None]
 Start = Callable[[ClientProtocol, float], int]
-"""Gets the protocol object and the time, begins a call there, and returns its id."""
+"""A function that takes the protocol object and the current time, starts a call, and returns the call's id."""
 
 GROUP_CALLS = 128
-"""After so many calls in one turn, they are sent. So the servers work on them while the client prepares the others."""
+"""
+Once this many calls have started in one event loop turn, they are sent without waiting for the turn to end.
+
+The servers can then work on them while the client prepares the rest.
+"""
 
 LAST_WORDS_S = 0.01
-"""A connection stays open for this long after `Ready.last_words`, since a transport may only send in a later turn."""
+"""How long a connection stays open after `Ready.last_words`, since a transport may only send them in a later turn."""
 
 
 class Timer(Protocol):
-    """What asyncio and Twisted return for a call that comes later."""
+    """A handle for a scheduled call, as returned by asyncio's `call_later` and Twisted's `callLater`."""
 
     def cancel(self) -> None:
-        """Don't call it. It hasn't been called yet."""
+        """Cancel the scheduled call, which must not have run yet."""
 
 
 class OwnReads(Protocol):
-    """The stale queries of an embedded server. `txraft.server.embedded.own_reads` describes the members."""
+    """
+    Answers stale queries directly from an embedded server. `txraft.server.embedded.own_reads` documents the members.
+    """
 
     @property
     def must_yield(self) -> bool: ...
@@ -55,7 +63,9 @@ class OwnReads(Protocol):
 
 
 class Methods(dict[Any, Callable[..., Any]]):
-    """For each command or query that a user may pass, the function with its path and types in this machine."""
+    """
+    A cache that maps each command or query that a user passes to its function, with this machine's path and types.
+    """
 
     def __init__(self, machine: Any) -> None:
         name_parts(machine)
@@ -65,9 +75,9 @@ class Methods(dict[Any, Callable[..., Any]]):
         if type(method) is Timed:
             return Timed(self[method.function], method.timeout_s)
         if hasattr(method, "txraft_tags"):
-            return cast(Callable[..., Any], method)  # See `probe_of`.
+            return cast(Callable[..., Any], method)  # A probe; see `probe_of`.
         found = method_named(self._machine, getattr(method, "__name__", ""))
-        # Not `is`: a decorator of wrapt makes another object at each lookup.
+        # Don't compare with `is`: a wrapt decorator creates a new object at each lookup.
         if found is None or original(found) != original(method) or inspect.ismethod(method):
             for key, member in inspect.getmembers(owner := class_of(self._machine)) if found else ():
                 if member is original(method) and hasattr(member, "txraft_kind") and (why := why_hidden(owner, key)):
@@ -87,7 +97,7 @@ def method_named(machine: Any, name: str) -> Callable[..., Any] | None:
     try:
         return layout_of(machine).methods.get(name)
     except TypeError:
-        # A client's class may lack the types of the state.
+        # The client's copy of the class may be missing the types of the state.
         method = getattr(machine, name, None)
         if hasattr(method, "txraft_kind"):
             return method
@@ -96,11 +106,11 @@ def method_named(machine: Any, name: str) -> Callable[..., Any] | None:
 
 class Link:
     """
-    One connection, or the attempt to make one. The driver's event loop calls its methods.
+    One connection or connection attempt. The event loop's transport code reports events by calling its methods.
 
-    :ivar abort: ends it at once.
-    :ivar turn: see `in_turn`.
-    :ivar scout: takes its events until it becomes the driver's `link`.
+    :ivar abort: closes the connection, or cancels the attempt, immediately.
+    :ivar turn: selects the address to try first; see `in_turn`.
+    :ivar scout: receives this link's events until it becomes the driver's `link`.
     """
 
     def __init__(self, driver: Driver, scout: Scout | None = None) -> None:
@@ -111,7 +121,7 @@ class Link:
         self.write: Callable[[bytes], object] = lambda data: None
 
     def made(self, write: Callable[[bytes], object], abort: Callable[[], object]) -> None:
-        """The connection exists."""
+        """Report that the connection is established, and provide the functions that write to it and abort it."""
         self.write, self.abort = write, abort
         if self._driver.link is self:
             self._driver.protocol.connected(self._driver.seconds())
@@ -123,7 +133,7 @@ class Link:
             abort()
 
     def received(self, data: bytes) -> None:
-        """The server has sent something."""
+        """Report bytes received from the server."""
         driver = self._driver
         if driver.link is self:
             now = driver.seconds()
@@ -134,7 +144,7 @@ class Link:
             driver.run()
 
     def lost(self, why: str, cause: BaseException | None = None) -> None:
-        """The connection is lost, or couldn't be made. See `ClientProtocol.disconnected`."""
+        """Report that the connection is lost, or couldn't be established. See `ClientProtocol.disconnected`."""
         if self._driver.link is self:
             self._driver.protocol.disconnected(why, self._driver.seconds(), cause)
             self._driver.run()
@@ -145,15 +155,15 @@ class Link:
 
 class Driver:
     """
-    Does what the protocol object says.
+    Connects a `ClientProtocol` to an event loop, and performs the I/O and timers that the protocol requests.
 
     :param machine: the class of the state machine.
-    :param connect: begins to connect a link to a host and port. Sets `Link.abort`.
-    :param rng: spreads the clients over servers and time. Simulated clients pass one with a seed.
-    :ivar pid: the process that may use this client. None: the first one that connects.
-    :ivar methods: `result_of` needs the function that this has for a method.
-    :ivar own_reads: set by a server in this process. It may answer a stale query before `call` returns.
-    :ivar outsiders: see `tell_when_closed`. Whoever takes a callback out of this decides whether to call it.
+    :param connect: starts connecting a link to a host and port, and sets `Link.abort`.
+    :param rng: randomizes the choice of servers and the pauses. Simulated clients pass a seeded one.
+    :ivar pid: the process that may use this client. None means the first process that connects.
+    :ivar methods: maps a method to the function that must be passed to `result_of`.
+    :ivar own_reads: set by a server in this process, which may answer a stale query before `call` returns.
+    :ivar outsiders: the callbacks registered with `tell_when_closed`. Whoever removes one decides whether to call it.
     """
 
     def __init__(
@@ -180,14 +190,15 @@ class Driver:
         self.call_soon = call_soon
         self.connect = connect
         self._waiting: dict[int, OnOutcome] = {}
-        self._limits: dict[int, Timer] = {}  # For calls with a limit besides their timeout.
+        self._limits: dict[int, Timer] = {}  # For calls with a time limit besides their timeout.
         self._outcomes: list[tuple[int, bytes | Exception]] = []
         self._turns = count(random.Random().getrandbits(16))
         self._own_ids = count(-1, -1)
         self._new_calls = 0
-        # Whether the program has lately made one call at a time.
+        # Whether the program has recently been making one call at a time.
         self._is_sequential = False
-        # When the protocol object wants to be asked again. Calls have a timer of their own, so this one may stay.
+        # Fires at the protocol object's `wake_at`. New calls are flushed through `_soon`, so they needn't reschedule
+        # this.
         self._timer: Timer | None = None
         self._timer_at = 0.0
         self._soon: Timer | None = None
@@ -202,15 +213,15 @@ class Driver:
         timeout_s: float | None = None,
     ) -> int:
         """
-        Begin a call, and return its id.
+        Start a call, and return its id.
 
-        :param seen: wait for another outcome than this one. See `begin`.
-        :param timeout_s: see `ClientProtocol.end_late`.
+        :param seen: for a watch, the digest of the known outcome; the call waits for a different one. See `begin`.
+        :param timeout_s: an additional time limit; see `ClientProtocol.end_late`.
         :raises TypeError: the machine has no such command or query, or the arguments are wrong.
-        :raises RuntimeError: this process is a fork of the one that made the client.
+        :raises RuntimeError: this process is a fork of the one that created the client.
         """
         if self.pid not in (os.getpid(), None):
-            # Both would use one event loop, one connection and one session.
+            # Parent and child would share one event loop, one connection and one session.
             raise RuntimeError(FORKED)
         within_s = None
         if type(method) is Timed:
@@ -229,7 +240,7 @@ class Driver:
         if timeout_s is not None:
             self._limit(call_id, timeout_s)
         if self._is_sequential and len(self._waiting) == 1:
-            # Probably no other call follows in this turn, so this one doesn't wait for its end.
+            # Probably no other call will follow in this turn, so send this one immediately.
             self._act(now)
             if self._outcomes:
                 self._run_soon()
@@ -238,12 +249,15 @@ class Driver:
             self._run_soon()
         self._new_calls += 1
         if self._new_calls == GROUP_CALLS:
-            # Callers get outcomes only after this turn. They may make further calls then.
+            # Only send here. Outcomes are delivered after this turn, because their callbacks may make further calls.
             self._act(now)
         return call_id
 
     def _answer(self, on_outcome: OnOutcome, outcome: bytes, is_later: bool) -> int:
-        """End a call that needs no connection, now or after this turn. Return an id that the protocol never uses."""
+        """
+        Deliver a locally computed outcome, now or (if `is_later`) after this turn. Return an id that the protocol never
+        uses.
+        """
         call_id = next(self._own_ids)
         if is_later:
             self._waiting[call_id] = on_outcome
@@ -254,7 +268,7 @@ class Driver:
         return call_id
 
     def send_encoded(self, start: Start, on_outcome: OnOutcome, timeout_s: float) -> int:
-        """Do the same as `call`, for a call that `start` begins as bytes."""
+        """Like `call`, but for an already encoded call, which `start` passes to the protocol object."""
         call_id = start(self.protocol, self.seconds())
         self._waiting[call_id] = on_outcome
         self._limit(call_id, timeout_s)
@@ -262,12 +276,12 @@ class Driver:
         return call_id
 
     def give_up(self, call_id: int) -> None:
-        """Forget a call, if it has no outcome yet."""
+        """Cancel a call, if it has no outcome yet. Its callback won't be called."""
         if call_id in self._limits:
             self._limits.pop(call_id).cancel()
         if self._waiting.pop(call_id, None) is not None:
             self.protocol.calls.give_up(call_id)
-            # The server must learn of it.
+            # Send the withdrawal to the server.
             self._run_soon()
 
     def _limit(self, call_id: int, timeout_s: float) -> None:
@@ -289,7 +303,7 @@ class Driver:
         self.run()
 
     def _run_soon(self) -> None:
-        """Call `run` at the end of this turn, so that its calls travel together."""
+        """Schedule `run` for the end of this event loop turn, so that the turn's calls are sent together."""
         if self._soon is None:
             self._soon = self.call_soon(self._end_turn)
 
@@ -299,7 +313,9 @@ class Driver:
         self.run()
 
     def run(self, now: float | None = None) -> None:
-        """Do what is to be done now, and tell the callers what has come out."""
+        """
+        Perform the protocol object's pending actions, and deliver the outcomes of finished calls to their callbacks.
+        """
         self._act(self.seconds() if now is None else now)
         outcomes, self._outcomes = self._outcomes, []
         for call_id, outcome in outcomes:
@@ -309,7 +325,7 @@ class Driver:
                 try:  # noqa: SIM105
                     on_outcome(outcome)
                 except InvalidStateError:
-                    pass  # A future of a cancelled task, which gives up its call only in the next turn.
+                    pass  # The future of a cancelled task, which gives up its call only in the next turn.
 
     def _act(self, now: float) -> None:
         self._new_calls = 0
@@ -370,7 +386,7 @@ class Driver:
         self.run()
 
     def close(self, why: str = "the client was closed") -> None:
-        """End the connection and all calls. Their outcome is an error that says `why`."""
+        """Close the connection, and fail all calls with the message `why`."""
         if self.pid not in (os.getpid(), None):
             return
         self.protocol.close(self.seconds(), why)
@@ -379,11 +395,14 @@ class Driver:
                 timer.cancel()
         self._timer = self._soon = None
         self._tell_outsiders()
-        # Last, because callers may make other calls now. Those need a timer to fail.
+        # Do this last, because the callbacks may make further calls, which need a timer in order to fail.
         self.run()
 
     def tell_when_closed(self, key: object, on_outcome: OnOutcome) -> None:
-        """Pass an error to `on_outcome` once the driver is closed, unless the key has left `outsiders`. Thread-safe."""
+        """
+        Call `on_outcome` with an error when the driver closes, unless `key` is removed from `outsiders` first.
+        Thread-safe.
+        """
         self.outsiders[key] = on_outcome
         if self.protocol.is_closed:
             self._tell_outsiders()
@@ -396,10 +415,10 @@ class Driver:
 
 def in_turn(addresses: Sequence[tuple[str, int]], turn: int) -> list[tuple[str, int]]:
     """
-    Return a host's addresses in the order for one attempt to connect. A client counts its turns from a random number.
+    Return a host's addresses rotated by `turn`, which is the client's attempt counter and starts at a random number.
 
-    A host name may have the addresses of several servers. One that is frozen takes all the time of an attempt. So the
-    next attempt begins with another.
+    A host name may resolve to several servers, and a frozen one uses up an attempt's whole timeout. So each attempt
+    starts with a different address.
     """
     ordered = sorted({*addresses})
     first = turn % len(ordered)
@@ -426,7 +445,7 @@ def begin(
 
 @cache
 def _way_of(method: Callable[..., Any], is_watched: bool) -> tuple[int, Narrow, int]:
-    """Return the kind of a method's calls, how to narrow them, and their bound if they are stale."""
+    """Return the kind of a method's calls, their `Narrow` function, and their maximum age in ms (0 unless stale)."""
     kind = COMMAND if signature_of(method).is_command else QUERY
     if is_watched:
         require_not_stale(method)
@@ -436,14 +455,16 @@ def _way_of(method: Callable[..., Any], is_watched: bool) -> tuple[int, Narrow, 
 
 
 def result_of(method: Callable[..., Any], outcome: bytes | Exception) -> Any:
-    """Return the result of a call, or raise its exception."""
+    """Decode a call's outcome: return its result, or raise its exception."""
     if isinstance(outcome, Exception):
         raise outcome
     return decode_outcome(method.function if type(method) is Timed else method, outcome)
 
 
 def news_of(method: Callable[..., Any], outcome: bytes | Exception) -> tuple[Any, bytes]:
-    """Return the result of a watching call, and `seen` for the next call. Or raise the exception of this one."""
+    """
+    Decode a watch's outcome: return its result and the digest to pass as `seen` next time, or raise its exception.
+    """
     result = result_of(method, outcome)
     assert isinstance(outcome, bytes)
     return result, digest(outcome)

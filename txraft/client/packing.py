@@ -1,8 +1,8 @@
 """
-Which commands a client sends as one pack, and when it takes a pack apart. `txraft.typed.calls.packs` has the format.
+Batch a client's commands into packs, and split packs again. `txraft.typed.calls.packs` defines the format.
 
-Commands that wait together travel as a pack, once the server has sent `Costs`. Drivers don't notice that: each call
-keeps its id, its deadline and its outcome.
+Once the server has sent `Costs`, commands that are queued together are sent as a pack. This is transparent to drivers:
+each call keeps its own id, deadline and outcome.
 """
 
 from __future__ import annotations
@@ -26,28 +26,32 @@ exhaust: Callable[[Iterable[object]], None] = deque[object](maxlen=0).extend
 @attrs.define
 class CallCosts:
     """
-    How long a server expects calls to take, in microseconds.
+    The server's estimates of how long each method's calls take, in microseconds.
 
-    :ivar by_start: the same as `by_name`, by the bytes of a call up to the end of the name. Those are quicker to get.
+    :ivar by_start: a cache of `by_name`, keyed by a call's leading bytes up to the end of its name, which avoids
+        decoding.
     """
 
     by_name: dict[str, int]
     by_start: dict[bytes, float] = attrs.field(factory=dict)
 
     def first_of(self, calls: Iterable[Call], max_bytes: int, timeout_s: float) -> list[Call]:
-        """Return as many of the first calls as may be in one pack. It is withdrawn whole, so it has one timeout."""
+        """
+        Return the longest prefix of `calls` that fits into one pack. All must share one timeout, as a pack is withdrawn
+        whole.
+        """
         members, by_start = [], self.by_start
         start, call_us = b"/", inf
         left_us: float = packs.MAX_PACK_US
         overhead = packs.OVERHEAD_BYTES
         left_bytes = max_bytes - overhead
         for call in calls:
-            # A call that has a place in a session may be in the log, so it must keep that place.
+            # A call that already has a sequence number may be in the log, so it must keep that number.
             if call.session is not None or call.is_over or call.is_alone or call.timeout_s != timeout_s:
                 break
             body = call.body
             if not body.startswith(start):
-                # Not in the headers of the array and the name, where a length can look like a slash.
+                # Skip the headers of the array and of the name, in which a length byte can look like a slash.
                 start = body[: body.find(b"/", 3) + 1]
                 call_us = by_start.get(start) or by_start.setdefault(start, self._of(body))
             left_us -= call_us
@@ -58,7 +62,7 @@ class CallCosts:
         return members
 
     def _of(self, body: bytes) -> float:
-        """A method that has never run may take any time."""
+        """Return the estimated duration of an encoded call in microseconds; infinite if its method has never run."""
         try:
             return self.by_name.get(name_of_call(body), inf)
         except ValueError:
@@ -66,20 +70,21 @@ class CallCosts:
 
 
 def make_pack(pack_id: int, members: Sequence[Call]) -> Call:
-    """Return a new pack, in which these commands travel from now on."""
+    """Create a pack of these commands, and link each of them to it."""
     body = packs.encode_pack([call.body for call in members])
     pack = Call(pack_id, COMMAND, body, inf, is_alone=True, members=members, wanted=len(members))
-    # In one step, which Ctrl-C can't interrupt. A member that didn't know its pack would be sent twice.
+    # Link them in one step, which Ctrl-C can't interrupt. A member without the link would be sent twice.
     exhaust(map(setattr, members, repeat("pack"), repeat(pack)))
     return pack
 
 
 def must_unpack(pack: Call, welcome: Welcome) -> bool:
     """
-    Whether the calls of a pack must be sent without it.
+    Return whether a pack must be split before it is sent, because it is too large or has abandoned calls.
 
-    A pack that may be in the log is repeated byte for byte, also with the calls that nobody waits for. Their callers
-    know that the outcome is unknown. In any other pack, such a caller was told that nothing was done.
+    A pack that may already be in the log is never split. It is resent byte for byte, including its abandoned calls,
+    whose callers were told that the outcome is unknown. In any other pack, those callers were told that nothing was
+    done.
     """
     is_unfit = pack.wanted < len(pack.members) or len(pack.body) > welcome.max_command_bytes
     return is_unfit and not pack.may_have_run
@@ -87,9 +92,9 @@ def must_unpack(pack: Call, welcome: Welcome) -> bool:
 
 def rest_of(pack: Call, request_id: int) -> Pack:
     """
-    Return a request with the calls of a sent pack that are still wanted.
+    Return a request with only those calls of a sent pack that are still wanted.
 
-    It has the pack's sequence. So if the whole pack runs after all, the session keeps this one from running, too.
+    It reuses the pack's sequence number, so if the original pack runs after all, the session suppresses this one.
     """
     assert pack.session is not None
     body = packs.encode_pack([call.body for call in pack.members if not call.is_over])
@@ -97,7 +102,7 @@ def rest_of(pack: Call, request_id: int) -> Pack:
 
 
 def unpack(pack: Call) -> Sequence[Call]:
-    """End a pack, and return its calls."""
+    """Dissolve a pack, and return its calls."""
     members = pack.members
     close_pack(pack)
     for call in members:
@@ -106,8 +111,8 @@ def unpack(pack: Call) -> Sequence[Call]:
 
 
 def close_pack(pack: Call) -> None:
-    """End a pack, and free its place in the session."""
-    # Without its members, the pack is in no cycle that would wait for the garbage collector.
+    """Mark a pack as finished, and release its sequence number in the session."""
+    # Clearing the members breaks the reference cycle, which would otherwise wait for the garbage collector.
     pack.is_over, pack.members = True, ()
     if pack.session is not None:
         pack.session.unanswered.pop(pack.sequence, None)

@@ -1,14 +1,14 @@
 """
-A client without I/O: it decides what to send to which server, and when.
+The client's logic, without I/O: it decides what to send to which server, and when.
 
-A driver owns the connection and the clock. It tells this object what happened, and then does what `ready` returns:
+A driver owns the connection and the clock. It reports events to this object, and then does what `ready` returns:
 
     call_id = protocol.command(b"...", now)
     ready = protocol.ready(now)     # connect to ready.connect, send ready.data, look at ready.outcomes
     ...                             # and call `ready` again after each event, and at ready.wake_at
 
-`ClientProtocol` joins three parts: the `CallTable` with the calls, the `ServerChoice` that knows the servers, and the
-present `ServerConnection`. When a connection ends, it begins the next one, which gets all calls without an outcome.
+`ClientProtocol` combines three components: the `CallTable` with the calls, the `ServerChoice` that knows the servers,
+and the current `ServerConnection`. When a connection ends, it starts the next one and resends all unfinished calls.
 """
 
 from __future__ import annotations
@@ -62,15 +62,16 @@ class ClientSettings:
 
 class Ready(msgspec.Struct):
     """
-    What the driver does next, in this order.
+    The actions that the driver must perform next, in this order.
 
-    :ivar disconnect: close the connection, or end the attempt to connect. Report nothing about it any more.
-    :ivar last_words: try to send these bytes before that, without waiting for the server.
+    :ivar disconnect: close the connection, or cancel the connection attempt, and report no further events for it.
+    :ivar last_words: try to send these bytes before disconnecting, without waiting for the server.
     :ivar connect: the host and port to connect to, or None.
-    :ivar data: send it on the current connection.
-    :ivar outcomes: the result or the error of each call that is over, by the call's id.
+    :ivar data: the bytes to send on the current connection.
+    :ivar outcomes: the result or error of each finished call, with the call's id.
     :ivar wake_at: call `ready` again at this time, if nothing happens before. May be infinite.
-    :ivar scout: the one that should be under way. Close an earlier one's connection, unless it can serve for `connect`.
+    :ivar scout: the scout that should be running, or None. Close an earlier scout's connection, unless it can be reused
+        for `connect`.
     """
 
     disconnect: bool
@@ -84,19 +85,21 @@ class Ready(msgspec.Struct):
 
 class ClientProtocol:
     """
-    A client without its connection. All times are seconds, on a clock that nobody can set.
+    The I/O-free state machine of a client. All times are in seconds, on a monotonic clock.
 
     :param rng: for pauses, and for the order in which servers are tried.
     :raises ValueError: `settings.servers` isn't a list of addresses.
-    :raises TypeError: it isn't a text.
+    :raises TypeError: `settings.servers` isn't a string.
     """
 
     def __init__(self, settings: ClientSettings, rng: random.Random) -> None:
         self.calls = CallTable(rng, settings.timeout_s)
-        """A driver begins calls here, or with the methods below. It gives them up here, too."""
+        """The unfinished calls. A driver starts calls here or with the methods below, and cancels them here."""
         self.patience = Patience()
         self.home: Callable[[], str] = str
-        """Returns the address of the server in this process while that is ready. It is preferred to the leader."""
+        """
+        Returns the address of this process's embedded server while it is ready, else "". It is preferred to the leader.
+        """
         self._choice = ServerChoice(settings.servers, rng, settings.tls_dir is not None, settings.spread)
         self._rng = rng
         self._hello = encode(Hello(VERSION, True, *settings.login, packs=True, scouts=True, withdraws=True))
@@ -107,7 +110,7 @@ class ClientProtocol:
     # -- what the driver reports
 
     def command(self, command: bytes, now: float, narrow: Narrow | None = None) -> int:
-        """Begin to carry out a command. Return the call's id."""
+        """Start a command. Return the call's id."""
         return self.calls.begin(COMMAND, command, now, narrow)
 
     def query(self, request: bytes, now: float, narrow: Narrow | None = None) -> int:
@@ -124,19 +127,19 @@ class ClientProtocol:
 
     def watch(self, request: bytes, seen: bytes, now: float, narrow: Narrow | None = None) -> int:
         """
-        Begin a linearizable read that ends when its outcome isn't the one that the caller has seen.
+        Start a linearizable read that completes only when its outcome differs from the one that the caller has seen.
 
-        It may take any time. But it fails like other calls if no server can say for `timeout_s` whether the outcome is
-        still the same.
+        It may wait indefinitely. But it fails like other calls if, for `timeout_s`, no server can confirm that the
+        outcome is unchanged.
 
-        An outcome is never older than those of earlier calls, also if another server gave them.
+        An outcome is never older than those of earlier calls, even if they came from another server.
 
-        :param seen: the `digest` of the outcome that the caller knows; empty if it knows none.
+        :param seen: the `digest` of the outcome that the caller already has; empty if it has none.
         """
         return self.calls.begin(WATCH, request, now, narrow, seen)
 
     def end_late(self, call_id: int, timeout_s: float) -> None:
-        """End a call that had a shorter timeout of its own. See `CallTable.end_late`."""
+        """Fail a call whose own, shorter timeout has expired. See `CallTable.end_late`."""
         self.calls.end_late(call_id, timeout_s, self._last_problem())
 
     @property
@@ -146,40 +149,47 @@ class ClientProtocol:
 
     @property
     def is_connected(self) -> bool:
-        """Whether the driver may still report about its connection."""
+        """Whether there is a current connection or connection attempt, for which the driver may report events."""
         return self._connection is not None
 
     @property
     def knows_members(self) -> bool:
-        """Whether a server has named the servers of the cluster."""
+        """Whether the client has learned the cluster's members from a server."""
         return bool(self._choice.members)
 
     def learn_from(self, other: ClientProtocol) -> None:
-        """Know the servers that another client of the same cluster knows. That one may run in another thread."""
+        """Copy the known servers from another client of the same cluster, which may be running in another thread."""
         self.calls.numbering = other.calls.numbering
         connection = other._connection
         self._choice.learn_from(other._choice)
         if connection and (welcome := connection.welcome) and not self._choice.spreads:
-            # The leader may be out of reach. But a server in this process stands still while the program blocks.
+            # Prefer the other client's server, since the leader may be unreachable. But not an embedded server, which
+            # doesn't run while the program blocks.
             is_embedded = other.home is not str
             may_follow = is_embedded or ((scout := connection.scout) and scout.welcome)
             self._choice.prefer(welcome.leader if welcome.leader and may_follow else connection.address)
             self._choice.moves = 0
 
     def close(self, now: float, why: str = "the client was closed") -> None:
-        """End the connection and all calls, also later ones. `ready` returns their errors, which say `why`."""
+        """
+        Close the connection, and fail all current and future calls with the message `why`. `ready` returns their
+        errors.
+        """
         last_requests = self.calls.close(why)
         if self._connection is not None:
             self._leave(why, now)
             self._last_words += last_requests
 
     def connected(self, now: float) -> None:
-        """The connection that `Ready.connect` asked for is made."""
+        """Report that the connection requested by `Ready.connect` is established."""
         assert self._connection is not None
         self._connection.made(now)
 
     def disconnected(self, why: str, now: float, cause: BaseException | None = None) -> None:
-        """The connection is lost, or couldn't be made. `why` is for people, and the type of `cause` adds advice."""
+        """
+        Report that the connection is lost or failed. `why` is the error text, to which advice is added based on
+        `cause`.
+        """
         connection = self._connection
         assert connection is not None
         why += connection.lost(now, cause)
@@ -191,13 +201,13 @@ class ClientProtocol:
         self._last_words = b""
 
     def interrupted(self, now: float) -> None:
-        """An exception has interrupted the driver, so data may be lost. Connect to the same server again."""
+        """Report that an exception interrupted the driver, so data may have been lost. Reconnect to the same server."""
         if self._connection is not None:
             self._choice.prefer(self._connection.address)
             self._leave("the last call was interrupted", now)
 
     def received(self, data: bytes, now: float) -> None:
-        """Take bytes from the server."""
+        """Process bytes received from the server."""
         assert self._connection is not None
         try:
             reason = self._connection.received(data, now, self.home)
@@ -210,7 +220,7 @@ class ClientProtocol:
     # -- what the driver does
 
     def ready(self, now: float) -> Ready:
-        """Return what to do now."""
+        """Process expired timers, and return the actions that the driver must perform now."""
         calls, connection = self.calls, self._connection
         is_busy = calls.by_id or calls.commands or calls.queries or calls.refused or calls.in_flight.forgotten
         if (
@@ -218,7 +228,7 @@ class ClientProtocol:
             and not (is_busy or self._must_disconnect or connection.scout)
             and now < connection.hello_at < inf
         ):
-            # After most results, the next `Hello` is all that is left to do.
+            # Fast path: after most results, nothing is left to do until the next `Hello`.
             ready, calls.outcomes = Ready(False, None, b"", calls.outcomes, connection.hello_at, None), []
             return ready
         if connection is not None and now >= connection.dead_at and connection.has_timed_out(now):
@@ -244,7 +254,7 @@ class ClientProtocol:
             data, wake_at = b"", min(calls.retry_at, deadline, self._choice.connect_at if calls.by_id else inf)
         scout = connection.scout if connection else None
         ready = Ready(self._must_disconnect, connect, data, calls.outcomes, wake_at, scout, self._last_words)
-        # Last, so that Ctrl-C loses no outcome.
+        # Reset these last, so that Ctrl-C can't lose an outcome.
         self._must_disconnect, self._last_words, calls.outcomes = False, b"", []
         return ready
 
@@ -257,11 +267,11 @@ class ClientProtocol:
         return parse_address(address, None)
 
     def _move(self, connection: ServerConnection, now: float) -> tuple[str, int]:
-        """Go to the server that has answered the scout."""
+        """Move to the server that answered the scout, and return its host and port."""
         assert connection.scout is not None
         self.calls.abandon(connection.address)
         if connection.wants_better:
-            # A move is no problem, and must not hide one.
+            # A voluntary move isn't an error, so it must not overwrite the last recorded problem.
             problem = self.calls.problem
             self._leave("", now)
             self.calls.problem = problem
@@ -272,17 +282,19 @@ class ClientProtocol:
         return self._connect(connection.scout.address, now)
 
     def _lose(self, why: str, now: float, avoid_s: float = MIN_AVOID_S) -> None:
-        """The server can't be used now. If this is the first time, don't go back to it for `avoid_s`."""
+        """
+        Disconnect from a server that is unusable, and avoid it for a while: for `avoid_s` after its first failure.
+        """
         assert self._connection is not None
         self._choice.avoid(self._connection.address, now, avoid_s)
         self._leave(why, now)
 
     def _leave(self, why: str, now: float) -> None:
-        """End the connection. The next server gets all calls that have no outcome."""
+        """Close the connection, and requeue all unfinished calls for the next server."""
         connection = self._connection
         assert connection is not None
         self._last_words = self.calls.in_flight.take_forgets(is_leaving=not self.is_closed)
-        # First, so that `interrupted` still finds the connection after Ctrl-C, and repeats this.
+        # Do this before clearing the connection, so that after Ctrl-C, `interrupted` still finds it and repeats this.
         self.calls.send_all_again(now)
         self.calls.problem = f"{connection.address}: {why}"
         self._connection = None
@@ -290,7 +302,7 @@ class ClientProtocol:
         self._choice.left(now)
 
     def _last_problem(self) -> str:
-        """Return why calls have no answer, for the error of a timeout."""
+        """Return the most recent reason why calls are unanswered, for use in a timeout error."""
         if self.calls.problem or self._connection is None:
             return self.calls.problem or "none"
         return f"{self._connection.address}: {self._connection.why_silent()}"

@@ -1,8 +1,8 @@
 """
-What the `helper` methods of a machine work with: a stand-in for the machine, and a `Remote` to make calls.
+Support for a machine's `helper` methods: a client-side proxy for the machine, and `Remote` for making calls.
 
-A helper is written once for all clients. It makes its calls in coroutines. With a blocking client, these never suspend,
-so `Remote.run` can run them without an event loop.
+A helper is written once for all clients, and makes its calls in coroutines. With a blocking client, these coroutines
+never suspend, so `Remote.run` can run them without an event loop.
 """
 
 from __future__ import annotations
@@ -27,7 +27,7 @@ _RAISE = object()
 
 
 class Caller(Protocol):
-    """What a `Remote` needs of a client."""
+    """The interface that a client provides to a `Remote`."""
 
     @property
     def is_blocking(self) -> bool:
@@ -77,7 +77,7 @@ class LoopCaller:
         return self.has_ended()
 
     def close(self) -> None:
-        """:raises TypeError: always."""
+        """Always raise `TypeError`, because a helper must not close the program's own client."""
         raise TypeError("a helper must not close the program's client; close only what `twin` has returned")
 
 
@@ -102,7 +102,7 @@ class Remote:
         """
         Return the remote for the `self` of a helper.
 
-        :raises TypeError: this is a machine itself, as in a command or a unit test.
+        :raises TypeError: the argument is a real machine rather than a client's proxy, as in a command or a unit test.
         """
         if not isinstance(machine, StandIn):
             raise TypeError(
@@ -128,14 +128,16 @@ class Remote:
 
     @property
     def _ends_idle_workers(self) -> bool:
-        """Whether a worker's loop ends when no job is due. Only the clients of `txraft.testing` want that."""
+        """
+        Whether a worker's loop should exit when no job is ready. This is true only for the clients of `txraft.testing`.
+        """
         return getattr(self._caller, "ends_idle_workers", False)
 
     async def call(self, method: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> R:
         """
         Execute a command or a query. Return its result, or raise its exception, as the calls of `connect` do.
 
-        :param method: one of the helper's `self`, such as `self.put`.
+        :param method: a method of the helper's `self`, such as `self.put`.
         """
         function = _function_of(method)
         return cast(R, result_of(function, await self._caller.outcome(function, args, kwargs, None, self._timeout_s)))
@@ -154,16 +156,16 @@ class Remote:
         """
         Watch a query, and return its first result for which `is_wanted` is true.
 
-        :raises TimeoutError: the time of `within` is over.
+        :raises TimeoutError: the time limit set by `within` has expired.
         :raises Unavailable: as for `txraft.client.watch`.
         """
         return cast(R, await self._wait(is_wanted, query, args, kwargs))
 
     async def _wait(self, is_wanted: Any, query: Any, args: Any, kwargs: Any, if_late: object = _RAISE) -> Any:
         """
-        Do what `wait` does. If the time is over, return `if_late`, if it is given.
+        Like `wait`, but on timeout return `if_late`, if it is given, instead of raising `TimeoutError`.
 
-        txraft's own parts use that, since a `TimeoutError` that they catch may come from a signal's handler.
+        txraft's built-in parts use this, because catching `TimeoutError` could swallow one raised by a signal handler.
         """
         function, seen = _function_of(query), b""
         end = None if self._timeout_s is None else self.seconds() + self._timeout_s
@@ -178,22 +180,28 @@ class Remote:
 
     def within(self, seconds: float | None) -> Remote:
         """
-        Return a remote of the same client, with which each `call` and `wait` takes at most so long. None: no limit.
+        Return a remote for the same client, whose `call` and `wait` time out after `seconds`. None means no limit.
 
-        A late call raises `Unavailable` or `OutcomeUnknown`. The client's own timeout counts, too.
+        A call that times out raises `Unavailable` or `OutcomeUnknown`. The client's own timeout also applies.
         """
         return Remote(self._caller, seconds)
 
     def _for_goodbye(self, seconds: float) -> Remote:
-        """Like `within`, for a command that ends a lease. A busy server runs it even if the caller can't wait."""
+        """
+        Like `within`, for a command that releases a lease. A busy server runs it even if the caller stops waiting.
+        """
         return self.within(Goodbye(seconds))
 
     async def sleep(self, seconds: float) -> None:
-        """Wait for some time. :raises Unavailable: this remote blocks, and is closed."""
+        """
+        Sleep for `seconds`.
+
+        :raises Unavailable: this is a blocking remote, and it has been closed.
+        """
         await self._caller.sleep(seconds)
 
     def seconds(self) -> float:
-        """Return the time of the client's clock. Only differences mean something."""
+        """Return the time on the client's clock, in seconds. Only differences between readings are meaningful."""
         return self._caller.seconds()
 
     def run(self, coroutine: Coroutine[Any, Any, R]) -> R:
@@ -212,12 +220,14 @@ class Remote:
 
     def twin(self) -> Remote:
         """
-        Return a blocking remote for another thread. It works while the program blocks its own thread or event loop.
+        Return a blocking remote for another thread. It works even while the program blocks its own thread or event
+        loop.
 
-        It has connections of its own, and knows the other servers. So it also works while an embedded server is
-        blocked. Any thread may call this. It is cheap, because such remotes of one client reuse their connections.
+        It uses separate connections and knows the other servers, so it also works while an embedded server is blocked.
+        Any thread may call this. It is cheap, because the twins of one client share a connection pool.
 
-        Only inside of a plain `with txraft.serve(...)` does a twin use that server, and end with it.
+        The exception is a plain `with txraft.serve(...)`: there, a twin uses the embedded server, and stops working
+        with it.
         """
         return Remote(self._caller.twin())
 
@@ -237,7 +247,7 @@ class Remote:
     def _send(
         self, method: Callable[..., Any], args: Any, on_result: Callable[[Any, Exception | None], object]
     ) -> None:
-        """Let that thread make a call, and pass the result or the error to `on_result` there. This never blocks."""
+        """Make a call from the background thread, which then calls `on_result(result, error)`. This never blocks."""
         function = _function_of(method)
 
         def on_outcome(outcome: bytes | Exception) -> None:
@@ -260,9 +270,10 @@ def _function_of(method: object) -> Callable[..., Any]:
 
 class StandIn:
     """
-    Has the commands, queries, helpers and parts of a machine, or of one of its parts.
+    A client-side proxy that exposes the commands, queries, helpers and parts of a machine, or of one of its parts.
 
-    :param bind: returns what stands for a command or query. That has the function as `method`.
+    :param bind: wraps a command or query in the object that the proxy exposes. That object must have the function as
+        its attribute `method`.
     """
 
     txraft_machine: Any
@@ -273,7 +284,7 @@ class StandIn:
     def __init__(
         self, machine: Any, path: str, bind: Callable[[Callable[..., Any]], object], caller: Callable[[], Caller]
     ) -> None:
-        # Any plain name could hide a method of the machine.
+        # These names have a prefix, because any plain name could hide a method of the machine.
         vars(self).update(txraft_machine=machine, txraft_path=path, txraft_bind=bind, txraft_caller=caller)
 
     def txraft_part(self, path: str) -> StandIn:
@@ -306,7 +317,7 @@ class StandIn:
 
 @attrs.frozen
 class _Named:
-    """A command or query of a stand-in whose client doesn't block."""
+    """A command or query of a non-blocking client's proxy. It can be passed to `call`, but not called directly."""
 
     method: Callable[..., Any]
 
@@ -321,7 +332,11 @@ def part_for(machine: Any, part: object, caller: Caller) -> Any:
 
 
 def path_of(machine: Any, part: object) -> str:
-    """:raises TypeError: `part` is neither a part of the machine nor its class, whose path is empty."""
+    """
+    Return the path of a part within the machine, or an empty string if `part` is the machine's class.
+
+    :raises TypeError: `part` is neither a part of the machine nor its class.
+    """
     if isinstance(part, PartName) and issubclass(class_of(machine), part.txraft_owner):
         return part.txraft_path
     if is_machine(part) and issubclass(class_of(machine), class_of(part)):

@@ -1,4 +1,4 @@
-"""A second connection, which tries another server while the client's calls stay at the present one."""
+"""A second connection that probes another server while the client's calls stay at the current one."""
 
 from __future__ import annotations
 
@@ -12,22 +12,26 @@ from txraft.typed.calls.wire import MAX_JOINED_BYTES, Query, Reader, Reply, Resu
 
 PROBE = encode(Query(0, b""))
 """
-A query that calls no method. Like any other, it gets its `Result` only from a server that is up to date.
+A query that calls no method. Like any other query, it gets a `Result` only from a server that is up to date.
 
-`Welcome` doesn't show that: a server that has restarted already greets clients while it restores its snapshot.
+`Welcome` doesn't prove that, because a restarted server already answers `Hello` while it is restoring its snapshot.
 """
 
 
 @attrs.define(eq=False)
 class Scout:
     """
-    The driver connects to `host_and_port`, sends `hello`, and reports here. It may do that in another thread.
+    The state of a second connection, which probes another server while the client's calls stay at the current one.
 
-    :ivar dead_at: when to give the server up, unless the connection is made.
-    :ivar wanted: if not empty, the scout `is_lost` unless it reaches this server, and the server answers `PROBE`.
-    :ivar welcome: None until the server has answered, including the probe.
-    :ivar must_ask: whether the driver should send `hello` once more. It then resets this.
-    :ivar is_made: the driver sets this, and `is_lost` if the connection is lost or couldn't be made.
+    The driver connects to `host_and_port`, sends `hello`, and reports events to this object, possibly from another
+    thread.
+
+    :ivar dead_at: when to give up on the server, unless the connection has been established.
+    :ivar wanted: if not empty, the scout fails (`is_lost`) unless it reaches this server and the server answers
+        `PROBE`.
+    :ivar welcome: the server's answer; None until it has arrived, along with the result of the probe, if any.
+    :ivar must_ask: whether the driver should send `hello` again. The driver then resets this flag.
+    :ivar is_made: set by the driver once connected. The driver sets `is_lost` if the connection is lost or fails.
     """
 
     address: str
@@ -46,11 +50,13 @@ class Scout:
         return parse_address(self.address, None)
 
     def ask_again(self, dead_at: float) -> None:
-        """Drop the answer, and get a new one on the same connection."""
+        """Discard the server's answer, and request a new one on the same connection."""
         self.welcome, self.dead_at, self.must_ask = None, dead_at, True
 
     def received(self, data: bytes, write: Callable[[bytes], object]) -> bool:
-        """Take bytes from the server, and `write` the probe if it is needed. Return whether the answer is complete."""
+        """
+        Process bytes from the server, and `write` the probe if one is needed. Return whether the answer is complete.
+        """
         try:
             replies = self._reader.feed(data)
         except ProtocolError:
@@ -67,7 +73,9 @@ class Scout:
         return welcome is not None
 
     def _probe(self, reply: Reply, write: Callable[[bytes], object]) -> Welcome | None:
-        """Return the server's `Welcome` if this reply is the result of the probe."""
+        """
+        Send `PROBE` once the wanted server's `Welcome` arrives, and return that `Welcome` once the probe has a result.
+        """
         if isinstance(reply, Result):
             return self._unproven
         if isinstance(reply, Welcome) and self._unproven is None and self._is_promising(reply):
@@ -81,5 +89,5 @@ class Scout:
         return self.wanted in (self.address, welcome.address) and not welcome.is_cut_off
 
     def has_reached(self, server: tuple[str, int] | None) -> bool:
-        """Return whether this connection can serve as the one that `Ready.connect` asks for."""
+        """Return whether this connection can be reused as the one that `Ready.connect` asks for."""
         return self.welcome is not None and not self.is_lost and server == self.host_and_port

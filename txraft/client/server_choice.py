@@ -1,15 +1,17 @@
 """
-Which server a client connects to, and when: the leader if it can be reached, else each known server in turn.
+Choose which server a client connects to, and when: the leader if it is reachable, else each known server in turn.
 
-Two kinds of clients stay away from the leader, and return to their *own server* whenever they have had to leave it. A
-client with `spread` picks its own server at random from the configured addresses, and prefers the other configured
-addresses as substitutes. For a client that makes only stale queries, it is the server that it left during a silence.
+Two kinds of clients don't seek the leader, and instead return to their *own server* whenever they have had to leave it.
+A client with `spread` picks its own server at random from the configured addresses, and prefers the other configured
+addresses as substitutes. For a client that makes only stale queries, it is the server that the client left because it
+fell silent.
 
-A *gateway* is a configured address that is no member's: a load balancer, a tunnel, a mapped port or a second name. It
-may be the only way to the servers, and may lead to another one each time. So once a gateway has worked, the gateways
-come before the members' addresses that never have. Scouts try those, while the calls stay at a gateway.
+A *gateway* is a configured address that doesn't belong to a member: a load balancer, a tunnel, a mapped port or an
+alias. It may be the only route to the servers, and may lead to a different server each time. So once a gateway has
+worked, gateways take priority over member addresses that have never worked. Scouts try those addresses while the calls
+stay at a gateway.
 
-`ClientProtocol` and its `ServerConnection` say what has happened. There is no I/O here.
+`ClientProtocol` and its `ServerConnection` report the events. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -24,35 +26,41 @@ from txraft.net.addresses import format_address, parse_address
 from txraft.typed.calls.wire import DEFAULT_PORT, Welcome
 
 MIN_PAUSE_S, MAX_PAUSE_S = 0.02, 1.0
-"""Between two attempts. The pause doubles each time, and up to half of it is left out at random."""
+"""The bounds of the exponential backoff between attempts. Random jitter shortens each pause by up to half."""
 _MAX_DOUBLINGS = 10
 
 MIN_AVOID_S, MAX_AVOID_S = 2.0, 600.0
-"""How long a client stays at a follower if it can't reach the leader. This doubles each time, too."""
+"""The bounds of how long a client avoids a server that failed, such as an unreachable leader. It doubles each time."""
 REFUSED_S = 0.1
-"""It begins with this if the connection was refused. The server may be starting, and another attempt costs little."""
+"""Replaces `MIN_AVOID_S` if the connection was refused, because the server may be starting and a retry is cheap."""
 MAX_RETURN_S = 10.0
 """Replaces `MAX_AVOID_S` for a client with `spread`, so that the load evens out soon after a long outage."""
 STABLE_S = 30.0
-"""Such a client resets a server's backoff only after this long, because a server that greets it may fail again."""
+"""
+A client with `spread` resets a server's backoff only after this long, because a server that answers may fail again.
+"""
 
 FIRST_SCOUT_S = 0.05
-"""With TLS, a new client stays at a follower for this long. Many are closed by then, which saves a handshake."""
+"""With TLS, a new client waits this long before scouting for the leader. Many close before then, saving a handshake."""
 
 GATEWAY_ATTEMPTS = 4
-"""After so many attempts without a result, the members get one. A tunnel still accepts when its server is gone."""
+"""
+After this many attempts at gateways without a result, one attempt may go to a member's address.
+
+This is needed because a tunnel still accepts connections when the server behind it is gone.
+"""
 
 
 class ServerChoice:
     """
-    What one client knows about the servers. `ClientSettings` explains the arguments.
+    One client's knowledge of the servers, and its choice among them. `ClientSettings` explains the arguments.
 
-    :ivar members: the addresses that a server has named last.
+    :ivar members: the members' addresses, as most recently reported by a server.
     :ivar leader: the address to try next; empty if none is preferred.
     :ivar own: the server to return to, or empty. With `spread`, it is a configured address until a server answers
         there. From then on, it is that server's advertised address, because a name may resolve to several servers.
     :ivar moves: how often the client has left a server since its last result. Set it to 0 at each result.
-    :ivar connect_at: the earliest time for the next attempt. `scout_at` is that for the next scout.
+    :ivar connect_at: the earliest time for the next connection attempt. `scout_at` is the same for the next scout.
     """
 
     def __init__(self, servers: str, rng: random.Random, encrypts: bool = False, spreads: bool = False) -> None:
@@ -68,20 +76,20 @@ class ServerChoice:
         self.members: list[str] = []
         self.moves = 0
         self.connect_at = self.scout_at = -inf
-        self._scouted: Counter[str] = Counter()  # The scouts that have followed each other closely, by address.
+        self._scouted: Counter[str] = Counter()  # How many scouts each address got in the current burst.
         self._tried: dict[str, int] = {}  # The number of the last attempt, by address.
-        self._worked: set[str] = set()  # The addresses at which a server has greeted this client.
-        # By address, how long not to go back to a server, and until when.
+        self._worked: set[str] = set()  # The addresses at which a server has answered `Hello`.
+        # For each avoided address: the current backoff period, and when it expires.
         self._avoided: dict[str, tuple[float, float]] = {}
 
     def learn_from(self, other: ServerChoice) -> None:
-        """Know the cluster that another client knows."""
+        """Copy the cluster id, the members and the working addresses from another client."""
         self.cluster_id, self.members = other.cluster_id, [*other.members]
         self._worked |= other._worked
 
     @property
     def gateways(self) -> list[str]:
-        """The gateways that have worked. If there is one, and no member's address has worked, the others count, too."""
+        """The gateways that have worked; or all gateways, if one has worked and no member's address has."""
         others = [each for each in self._configured if self.members and each not in self.members]
         worked = [each for each in others if each in self._worked]
         return others if worked and self._worked.isdisjoint(self.members) else worked
@@ -92,7 +100,7 @@ class ServerChoice:
         return bool(self.gateways) and self._worked.isdisjoint(self.members)
 
     def next_address(self, now: float) -> str:
-        """Return the server for the attempt that begins now."""
+        """Choose the server for the next connection attempt, and record the attempt."""
         leader = self._take_leader(now)
         addresses = self._known()
         is_members_turn = self.moves % (GATEWAY_ATTEMPTS + 1) == GATEWAY_ATTEMPTS
@@ -104,11 +112,16 @@ class ServerChoice:
         return self._next_of([leader] if leader else listed or addresses)
 
     def next_witness(self, connected: str, silent: str, now: float) -> str:
-        """Return the server to ask about a silent one, or an empty string. `silent` is its own name for `connected`."""
+        """
+        Choose a server to ask about a silent one; return an empty string if there is none.
+
+        `connected` is the address at which the client reached the silent server, and `silent` is the address that the
+        server advertises.
+        """
         members = [each for each in self.members if each != silent]
         if self.members and not members:
             return ""
-        # A gateway may be a second name of the silent server, so the members come first if they may be within reach.
+        # A gateway may be an alias of the silent server, so prefer the members unless they seem to be unreachable.
         if self._needs_gateway([connected, *(each for each in self._avoided if not self._may_follow(each, now))]):
             return self._next_of(self.gateways)
         others = self._reachable(members, now) or [each for each in [*self._configured, *members] if each != silent]
@@ -116,21 +129,24 @@ class ServerChoice:
         return self._next_of(self._substitutes(now, connected, silent) or others or [silent])
 
     def _substitutes(self, now: float, *excluded: str) -> list[str]:
-        """Return the configured addresses that a client with `spread` should try first. Other clients have none."""
+        """Return the configured addresses that a client with `spread` should try first; empty for other clients."""
         return self._reachable([each for each in self._configured if self.spreads and each not in excluded], now)
 
     def _needs_gateway(self, failed: Iterable[str]) -> bool:
-        """Return whether there are gateways, and one of these addresses is no gateway and has never worked."""
+        """
+        Return whether to fall back on gateways: some exist, and `failed` has a non-gateway address that has never
+        worked.
+        """
         return bool(self.gateways and {*failed} - self._worked - {*self.gateways})
 
     def _next_of(self, addresses: list[str]) -> str:
-        """Return the address whose last attempt is longest ago, and count an attempt."""
+        """Return the least recently tried of these addresses, and mark it as the most recently tried."""
         address = min(addresses, key=lambda each: self._tried.get(each, 0), default="")
         self._tried[address] = max(self._tried.values(), default=0) + 1
         return address
 
     def next_scouted(self, connected: str, now: float) -> str:
-        """Return the server for the scout that begins now, or an empty string."""
+        """Choose the server for the next scout and record the attempt; return an empty string if there is none."""
         if now >= self.scout_at + MAX_PAUSE_S:
             self._scouted.clear()
         is_search = not self.leader
@@ -157,7 +173,9 @@ class ServerChoice:
         return [*dict.fromkeys([*self.members, *self._configured])]
 
     def _take_leader(self, now: float) -> str:
-        """Forget `leader`. Return it if it can be reached, else an empty string."""
+        """
+        Clear `leader`, and return its previous value; or an empty string if that address is currently being avoided.
+        """
         leader = self.leader
         self.leader = ""
         return leader if self._may_follow(leader, now) else ""
@@ -166,12 +184,15 @@ class ServerChoice:
         return [each for each in addresses if self._may_follow(each, now)]
 
     def _may_follow(self, leader: str, now: float) -> bool:
-        """Whether this is the address of a leader that can be reached, as far as known."""
+        """Return whether the address is non-empty and isn't currently being avoided after a failure."""
         return leader != "" and now >= self._avoided.get(leader, (0, -inf))[1]
 
     def avoid(self, address: str, now: float, avoid_s: float) -> None:
-        """Follow no redirect to this server for a while: for `avoid_s` the first time."""
-        # Scouts may have tried all other servers meanwhile. Those still come first.
+        """
+        Ignore redirects to this server for a while: for `avoid_s` after its first failure, then twice as long each
+        time.
+        """
+        # Mark it as the most recently tried, so that servers which scouts have tried since still come before it.
         self._next_of([address])
         period_s, until = self._avoided.get(address, (avoid_s / 2, -inf))
         if self.spreads and now >= until + STABLE_S:
@@ -181,12 +202,15 @@ class ServerChoice:
             self._avoided[address] = period_s, now + period_s
 
     def left(self, now: float) -> None:
-        """The client has left a server. Its first move after a result needs no pause."""
+        """
+        Record that the client has left a server, and schedule the next attempt. The first one after a result is
+        immediate.
+        """
         self.connect_at = now + (pause_s(self._rng, self.moves) if self.moves else 0)
         self.moves += 1
 
     def prefer(self, address: str) -> None:
-        """Try this server next, if the text is an address."""
+        """Try this server next. An empty or invalid address clears the preference."""
         self.leader = _valid_address(address)
 
     def follow(self, leader: str) -> None:
@@ -195,10 +219,10 @@ class ServerChoice:
 
     def accept(self, address: str, welcome: Welcome, now: float) -> bool:
         """
-        Learn the members and the leader from a server. Return False instead if it belongs to another cluster.
+        Learn the members and the leader from a server's `Welcome`. Return False if it belongs to a different cluster.
 
-        Another cluster may have taken over an address that this client has only learned. The user vouches for the
-        configured addresses. There, a restored or recovered cluster has a new id.
+        Another cluster may have taken over an address that this client only learned from a server. The configured
+        addresses are trusted regardless of the cluster id, because a restored or recovered cluster has a new id.
         """
         if address not in self._configured and self.cluster_id and welcome.cluster_id not in (None, self.cluster_id):
             self.members = [each for each in self.members if each != address]
@@ -213,7 +237,7 @@ class ServerChoice:
             self.scout_at = now + FIRST_SCOUT_S
         self._worked.add(address)
         if welcome.address != address:
-            # If this connection fails, the server's own address is the least promising one.
+            # Try the server's advertised address last if this connection fails, since it leads to the same server.
             self._next_of([welcome.address])
         self.members = list(filter(None, map(_valid_address, welcome.servers)))
         if self.spreads:
@@ -223,7 +247,8 @@ class ServerChoice:
 
     def find_better(self, address: str, home: str, now: float) -> bool:
         """Return whether `leader` is now a better server than the connected one. See `ClientProtocol.home`."""
-        # Only after a result. Otherwise, a home that refuses would get the calls back before the leader has seen them.
+        # Return to the embedded server only after a result. Otherwise, if it refuses calls, it would get them back
+        # before the leader has seen them.
         if home and home != address and not self.moves:
             self.leader = home
         # If the leader can't be reached from here, the connected server may still forward requests to it.
@@ -249,13 +274,13 @@ class ServerChoice:
 
 
 def pause_s(rng: random.Random, attempts: int) -> float:
-    """Return how long to wait after so many failed attempts."""
+    """Return the backoff, with jitter, after this many failed attempts."""
     return rng.uniform(0.5, 1) * min(MAX_PAUSE_S, MIN_PAUSE_S * 2.0 ** min(attempts, _MAX_DOUBLINGS))
 
 
 @lru_cache(64)
 def _valid_address(text: str) -> str:
-    """Return an address that a server has sent, or an empty string if it isn't one."""
+    """Normalize an address that a server has sent. Return an empty string if it isn't a valid address."""
     try:
         return format_address(*parse_address(text, None))
     except ValueError:

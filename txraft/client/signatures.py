@@ -1,8 +1,8 @@
 """
-What type checkers know of `call`, `call_blocking`, `watch` and `part`, for all clients and embedded servers.
+Type-checker signatures of `call`, `call_blocking`, `watch` and `part`, for all clients and embedded servers.
 
-Each has two overloads, because `Bank.deposit` still has its `self` and `Shop.mails.put` doesn't. Python's types can't
-take `Deferred` or `Coroutine` as a parameter, so `call` stands here once for each kind of result.
+Each has two overloads, because `Bank.deposit` still has its `self` parameter and `Shop.mails.put` doesn't. Python's
+type system can't be generic over `Deferred` or `Coroutine`, so `call` is declared once for each kind of result.
 """
 
 from __future__ import annotations
@@ -24,12 +24,14 @@ R = TypeVar("R")
 
 
 def typed_like(signature: F) -> Callable[[Callable[..., Any]], F]:
-    """Return a decorator that gives a method the overloads of one below. At run time, it changes nothing."""
+    """
+    Return a decorator that gives a method the overloads of `signature` for type checkers. It has no effect at run time.
+    """
     return lambda method: cast(F, method)
 
 
 class AnyClient(Protocol):
-    """What is the same for asyncio and Twisted."""
+    """The signatures that the asyncio and Twisted clients have in common."""
 
     @overload
     def call_blocking(
@@ -65,7 +67,7 @@ class AsyncioClient(Protocol):
 
 
 class ThreadClient(Protocol):
-    """What differs for an embedded server in a plain `with`."""
+    """The signatures that differ for an embedded server used in a plain (synchronous) `with`."""
 
     node: Any
     when_failed: Callable[[], FatalError]

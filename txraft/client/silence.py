@@ -1,14 +1,15 @@
 """
-When a client leaves a silent server early, because that server may be frozen or its host dead.
+Decide when a client leaves a silent server early, because the server may be frozen or its host dead.
 
-Silence alone proves little: the server may be far away, busy, or in a slow command. So the client takes three steps,
-and any byte from its server ends them.
+Silence alone proves little: the server may be distant, busy, or running a slow command. So the client escalates in
+three steps, and stops as soon as it receives any byte from its server.
 
-1. When an answer is overdue, it says `Hello`. A server that runs answers that at once.
-2. If the silence lasts as long again, a `Scout` asks another server, the witness.
-3. It moves to the witness if that one's `Welcome` gives a reason. Otherwise the scout asks again, ever less often.
+1. When an answer is overdue, the client sends `Hello`, which a running server answers immediately.
+2. If the silence lasts equally long again, a `Scout` asks another server, called the witness.
+3. The client moves to the witness if the witness's `Welcome` justifies it. Otherwise the scout asks again, with
+   backoff.
 
-So a thousand clients that wait for a running server open no further connection. There is no I/O here.
+So a thousand clients that are waiting for a running server don't open any extra connections. This module does no I/O.
 """
 
 from __future__ import annotations
@@ -22,25 +23,31 @@ from txraft.client.server_choice import pause_s
 from txraft.typed.calls.wire import Welcome
 
 MIN_PATIENCE_S, MAX_PATIENCE_S = 0.15, 2.0
-"""When an answer is overdue. With the default timeouts, an election is over after twice the minimum."""
+"""
+The bounds of the time after which an answer is overdue. With default timeouts, an election takes twice the minimum.
+"""
 MEMORY_S = 10.0
-"""For so long, a client is more patient after a server has answered late."""
+"""How long a client keeps its increased patience after a server has answered late."""
 SPREAD_S = 0.1
-"""Clients begin step 2 at random within this time, so that they don't all connect at once."""
+"""The maximum random delay before step 2, so that clients don't all connect to witnesses simultaneously."""
 WITNESS_S = 0.5
-"""How long the first witness may take to connect. It may be dead, too. Each further one gets four times as long."""
+"""The connection timeout for the first witness, which may be dead too. It quadruples for each further witness."""
 FOLLOWER_S = 0.5
-"""No election shows that a follower is gone. So a client waits at least this long after step 1 before it leaves one."""
+"""
+The minimum wait after step 1 before a client leaves a silent follower, since no election confirms a follower's failure.
+"""
 
 
 @attrs.define
 class Patience:
     """
-    How long one client waits for its servers.
+    A client's adaptive timeout for deciding that a server's answer is overdue.
 
-    :ivar seconds: after this time, an answer is overdue. Call `reset` at the time `until`.
-    :ivar crowded_until: until then, the client asks no witness about a server that hasn't greeted it yet.
-    :ivar max_excuses: how often it postpones a timeout that it has noticed late. 0 for a driver without an event loop.
+    :ivar seconds: an answer is overdue after this long. Call `reset` at the time `until`.
+    :ivar crowded_until: until this time, the client doesn't ask a witness about a server that hasn't sent a `Welcome`
+        yet.
+    :ivar max_excuses: how often the client may postpone a timeout that it noticed late. 0 for a driver without an event
+        loop.
     """
 
     seconds: float = MIN_PATIENCE_S
@@ -49,24 +56,26 @@ class Patience:
     max_excuses: int = 3
 
     def learn(self, late_s: float, now: float) -> None:
-        """A server has answered so long after its answer was overdue."""
+        """
+        Record that a server answered `late_s` after its answer was overdue, and raise the timeout temporarily to match.
+        """
         if late_s > self.seconds:
             self.seconds, self.until = min(late_s, MAX_PATIENCE_S), now + MEMORY_S
 
     def reset(self) -> None:
-        """Forget the late answer."""
+        """Restore the timeout to its minimum."""
         self.seconds, self.until = MIN_PATIENCE_S, inf
 
 
 @attrs.define
 class Silence:
     """
-    A server's silence, from step 1 on.
+    The state of the escalation while a server is silent. It is created at step 1; see the module docstring.
 
     :ivar ask_at: when to ask a witness next.
-    :ivar questions: how often a witness has given no reason to move.
-    :ivar heard: the last answer that gave none.
-    :ivar witness_s: how long the present witness may take to connect.
+    :ivar questions: how often asking a witness has produced no reason to move.
+    :ivar heard: the last answer from a witness that gave no reason to move.
+    :ivar witness_s: the connection timeout for the current witness.
     """
 
     since: float
@@ -76,28 +85,31 @@ class Silence:
     witness_s: float = WITNESS_S
 
     def pause(self, rng: random.Random, now: float) -> float:
-        """Postpone the next question, and return its time."""
+        """Schedule the next request to a witness, with backoff, and return its time."""
         self.questions += 1
         self.ask_at = now + pause_s(rng, self.questions)
         return self.ask_at
 
     def brief_s(self, now: float) -> float:
-        """Return how long a witness may take if the next attempt may well succeed. This grows for far clients."""
+        """
+        Return a short timeout for a witness, for use when a retry may well succeed. It grows over time, for distant
+        clients.
+        """
         return max(WITNESS_S, (now - self.since) / 3)
 
     def leave_at(self, own: Welcome | None, witness: Welcome, address: str) -> float:
         """
-        Return when to move to the witness, or infinity if it gives no reason.
+        Return when to move to the witness, or infinity if its `Welcome` gives no reason to move.
 
-        :param own: the last `Welcome` of the silent server; None if it has sent none.
-        :param address: the silent server's, if the client has reached it; else empty.
+        :param own: the last `Welcome` from the silent server; None if it hasn't sent one.
+        :param address: the silent server's address if the client has connected to it; else empty.
         """
         if address and address == witness.leader:
             return inf
         if own is None:
             return self.since
         if address == witness.address:
-            return inf  # A load balancer or a second name has led to the same server.
+            return inf  # A load balancer or an alias has led to the same server.
         if own.term and not own.leader:
             return self.since if (witness.term or 0) > own.term else inf
         return inf if witness.was_busy else self.since + FOLLOWER_S

@@ -1,8 +1,8 @@
 """
-`stale`: asks for a query to be answered from one server's own state. `txraft.node.requests.stale` has the rules.
+`stale`, which lets one server answer a query from its own state. See `txraft.node.requests.stale` for the rules.
 
-A stale query is a copy of the query's function that also has the bound. So it is encoded and decoded like the original,
-and only the code that sends a call looks at `max_age_ms`.
+A stale query is a copy of the query's function, tagged with the maximum age. So it is encoded and decoded like the
+original, and only the code that sends a call reads `max_age_ms`.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ F = TypeVar("F", bound=Callable[..., Any])
 Method = Callable[..., Any]
 
 UNLIMITED_MS = 10**15
-"""The bound of a stale query that has none."""
+"""The maximum age that represents `max_age=None`, meaning no limit."""
 
 
 def stale(query: F, max_age: float | timedelta | None = None) -> F:
@@ -32,14 +32,14 @@ def stale(query: F, max_age: float | timedelta | None = None) -> F:
         stale(flags.is_on, max_age=60)("search")                    # with `connect`
         await client.call(stale(Flags.is_on, max_age=60), "search")  # with other clients, and embedded servers
 
-    It is quicker than the query itself, and it works without a majority. But its result may lack the newest commands,
+    It is faster than the ordinary query, and it works without a majority. But its result may miss the latest commands,
     even your own, and may be older than an earlier result. If a server can't answer, the client tries the others. After
     its timeout, the call raises `Unavailable`.
 
     :param query: what you would call without this function, or pass to `call`.
-    :param max_age: a server answers only if it has heard from a leader within so many seconds, and has applied what was
-        committed then. A leader must have heard from a majority. None: any age will do.
-    :raises TypeError: `query` is a command, or no query at all.
+    :param max_age: a server answers only if it has heard from a leader within this many seconds, and has applied what
+        was committed then. A leader must have heard from a majority. None means no limit.
+    :raises TypeError: `query` is a command, or isn't a query at all.
     :raises ValueError: `max_age` is less than a millisecond.
     """
     bound_ms = _milliseconds(max_age)
@@ -55,12 +55,12 @@ def stale(query: F, max_age: float | timedelta | None = None) -> F:
 
 
 def max_age_ms(method: Method) -> int:
-    """Return the bound of a stale query, which is positive. Return 0 for any other method."""
+    """Return the maximum age of a stale query, which is always positive. Return 0 for any other method."""
     return getattr(method, "txraft_max_age_ms", 0)
 
 
 def require_not_stale(method: Method) -> None:
-    """:raises TypeError: this is a stale query, which can't be watched."""
+    """Raise `TypeError` if `method` is a stale query, because those can't be watched."""
     if max_age_ms(method):
         raise TypeError(f"a stale query can't be watched; pass {method.__qualname__} without `stale`")
 
@@ -68,9 +68,9 @@ def require_not_stale(method: Method) -> None:
 @functools.cache
 def with_bound(query: Method, bound_ms: int) -> Method:
     """
-    Return the function that stands for a stale query.
+    Return a placeholder function that represents `query` as a stale query with the maximum age `bound_ms`.
 
-    :raises TypeError: this isn't a query.
+    :raises TypeError: `query` isn't a query.
     """
     kind = getattr(query, "txraft_kind", None)
     if kind == "command":
@@ -107,7 +107,7 @@ def _milliseconds(max_age: object) -> int:
     if not seconds >= 0.001:
         raise ValueError(f"max_age is {max_age!r}; pass at least 0.001 s. For the newest state, leave out `stale`")
     exact: int = round(min(seconds * 1000, UNLIMITED_MS))
-    # Each bound has a function and codecs, which are kept for ever. So a program that computes its bounds must get few
-    # different ones: round down to three digits.
+    # Each distinct bound has its own function and codecs, which are cached forever. Round down to three significant
+    # digits, so that a program which computes its bounds creates only a few of them.
     step: int = 10 ** max(0, len(str(exact)) - 3)
     return exact - exact % step

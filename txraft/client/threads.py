@@ -20,7 +20,7 @@ Outcomes = SimpleQueue[bytes | Exception]
 
 class ThreadCall:
     """
-    A call from another thread than the driver's. It gets an outcome even if the event loop ends before it has begun.
+    A call made from a thread other than the driver's. It gets an outcome even if the event loop ends before it starts.
 
     :param call_from_thread: calls a function in the driver's thread.
     :param call: the arguments of `Driver.call`, without `on_outcome`.
@@ -32,9 +32,10 @@ class ThreadCall:
 
     def block(self, outcomes: Outcomes | None = None, limit_s: float | None = None) -> bytes | Exception:
         """
-        Make the call, and wait for it. If the caller puts an error into `outcomes`, that ends the call.
+        Make the call, and block until it has an outcome. The caller can abort it by putting an error into `outcomes`.
 
-        :raises Empty: `limit_s` has passed. The driver's own timers don't run while its thread is blocked.
+        :raises Empty: `limit_s` has expired. This limit is needed because the driver's timers don't run while its
+            thread is blocked.
         """
         outcomes, outcome = outcomes or SimpleQueue(), None
         try:
@@ -46,7 +47,7 @@ class ThreadCall:
                 self._in_driver(self._give_up)
 
     async def outcome(self) -> bytes | Exception:
-        """Make the call, and wait for it on the loop that runs now."""
+        """Make the call, and await its outcome on the currently running event loop."""
         future: concurrent.futures.Future[bytes | Exception] = concurrent.futures.Future()
         future.set_running_or_notify_cancel()
         self._send(future.set_result)
@@ -64,7 +65,7 @@ class ThreadCall:
         try:
             self._call_from_thread(step)
         except RuntimeError:
-            # The loop is closed. If its driver was closed before, that has ended the call.
+            # The loop is closed. If the driver was closed first, that has already failed the call.
             if not self._driver.protocol.is_closed:
                 raise
 
@@ -83,7 +84,7 @@ class ThreadCall:
 
 
 class HomeLoop:
-    """The event loop that runs now, in this process."""
+    """Remembers the event loop and process in which it was created, so that other threads can run work on that loop."""
 
     def __init__(self) -> None:
         self.loop = asyncio.get_running_loop()
@@ -91,11 +92,11 @@ class HomeLoop:
 
     @property
     def is_forked(self) -> bool:
-        """Whether this is another process."""
+        """Whether the current process is a fork of the one that owns the loop."""
         return self._pid != os.getpid()
 
     async def run(self, work: Callable[..., Coroutine[Any, Any, R]], *arguments: Any) -> R:
-        """Do something on the home loop, and wait for it on the loop that runs now."""
+        """Run a coroutine function on the home loop, and await its result on the currently running loop."""
         if asyncio.get_running_loop() is self.loop:
             return await work(*arguments)
         self.require_running()
@@ -110,7 +111,10 @@ class HomeLoop:
         seen: bytes | None = None,
         timeout_s: float | None = None,
     ) -> bytes | Exception:
-        """Make a call with a driver of the home loop, and wait for it on the loop that runs now. See `Driver.call`."""
+        """
+        Make a call with a driver on the home loop, and await its outcome on the currently running loop. See
+        `Driver.call`.
+        """
         if asyncio.get_running_loop() is not self.loop:
             self.require_running()
             call = ThreadCall(driver, self.loop.call_soon_threadsafe, method, args, kwargs, seen, timeout_s)
@@ -125,12 +129,16 @@ class HomeLoop:
             raise
 
     def require_may_block(self) -> None:
-        """:raises RuntimeError: this is the thread of the home loop. See also `require_running`."""
+        """
+        Check that the current thread may block while it waits for the home loop.
+
+        :raises RuntimeError: this is the home loop's own thread. See also `require_running`.
+        """
         require_other_thread(self.loop)
         self.require_running()
 
     def require_running(self) -> None:
-        """:raises Stopped: the home loop has ended. In a forked child, this raises `RuntimeError`."""
+        """Raise `Stopped` if the home loop has ended, or `RuntimeError` in a forked child."""
         if self.is_forked:
             raise RuntimeError(FORKED)
         if not self.loop.is_running():
@@ -138,7 +146,7 @@ class HomeLoop:
 
 
 def require_other_thread(loop: asyncio.AbstractEventLoop | None) -> None:
-    """:raises RuntimeError: this thread runs the loop, so a call that blocks it would never end."""
+    """Raise `RuntimeError` if the current thread is running `loop`, because a blocking call would then deadlock."""
     try:
         running = asyncio.get_running_loop()
     except RuntimeError:
