@@ -1,9 +1,9 @@
 """
-The only way from a port for clients to the server. The key-value store and typed machines use it, as plugins do.
+The interface between client-facing ports and the server. Plugins, the key-value store and typed machines all use it.
 
 - `plugin`: the base class of plugins. `options` has what they need to declare their keys in raft.conf.
 - `host`: what the server offers to a plugin: proposals, reads, watches, status, users, metrics and ports.
-- `connection`: the base protocol, with back-pressure, slow and dead clients, and the login gate.
+- `connection`: the base protocol, with back-pressure, handling of slow and dead clients, and login checks.
 - `admission`: the queue in which the requests of typed clients wait while the state machine is busy.
 - `lines`: a connection for requests and replies of one line each.
 - `logins`: checks passwords, and changes the cluster's users.
@@ -42,5 +42,5 @@ __all__ = [
     "set_tls",
 ]
 
-# On demand, because the trial import of a plugin doesn't need a node.
+# Import this lazily, because the trial import of a plugin doesn't need a node.
 export_on_demand(__name__, {"txraft.node": "NodeStatus"})

@@ -1,4 +1,6 @@
-"""The server's admission queue, as txraft's own ports use it. `txraft.node.requests.admission` has its rules."""
+"""
+Access to the server's admission queue for txraft's built-in ports. `txraft.node.requests.admission` has the rules.
+"""
 
 from __future__ import annotations
 
@@ -9,6 +11,6 @@ __all__ = ["COMMANDS", "QUERIES", "Busy", "Charge", "Line", "Switching", "admiss
 
 
 def admission_of(host: Host) -> Admission:
-    """Return the queue of a server, whose status and metrics include it from now on."""
+    """Return a server's admission queue, and mark it as used so that the server's status and metrics include it."""
     host._node.admission.is_used = True
     return host._node.admission

@@ -1,8 +1,8 @@
 """
-The base of all connections of clients: back-pressure, slow and dead clients, and the login gate.
+The base class of all client connections, with back-pressure, handling of slow and dead clients, and login checks.
 
-A connection counts its pending requests and its unread replies, and stops reading at a limit. So one client can't fill
-the server's memory. TCP then slows that client down.
+A connection counts its pending requests and its unread replies, and stops reading when either reaches its limit. TCP
+then slows the client down, so a single client can't exhaust the server's memory.
 """
 
 from __future__ import annotations
@@ -28,14 +28,16 @@ if TYPE_CHECKING:
     from txraft.frontend.host import Host
 
 VANISHED_S = 60
-"""A client that hasn't answered for this long, not even on the level of TCP, is disconnected."""
+"""A client that hasn't responded for this long, not even at the TCP level, is disconnected."""
 
 UNREAD_S = 5
-"""How long a client with `unread_bytes` of replies may read nothing before it is disconnected."""
+"""A client whose unread replies have reached `unread_bytes` is disconnected if it reads nothing for this long."""
 
 
 class _Unset(int):
-    """Marks the default of `ConnectionLimits.connections`. It is a number, since programs may compute with it."""
+    """
+    A marker type for the default of `ConnectionLimits.connections`. It is an int, since programs may compute with it.
+    """
 
 
 @attrs.frozen
@@ -43,12 +45,13 @@ class ConnectionLimits:
     """
     The limits for the connections of one port.
 
-    :ivar request_bytes: the longest incomplete request.
-    :ivar pending: at so many pending requests, the server stops reading from a client. One last read may exceed this.
-    :ivar pending_bytes: the same for their size.
-    :ivar unread_bytes: a client that leaves so much of its replies unread must read some within 5 s.
+    :ivar request_bytes: the maximum size of an incomplete request.
+    :ivar pending: the number of pending requests at which the server stops reading from a client. The last read may
+        exceed it.
+    :ivar pending_bytes: the same limit for the total size of the pending requests.
+    :ivar unread_bytes: a client with this many bytes of unread replies must read some within 5 s, or is disconnected.
     :ivar idle_s: a client that sends nothing for this long is disconnected. 0: never.
-    :ivar connections: how many clients may be connected at the same time. By default, `max_clients` in raft.conf says.
+    :ivar connections: how many clients may be connected at the same time. The default is `max_clients` in raft.conf.
     """
 
     request_bytes: int = 64 << 10
@@ -62,28 +65,29 @@ class ConnectionLimits:
 @implementer(IPushProducer)
 class Connection(Protocol, TimeoutMixin):
     """
-    The connection of one client. `LineConnection` is a complete one.
+    The base class for one client's connection. `LineConnection` is a ready-made subclass.
 
-    A subclass parses requests in `dataReceived`, and asks `why_not_allowed` before it gives one to `host`. It keeps
-    `pending` and `pending_bytes` up to date, and calls `regulate` after a change. With `idle_s`, it also calls
+    A subclass parses requests in `dataReceived`, and calls `why_not_allowed` before it passes a request to `host`. It
+    keeps `pending` and `pending_bytes` up to date, and calls `regulate` after a change. With `idle_s`, it also calls
     `resetTimeout` for each request.
 
     :ivar address: the client's host:port.
-    :ivar user: `ANYBODY` while clients need no login. None: the client must log in, or this server is starting.
+    :ivar user: the client's user; `ANYBODY` while no login is required. None if the client must log in, or this server
+        is still starting.
     :ivar is_connected: False as soon as either side has closed the connection.
-    :ivar is_behind: the transport has as many replies as it wants to keep for the client.
+    :ivar is_behind: whether the transport's write buffer is full, because the client isn't reading fast enough.
     :ivar is_reading: False while `regulate` has stopped reading from the client.
-    :ivar unread_bytes: the size of the replies that came while the client was behind.
-    :cvar how_to_log_in: the refusal for a client that must log in.
-    :cvar may_pause: False: a client that reads nothing for a minute is disconnected, however little is unread.
-    :cvar delays_stop: whether a server that stops waits until this connection has closed, for up to `stop_timeout`.
+    :ivar unread_bytes: the size of the replies that were sent while `is_behind` was true.
+    :cvar how_to_log_in: the error message for a client that must log in.
+    :cvar may_pause: if False, a client that reads nothing for a minute is disconnected, however little data is unread.
+    :cvar delays_stop: whether a stopping server waits for this connection to close, for up to `stop_timeout`.
     """
 
     how_to_log_in = "this cluster has users; log in first"
     may_pause = True
     delays_stop = True
 
-    # Twisted declares ITransport or None, which lacks most methods of a TCP transport.
+    # Twisted declares this as ITransport or None, which is missing most methods of a TCP transport.
     transport: Any
     factory: ConnectionFactory
     _log = Logger()
@@ -103,13 +107,13 @@ class Connection(Protocol, TimeoutMixin):
         self._idle_s = self.limits.idle_s
         self._is_accepted = False
         self.is_reading = True
-        # The client has left `unread_bytes` of replies unread. It must read some before it sends more.
+        # Whether the unread replies have reached the limit. The client must then read some before it can send more.
         self._is_full = False
         self.txraft_others_ready: Sized = ()
         self._login: Deferred[User | None] | None = None
         self._lost: Deferred[None] = Deferred()
 
-    # -- the life of the connection
+    # -- the connection's lifecycle
 
     def connectionMade(self) -> None:
         """A client has connected."""
@@ -130,7 +134,10 @@ class Connection(Protocol, TimeoutMixin):
             self.refuse()
 
     def _record_refusal(self) -> None:
-        """Log only the first of many refusals. The server's health shows for how long they go on."""
+        """
+        Record a refused connection, and log it if it is the first of a series. The health status shows how long they
+        last.
+        """
         factory = self.factory
         if not factory.txraft_refusals.go_on(False):
             self._log.warn(
@@ -152,13 +159,15 @@ class Connection(Protocol, TimeoutMixin):
         self._lost.callback(None)
 
     def refuse(self) -> None:
-        """Close the new connection, because there are too many. Override this to tell the client."""
+        """
+        Close a new connection, because the port is at its limit or stopping. Override this to send an error first.
+        """
         self.is_connected = False
         self.transport.abortConnection()
 
     def finish(self) -> None:
         """
-        Close the connection after the replies that were sent, or at once if the client doesn't read them.
+        Close the connection once the sent replies are flushed, or immediately if the client isn't reading them.
 
         Called when the server stops, and when the user's rights change. Override this to answer pending requests first.
         """
@@ -225,16 +234,18 @@ class Connection(Protocol, TimeoutMixin):
                 self.transport.pauseProducing()
 
     def is_busy(self) -> bool:
-        """Return whether requests must wait although no limit is reached. By default, while the client is behind."""
+        """
+        Return whether to pause reading even though no limit is reached. By default, true while the client `is_behind`.
+        """
         return self.is_behind
 
     def pauseProducing(self) -> None:
-        """The client must first read what the transport has for it."""
+        """Called by the transport when its write buffer is full. Apply back-pressure until the client has read it."""
         self.is_behind = True
         self.regulate()
 
     def resumeProducing(self) -> None:
-        """The client has read everything, or almost."""
+        """Called by the transport when the client has read all or most of the buffered data."""
         self.is_behind = False
         if self._is_full:
             self.resetTimeout()
@@ -244,7 +255,9 @@ class Connection(Protocol, TimeoutMixin):
         """Nothing to do: `connectionLost` follows."""
 
     def caught_up(self) -> None:
-        """The client has read what was sent. Override this if the connection keeps replies back while it is behind."""
+        """
+        Called when the client has read what was sent. Override this if you hold back replies while it `is_behind`.
+        """
         self.unread_bytes = 0
         self.regulate()
 
@@ -256,52 +269,60 @@ class Connection(Protocol, TimeoutMixin):
         return call
 
     def timeoutConnection(self) -> None:
-        """The client has sent nothing for `idle_s`, or has read nothing for `UNREAD_S` although it must."""
+        """
+        Handle a timeout: the client sent nothing for `idle_s`, or is over its unread limit and read nothing for
+        `UNREAD_S`.
+        """
         if self._is_full:
             self.too_slow()
         else:
             self.idle()
 
     def too_slow(self) -> None:
-        """The client leaves too much unread. Disconnect it."""
+        """Disconnect a client that leaves too many replies unread."""
         self.drop(f"it leaves {self.unread_bytes} bytes of replies unread")
 
     def idle(self) -> None:
-        """The client has sent nothing for `idle_s`. Close the connection, unless the client waits for something."""
+        """
+        Called when the client has sent nothing for `idle_s`. Close the connection, unless it has pending requests.
+        """
         if self.pending:
             self.setTimeout(self._idle_s)
         else:
             self.finish()
 
     def allow_silence(self) -> None:
-        """From now on, `idle_s` doesn't count for this client."""
+        """Disable the `idle_s` timeout for this client."""
         self._idle_s = 0
         if not self._is_full:
             self.setTimeout(None)
 
-    # -- the login gate
+    # -- logins
 
     @property
     def knows_users(self) -> bool:
-        """False after the start, until this server has caught up with the log. Requests wait for `users_changed`."""
+        """
+        False after startup, until this server has caught up with the log. Until then, hold requests for
+        `users_changed`.
+        """
         return self.host.logins.is_ready or not self.factory.has_users
 
     @property
     def is_logging_in(self) -> bool:
-        """Whether `log_in` has yet to fire."""
+        """Whether a `log_in` is still pending."""
         return self._login is not None
 
     def why_not_allowed(self, is_write: bool) -> str:
-        """Return why the client may not write, or may not read. Empty if it may."""
+        """Return why the client may not write (if `is_write`) or read; an empty string if it may."""
         if self.user is None:
             return self.how_to_log_in
         return f"the user {self.user.name} may only read" if is_write and not self.user.may_write else ""
 
     def log_in(self, name: str, password: bytes) -> Deferred[bool]:
         """
-        Check a login, and `become` its user. Fires with False after a while if it is wrong; then `user` is unchanged.
+        Check a login, and `become` its user. If it is wrong, fire with False after a delay and leave `user` unchanged.
 
-        Call this only if `knows_users`, and one at a time. It is cancelled if the connection is lost.
+        Call this only if `knows_users`, and only one at a time. It is cancelled if the connection is lost.
         """
 
         def end(user: Any) -> Any:
@@ -318,25 +339,28 @@ class Connection(Protocol, TimeoutMixin):
         self.user = user
 
     def note_users(self) -> None:
-        """Called by the factory when the users have changed, or this server has tried to learn who they are."""
+        """Called by the factory when the users have changed, or after this server has tried to load them at startup."""
         before, now = self.user, self.host.logins.present(self.user)
         if before is None or (now is not None and now.has_rights_of(before)):
             self.become(now)
             self.users_changed()
         else:
-            # The client connects again, and gets its present rights.
+            # The user's rights have changed. The client will reconnect and get its current rights.
             self.user = None
             self.finish()
 
     def users_changed(self) -> None:
-        """Take the requests that have waited. If `knows_users` is still false, `host.logins.problem` says why."""
+        """
+        Override this to process requests that were waiting. If `knows_users` is still false, `host.logins.problem` says
+        why.
+        """
 
 
 class ConnectionFactory(Factory):
     """
-    Makes and keeps the connections of one port. `Host.listen` makes it, and explains the arguments.
+    Creates and tracks the connections of one port. `Host.listen` creates it, and documents the arguments.
 
-    :ivar connections: all that aren't closed yet, the oldest first.
+    :ivar connections: all connections that aren't closed yet, oldest first.
     :ivar accepted: how many of them weren't refused.
     """
 
@@ -381,7 +405,9 @@ class ConnectionFactory(Factory):
         in_slices(self.host.reactor, map(check, [*self.connections]))
 
     def finish(self) -> Deferred[Any]:
-        """Finish each connection. Fires when those with `delays_stop` are closed. `stop_timeout` ends them, too."""
+        """
+        Finish each connection. Fires when those with `delays_stop` have closed; they are aborted after `stop_timeout`.
+        """
 
         def abort() -> None:
             for connection in list(self.connections):

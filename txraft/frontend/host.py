@@ -1,4 +1,4 @@
-"""`Host`: what a server offers to the ports of its state machine."""
+"""`Host`: the server's API for the client-facing ports of a state machine."""
 
 from __future__ import annotations
 
@@ -29,27 +29,29 @@ from txraft.util.presence import presence_of, with_presence
 _DEFAULT_LIMITS = ConnectionLimits()
 
 _RECENT_STALL_S = 10
-"""For `Welcome.was_stalled`. A client may need so long to leave a silent server, and to find one that answers."""
+"""How recent a stall must be to set `Welcome.was_stalled`. A client may take this long to move from a silent server."""
 
 
 class Host(MultiService):
     """
-    One server, as its plugin sees it. The server makes it, and passes it to `Plugin.front_end`.
+    The server's API for a plugin. The server creates it, and passes it to `Plugin.front_end`.
 
     It is a Twisted service. Its children start after the node, and stop before it. Call all methods on the reactor's
     thread.
 
     `propose`, `propose_many`, `read`, `read_many`, `open_session`, `propose_in_session`, `propose_in_sessions` and
-    `query` are those of `RaftNode`, so they cost no further call. So are `submit`, `submit_read` and
-    `submit_in_session`, which save a single request its Deferred. None of them asks which user a client is.
+    `query` are the bound methods of `RaftNode`, so they add no overhead. So are `submit`, `submit_read` and
+    `submit_in_session`, which handle a single request without allocating a Deferred. None of them checks the client's
+    permissions.
 
-    :param client_port: IP address and port for `listen` without arguments, and the host that clients should use.
-    :ivar reactor: the server's reactor. Under asyncio, it isn't the installed one.
+    :param client_port: the IP address and port that `listen` uses by default, and the host that clients should connect
+        to.
+    :ivar reactor: the server's reactor. Under asyncio, it isn't the globally installed one.
     :ivar settings: the server's settings, such as `max_command_bytes`.
     :ivar logins: the cluster's users.
-    :ivar metrics: numbers by name, which begin at 0. `/metrics` shows `errors_total` as `txraft_plugin_errors_total`. A
-        name that ends in `_total` is a counter, and any other is a gauge.
-    :ivar ports: what `listen` has declared.
+    :ivar metrics: the plugin's metrics by name, which start at 0. `/metrics` shows `errors_total` as
+        `txraft_plugin_errors_total`. A name that ends in `_total` is a counter, and any other is a gauge.
+    :ivar ports: the ports declared with `listen`.
     """
 
     def __init__(
@@ -75,7 +77,7 @@ class Host(MultiService):
         self.submit_read = node.submit_read
         self.submit_in_session = node.submit_in_session
         self.query: Callable[[bytes], object] = node.query
-        # For txraft's own ports. A method or a documented attribute would be public.
+        # For txraft's built-in ports. These are undocumented attributes, so that they don't become public.
         self.read_each, self.tunnels, self.typed_tunnels = node.read_each, node.tunnels, node.typed_tunnels
         self.isolation = node.isolation
 
@@ -90,16 +92,17 @@ class Host(MultiService):
         has_users: bool = False,
     ) -> ConnectionFactory:
         """
-        Declare a port for clients, and return its factory. It opens when the server starts.
+        Declare a port for clients, and return its factory. The port opens when the server starts.
 
         With `tls_dir`, the port is encrypted; see `set_tls`. Without it, the server refuses to start with a port that
         other hosts can reach, unless raft.conf has accept_no_tls=yes.
 
         :param protocol: a subclass of `Connection`.
         :param port: by default `client_port` of raft.conf, on the IP address of `rpc_port` instead of `interface`.
-        :param address: host:port to which other servers redirect clients, if it isn't `interface` and `port`. Only that
-            of the first port counts.
-        :param limits: unless they have `connections`, `max_clients` in raft.conf says how many clients the port takes.
+        :param address: the host:port to which other servers redirect clients, if it differs from `interface` and
+            `port`. Only the first port's address is advertised.
+        :param limits: the limits for connections. Unless they set `connections`, `max_clients` in raft.conf limits the
+            number of clients.
         :param has_users: whether clients must log in as soon as the cluster has users. `raftctl user` needs this.
         """
         if not isinstance(interface, str) or not (isinstance(port, int) or port == "client_port"):
@@ -149,12 +152,14 @@ class Host(MultiService):
         self, request: bytes, is_news: Callable[[Any], bool], on_waiting: Callable[[], object] = lambda: None
     ) -> Deferred[Any]:
         """
-        Read like `read`, but wait until `is_news` accepts the answer. Cancel the Deferred to end the watch.
+        Like `read`, but wait until the query has an answer for which `is_news` is true. Cancel the Deferred to stop
+        waiting.
 
-        Under load, a watch skips answers, but never the last one. It fails with `NotLeader` if this server loses the
-        leader. Watches of one request share each run of the query if it returns bytes, a str, a number or None.
+        Under load, a watch skips intermediate answers, but never the latest. It fails with `NotLeader` if this server
+        loses contact with the leader. Watches of the same request share each run of the query if it returns bytes, a
+        str, a number or None.
 
-        :param on_waiting: called if the present answer is no news.
+        :param on_waiting: called if `is_news` rejects the current answer, so that the watch has to wait.
         """
 
         async def next_answer() -> object:
@@ -178,27 +183,36 @@ class Host(MultiService):
         self, user: str, key: bytes, arguments: bytes, command: bytes, waiter: Waiter, values: bytes = b""
     ) -> None:
         """
-        Do what `submit` does, but apply the command only once, however often any server gets it with this key.
+        Like `submit`, but apply the command only once, however often any server receives it with this idempotency key.
 
-        A repetition gets the first result. See `txraft.sessions.idempotency` for the `Failure` that may replace it.
+        A retry gets the first result. See `txraft.sessions.idempotency` for the `Failure` that may replace it.
 
         :param user: the name of the user that the key belongs to; empty for a client that hasn't logged in.
-        :param arguments: what must be the same in each repetition.
-        :param values: if these are the same, `arguments` may differ. They count once all members have release 0.5.
+        :param arguments: bytes that identify the request, and must be the same in each retry.
+        :param values: a second identity. A retry is also accepted if these bytes match, even if `arguments` differs.
+            They are used once all members have release 0.5.
         :raises Refusal: nothing was done. It is `UpgradePending` while a member may have a release before 0.4.
         """
         self._node.keyed.submit(user, key, arguments, command, waiter, values)
 
     def has_key(self, user: str, key: bytes) -> bool:
-        """Return whether this server has applied a command of `submit_with_key`. It may not have the newest ones."""
+        """
+        Return whether this server has applied a command with this idempotency key. It may not have applied the latest
+        ones.
+        """
         return self._node.keyed.has_key(user, key)
 
     def submit_stale_read(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
-        """Give `waiter` the answer from this server's own state, or the refusal. See `txraft.node.requests.stale`."""
+        """
+        Answer a query from this server's own state, and pass the answer or refusal to `waiter`. See
+        `txraft.node.requests.stale`.
+        """
         self._node.stale_reads.submit(request, max_age_ms, waiter)
 
     def why_not_serving(self) -> Refusal | None:
-        """Return why this server refuses all requests, or None. A plugin's standby passes them on instead."""
+        """
+        Return why this server refuses all requests, or None. A plugin's standby forwards requests instead of refusing.
+        """
         return self._node.why_not_serving()
 
     def status(self) -> txraft.node.NodeStatus:
@@ -210,16 +224,19 @@ class Host(MultiService):
         inspector = self._node.inspector
         term, address, was_busy, was_stalled = inspector.for_new_clients(_RECENT_STALL_S)
         cluster_id, servers, leader = inspector.client_addresses()
-        # A follower answers from its own state. A leader keeps its clients, because no other server is ahead for long.
+        # A follower answers from its own state, so a backlog makes it report itself as cut off. A leader keeps its
+        # clients, because no other server stays ahead of it for long.
         is_cut_off = self.isolation.is_cut_off or (leader != "" and self._node.succession.has_backlog)
         return cluster_id, servers, leader, term, address, was_busy, was_stalled, is_cut_off
 
     def elapsed_ms(self) -> int:
-        """Return the cluster's elapsed time, by which timers are due. It is 0 before the start."""
+        """
+        Return the cluster's elapsed time, which is the clock that timers use. It is 0 before the server has started.
+        """
         raft = self._node.raft
         if raft is None or not raft.elapsed_ms:
             return 0
-        # The core has the time of its last input.
+        # The core's value is as of its last input, so add the time since then.
         return raft.elapsed_ms + int(self._node.meters.seconds() * 1000) - raft.monotonic_ms
 
     @property
@@ -229,13 +246,13 @@ class Host(MultiService):
         return raft is not None and raft.leader_id == raft.server_id
 
     def without_leader(self) -> NotLeader | None:
-        """Return the refusal that says why this server knows no leader, or None if it knows one."""
+        """Return a `NotLeader` that explains why this server doesn't know a leader, or None if it knows one."""
         raft = self._node.raft
         return None if raft is None or raft.leader_id is not None else self._node.not_leader(raft)
 
     @property
     def failure(self) -> FatalError | None:
-        """Why this server has stopped by itself; None if it hasn't."""
+        """The fatal error that stopped this server; None if there hasn't been one."""
         return self._node.failure
 
     @property
@@ -264,8 +281,11 @@ class Host(MultiService):
 
     @property
     def takes_packs(self) -> bool:
-        """Whether the calls of a typed machine may travel in packs. All members have txraft 0.4 then, for good."""
-        # Not `all_know`: the state already keeps release 0.3 out, so no leader has to check a forwarded pack.
+        """
+        Whether a typed machine's calls may be sent in packs. If true, all members have txraft 0.4 or later,
+        permanently.
+        """
+        # Not `all_know`: the active level already excludes release 0.3, so no leader has to check a forwarded pack.
         return self._node.upgrades.active_level >= Feature.CALL_PACKS
 
     def memory_bytes(self) -> tuple[int, int]:
@@ -273,7 +293,10 @@ class Host(MultiService):
         return resident_bytes(), peak_bytes()
 
     def add_check(self, check: Check) -> None:
-        """Add a quick function that returns a `Reason` for each problem. `raftctl why` and the verdict show them."""
+        """
+        Add a health check: a quick function that returns a `Reason` for each problem, for `raftctl why` and the
+        verdict.
+        """
 
         def reasons() -> list[Reason]:
             # `raftctl why`, the metrics and the verdict all run the checks. They must survive a plugin's mistake.

@@ -20,10 +20,12 @@ from txraft.frontend.connection import Connection, ConnectionFactory
 @implementer(IHalfCloseableProtocol)
 class LineConnection(Connection):
     """
-    Answers each line of a client with one line. A subclass writes `answer`.
+    Answers each line from a client with one line. A subclass implements `answer`.
 
-    A line waits until the one before it is answered. So a read never overtakes a write of the same client.
-    `propose`, `read` and `watch` are those of `Host`, but raise `NotAllowed` if the client's user lacks the right.
+    Lines are answered one at a time, in order, so a read never overtakes a write from the same client.
+
+    `propose`, `read` and `watch` work like those of `Host`, but raise `NotAllowed` if the client's user doesn't have
+    permission.
     """
 
     def __init__(self, factory: ConnectionFactory, address: str) -> None:
@@ -36,7 +38,8 @@ class LineConnection(Connection):
 
     async def answer(self, line: bytes) -> bytes:
         """
-        Return the reply to a request. Both are one line, without its end. Twisted runs this, also under asyncio.
+        Return the reply to a request. Both are single lines without a line ending. Twisted runs this, even under
+        asyncio.
 
         :raises Refusal: the client gets `ERROR` and the message. Any other exception closes the connection.
         """
@@ -64,7 +67,10 @@ class LineConnection(Connection):
             raise Stopped("the watch has ended, because the connection is closing") from None
 
     def require(self, is_write: bool) -> None:
-        """Raise `NotAllowed` unless the client may write, or may read. Call this before you use `host` for a client."""
+        """
+        Raise `NotAllowed` unless the client may write (if `is_write`) or read. Call this before using `host` for a
+        client.
+        """
         if why := self.why_not_allowed(is_write):
             raise NotAllowed(why)
 
@@ -108,16 +114,16 @@ class LineConnection(Connection):
             except (Refusal, FatalError) as error:
                 self._reply(_error(error))
             if self._lines:
-                # Thousands of lines that are answered at once would keep the reactor from sending heartbeats.
+                # Yield to the reactor, since thousands of lines answered synchronously would delay heartbeats.
                 await deferLater(self.host.reactor, 0)
         self._is_answering = False
         if self._is_finishing and not self._lines:
             self.close()
 
     def _reply(self, reply: bytes) -> None:
-        """Send the reply to the first line."""
+        """Send the reply to the oldest queued line, and remove that line from the queue."""
         if not isinstance(reply, bytes) or b"\n" in reply:
-            # The client would take a second line for the reply to its next request.
+            # The client would mistake a second line for the reply to its next request.
             raise TypeError(f"{type(self).__name__}.answer must return one line as bytes, not {reply!r:.60}")
         self.pending -= 1
         self.pending_bytes -= len(self._lines.popleft())
@@ -125,13 +131,17 @@ class LineConnection(Connection):
         self.regulate()
 
     def finish(self) -> None:
-        """Take no more lines, and close after the last reply. A client that doesn't read is disconnected at once."""
+        """
+        Stop accepting lines, and close after the last reply. A client that isn't reading is disconnected immediately.
+        """
         if self.is_behind:
             super().finish()
         self.readConnectionLost()
 
     def readConnectionLost(self) -> None:
-        """The client has sent its last line, but may still read replies. It may also be gone, so its watch ends."""
+        """
+        Handle a half-close: answer the remaining lines, but cancel any watch, since the client may be gone entirely.
+        """
         self._is_finishing = True
         if self._watch is not None:
             self._watch.cancel()

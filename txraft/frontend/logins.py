@@ -1,16 +1,18 @@
 """
-Checks the logins of one server's clients, and changes the cluster's users.
+Check the logins of one server's clients, and change the cluster's users.
 
-A password is checked in another thread, as that takes about 0.1 s, and one at a time. After a right one, this server
-recognizes the password at once. So a client can open many connections.
+Passwords are hashed in another thread, one at a time, because that takes about 0.1 s. After a correct password, the
+server caches a fast hash of it, so a client can open many connections cheaply.
 
-A wrong password is answered after `WRONG_S`. Until then, other logins for the same user from the same address wait. So
-more connections don't make guessing faster, and clients at other addresses don't notice. The same holds for all users
-whose password this server doesn't recognize yet: of one address, it hashes only one wrong password in that time.
+A wrong password is answered only after `WRONG_S`. Until then, other logins for the same user from the same address wait
+in a queue, called a *lane*. So opening more connections doesn't speed up guessing, and clients at other addresses
+aren't affected. All users whose passwords aren't cached yet share one lane per address, so the server hashes at most
+one wrong password per address in that time.
 
-A program with an old password tries it again and again, and others may share its address behind a proxy. Only its first
-attempt keeps them waiting, since a repetition tells a guesser nothing new. A repetition waits for its turn like any
-login, so nobody can quickly find out which passwords were tried. Then it lets the others pass, and waits for `WRONG_S`.
+A program with an outdated password retries it repeatedly, and other clients may share its address behind a proxy. Only
+its first attempt blocks the lane, because repeating a password tells an attacker nothing new. A repeated attempt still
+waits for its turn like any login, so that timing doesn't reveal which passwords were tried. It then releases the lane,
+and waits for `WRONG_S` outside it.
 """
 
 from __future__ import annotations
@@ -39,12 +41,12 @@ WRONG_S = 2.0
 """How long a client waits for the answer to a wrong password."""
 
 RETRY_S = 0.25
-"""How soon a server tries again to learn who the users are, if there is no leader after its start."""
+"""The interval at which a newly started server retries loading the users, while there is no leader."""
 
 MAX_USERS = 1000
 
 MAX_WRONG = 4096
-"""How many wrong logins a server recognizes. It forgets the one that came least recently."""
+"""How many wrong logins a server remembers, in order to recognize repetitions. The least recent is evicted first."""
 
 _log = Logger()
 
@@ -58,20 +60,22 @@ class _Check:
 
 
 class _Repeated(Exception):
-    """A login is already known to be wrong."""
+    """Raised for a login attempt that repeats one already known to be wrong."""
 
 
 class Logins:
     """
-    The users of one server. Its `Host` makes this object, and sets `RaftNode.logins` if a port has users.
+    Authenticates clients against the cluster's users. `Host` creates it, and sets `RaftNode.logins` if a port has
+    users.
 
     :param run_in_thread: calls a function with arguments in another thread. Returns a Deferred of the result.
-    :param has_keys: whether users can be limited to some keys.
-    :ivar on_change: called when the users have changed, when `is_ready` has become true, and when that has failed.
-    :ivar on_open: called at once if clients need no password after a change, before any of them gets these rights.
-    :ivar is_ready: whether this server knows the users. After its start, it first has to catch up with the log.
-    :ivar problem: why that has failed, for example because there is no leader. Only set while `on_change` runs, so that
-        clients that have waited get an answer. Later requests wait for the next attempt.
+    :param has_keys: whether the state machine has keys, so that a user can be restricted to some of them.
+    :ivar on_change: called when the users have changed, when `is_ready` becomes true, and when an attempt to become
+        ready fails.
+    :ivar on_open: called immediately if clients need no password after a change, before any client gets those rights.
+    :ivar is_ready: whether this server knows the users. After startup, it first has to catch up with the log.
+    :ivar problem: why catching up failed, for example because there is no leader. It is set only while `on_change`
+        runs, so that waiting clients get an answer. Later requests wait for the next attempt.
     """
 
     def __init__(
@@ -93,24 +97,29 @@ class Logins:
         self._run_in_thread = run_in_thread
         self._is_change_due = False
         self._removed: set[str] = set()
-        """Users that were removed since the connections were told. They may exist again."""
+        """The users removed since the connections were last notified. They may have been added again."""
         self._retry: IDelayedCall | None = None
-        # The key is drawn at the start. So what is remembered of a password is worthless without this process.
+        # The key is generated at startup, so the cached password hashes are useless outside this process.
         self._key = secrets.token_bytes(32)
         self._remembered: dict[str, tuple[str, bytes]] = {}
-        """By user name, the hash of the password, and a quick hash of the right password."""
+        """By user name: the stored password hash, and a fast keyed hash of the correct password."""
         self._wrong: dict[bytes, None] = {}
         """The `_mark` of each recent wrong login, the oldest first."""
         self._at_work = DeferredLock()
         self._lanes: dict[tuple[str, str], DeferredLock] = {}
-        """By address and user name. There is one while a login waits or was wrong. See `login`."""
+        """
+        The locks that serialize logins, by address and user name. One exists while a login is pending or being delayed.
+        """
         self._checks: dict[object, _Check] = {}
-        """By address, user name, hash of the password, and the user as it was when the check began."""
+        """The checks in progress, by address, user name, password digest, and the `User` at the start of the check."""
 
     # -- the users
 
     def start(self) -> None:
-        """Learn who the users are. Call this when the node runs."""
+        """
+        Catch up with the log in order to learn the users, retrying until it succeeds. Call this once the node is
+        running.
+        """
         self._retry = None
         caught_up = self._node.catch_up()
         caught_up.addCallbacks(self._caught_up, self._try_again)
@@ -127,12 +136,15 @@ class Logins:
             self.problem = None
 
     def stop(self) -> None:
-        """Don't try to catch up any more."""
+        """Stop retrying to catch up."""
         if self._retry is not None and self._retry.active():
             self._retry.cancel()
 
     def _changed(self, removed: str) -> None:
-        """Tell the clients' connections in the next turn, because the node is applying entries now."""
+        """
+        Handle a change to the users. Connections are notified in the next reactor turn, as the node is applying entries
+        now.
+        """
         self._removed.add(removed)
         if self._users.stranger is not None:
             self.on_open()
@@ -148,9 +160,9 @@ class Logins:
 
     def present(self, user: User | None = None) -> User | None:
         """
-        Return the user of a connection now, if it was `user` before.
+        Return the current version of a connection's `user`; None if it must log in, or this server isn't ready.
 
-        :param user: None: the client hasn't logged in. Then the result is `ANYBODY` while the cluster has no users.
+        :param user: None if the client hasn't logged in. The result is then `ANYBODY` while the cluster has no users.
         """
         if not self.is_ready:
             return None
@@ -159,23 +171,25 @@ class Logins:
         return self._users.get(user.name) if user.name not in self._removed else None
 
     def named(self, name: str) -> User | None:
-        """Return the present user of a client that has logged in at another member. Empty `name`: it hasn't."""
+        """
+        Return the current user for a client that logged in at another member. `name` is empty if it hasn't logged in.
+        """
         return (self._users.get(name) or self._users.stranger) if self.is_ready else None
 
     # -- logins
 
     def login(self, address: str, name: str, password: bytes) -> Deferred[User | None]:
         """
-        Check a login. Fires with the user, or with None after a while if the user or the password is wrong.
+        Check a login. Fires with the user, or with None after a delay if the user name or the password is wrong.
 
-        If the caller cancels this, the login still counts.
+        If the caller cancels this, the attempt still counts for throttling.
 
         :param address: the client's IP address.
         """
         user = self._users.get(name)
         if user is not None and not user.password:
             return succeed(user)
-        # All users whose password would have to be hashed share a lane. So guessing at one address takes little work.
+        # All users whose passwords would need hashing share one lane, which limits the work that one address can cause.
         key = address, name if user is not None and self._remembers(user) else ""
         if key not in self._lanes and user is not None and self._is_remembered(user, password):
             return succeed(user)
@@ -195,7 +209,7 @@ class Logins:
             yield
 
     def _leave(self, check: _Check, caller: Deferred[User | None]) -> None:
-        """A client doesn't wait any more. After the last one, nobody needs this check."""
+        """Remove a cancelled caller from a password check, and cancel the check if no callers are left."""
         check.callers.remove(caller)
         if not check.callers and check.task is not None:
             check.task.cancel()
@@ -207,7 +221,7 @@ class Logins:
                 return await self._in_lane(key, name, password)
             except _Repeated:
                 deadline = self._clock.seconds() + WRONG_S
-            # The password may have become right, and this server has yet to learn of that.
+            # The password may have been changed to this one in an entry that this server hasn't applied yet.
             await self._node.catch_up().addErrback(lambda _: None)
             if self._users.get(name) == known:
                 await self._refuse(key[0], name, deadline)
@@ -219,18 +233,24 @@ class Logins:
         outcome: Deferred[User | None] = Deferred()
 
         def end(found: Any) -> None:
-            # Not in a `finally`: when the process ends, the interpreter closes coroutines, and others would go on.
+            # Not in a `finally`: at exit, the interpreter closes coroutines, which would then resume the waiting
+            # logins.
             if not lane.waiting:
                 self._lanes.pop(key, None)
             outcome.callback(found)
             lane.release()
 
-        # If the client leaves, this goes on, and the lane stays closed. So leaving doesn't make guessing faster.
+        # If the client disconnects, this continues and the lane stays locked, so disconnecting doesn't speed up
+        # guessing.
         Deferred.fromCoroutine(self._decide(key[0], name, password)).addBoth(end)
         return await outcome
 
     async def _decide(self, address: str, name: str, password: bytes) -> User | None:
-        """Return the user, or None after `WRONG_S`. :raises _Repeated: at once."""
+        """
+        Verify a login while holding its lane. Return the user, or None after `WRONG_S` if the login is wrong.
+
+        :raises _Repeated: without that delay, if the same login is already known to be wrong.
+        """
         deadline = self._clock.seconds() + WRONG_S
         known = self._users.get(name)
         mark = self._mark(address, name, password, known)
@@ -241,7 +261,7 @@ class Logins:
             raise _Repeated
         user = await self._find(name, password)
         if user is None:
-            # This server may have yet to learn of a new user or password.
+            # This server may not have applied the entry with a new user or password yet.
             await self._node.catch_up().addErrback(lambda _: None)
             user = await self._find(name, password) if self._users.get(name) != known else None
         if user is None:
@@ -252,12 +272,12 @@ class Logins:
 
     async def _refuse(self, address: str, name: str, deadline: float) -> None:
         await deferLater(self._clock, max(0.0, deadline - self._clock.seconds()))
-        # Somebody may have typed a password as the name, so the log has only names of users.
+        # Log only the names of existing users, because somebody may have typed a password as the name.
         what = f"wrong password for the user {name}" if self._users.get(name) else "login of an unknown user"
         _log.warn("{what} from {address}", what=what, address=address)
 
     def _mark(self, address: str, name: str, password: bytes, user: User | None) -> bytes:
-        """Return a keyed hash of a login. It changes when the user gets another password."""
+        """Return a keyed hash that identifies a login attempt. It changes when the user's password is changed."""
         return self._digest(repr((address, name, user and user.password)).encode() + self._digest(password))
 
     def _remember_wrong(self, mark: bytes) -> None:
@@ -274,12 +294,12 @@ class Logins:
         return self._unless_changed(user)
 
     def _unless_changed(self, user: User) -> User | None:
-        """Return the user with its present rights, or None if it was removed or got another password meanwhile."""
+        """Return the user with its current rights, or None if it has since been removed or its password has changed."""
         now = self._users.get(user.name)
         return now if now is not None and now.password == user.password else None
 
     async def _is_right(self, user: User, password: bytes) -> bool:
-        # One after the other. Mostly, the first one saves the others the work.
+        # Hash one password at a time. Usually the first login fills the cache, which saves the others the work.
         if not self._remembers(user):
             return await self._at_work.run(lambda: Deferred.fromCoroutine(self._hash(user, password)))
         return self._is_remembered(user, password)
@@ -293,7 +313,7 @@ class Logins:
         return is_right
 
     def _remembers(self, user: User) -> bool:
-        """Return whether this server can check the user's password without hashing it."""
+        """Return whether the user's current password is cached, so that it can be checked without scrypt."""
         return user.name in self._remembered and self._remembered[user.name][0] == user.password
 
     def _is_remembered(self, user: User, password: bytes) -> bool:

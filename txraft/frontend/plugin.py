@@ -1,4 +1,4 @@
-"""The base class of plugins whose ports stand on a `Host`."""
+"""The base class of plugins that serve their clients through a `Host`."""
 
 from __future__ import annotations
 
@@ -16,15 +16,16 @@ from txraft.interfaces import IStateMachine, IStateMachinePlugin
 @implementer(IStateMachinePlugin)
 class Plugin:
     """
-    A state machine, and the ports for its clients. Set `name` and `description`, and write `build` and `front_end`.
+    A state machine, and the ports for its clients. Set `name` and `description`, and implement `build` and `front_end`.
 
     Such a plugin runs in `twistd`, in `RaftService`, and under asyncio. See `IStateMachinePlugin` for its members.
 
-    :ivar keys: the plugin's keys in raft.conf. Each begins with `name` and `_`. The server checks them before `build`,
-        and refuses all others with this beginning. None: the plugin gets all of them, and checks them itself.
-    :ivar service_keys: optional. The set of keys that `front_end` gets, and `build` doesn't.
-    :ivar protected: optional. Set it to True to protect the deployments of a cluster from before txraft 0.7. With
-        False, a rollout can leave the replicas different for good. See docs/deploy.md#plugins.
+    :ivar keys: the plugin's keys in raft.conf. Each starts with `name` and `_`. The server validates them before
+        `build`, and rejects any other key with that prefix. If None, the plugin gets all keys with the prefix, and
+        validates them itself.
+    :ivar service_keys: optional. The set of keys that are passed to `front_end` but not to `build`.
+    :ivar protected: optional. Set it to True to protect the deployments of a cluster created before txraft 0.7. With
+        False, a rollout can leave the replicas permanently different. See docs/deploy.md#plugins.
     """
 
     name: str
@@ -49,13 +50,13 @@ class Plugin:
 
     def parse(self, options: Mapping[str, str]) -> dict[str, Any]:
         """
-        Return the value of each of `keys`. A key that isn't in `options` has its default, or None if it has none.
+        Parse the value of each of `keys`. A key missing from `options` gets its default, or None without one.
 
-        Inside `build`, the result lacks the keys in `service_keys`.
+        Inside `build`, the result omits the keys in `service_keys`.
 
         :raises txraft.errors.ConfigError: a key is unknown, or a value isn't valid.
         """
-        # An archive by txraft 0.8 has all keys, whatever the plugin lists.
+        # Keep service keys that are in `options`: a source archive written by txraft 0.8 contains all keys.
         omitted = service_keys_of(self) - {*map(plain_key, options)} if is_for_machine.get() else ()
         keys = {name: key for name, key in (self.keys or {}).items() if plain_key(name) not in omitted}
         return parse_keys(keys, options)
@@ -65,7 +66,10 @@ class Plugin:
         return []
 
     def service(self, node: Any, machine: IStateMachine, options: dict[str, str]) -> object:
-        """Return the ports of `front_end` on the installed reactor, for a program that makes its `RaftNode` itself."""
+        """
+        Return a service with the ports of `front_end`, on the installed reactor, for programs that create their own
+        `RaftNode`.
+        """
         from twisted.internet import reactor
 
         host = Host(node, reactor)

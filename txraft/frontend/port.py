@@ -41,10 +41,10 @@ def tls_of(factory: Any) -> str:
 
 class Port(ReservedPort):
     """
-    One port of a `Host`.
+    One listening port of a `Host`.
 
-    :ivar address: where other servers send clients.
-    :ivar key: the key in raft.conf that has the port; empty if it is one of the plugin's.
+    :ivar address: the address to which other servers redirect clients.
+    :ivar key: the raft.conf key that sets the port number; empty if the plugin supplied the number.
     :ivar listening: the reactor's port, while it is open.
     """
 
@@ -59,7 +59,7 @@ class Port(ReservedPort):
         factory.host.add_check(self._reasons)
 
     def _reasons(self) -> list[Reason]:
-        """Tell of clients that are refused at the port's limit. See `RaftNode.checks`."""
+        """Return a health reason if clients are being refused at the port's connection limit. See `RaftNode.checks`."""
         factory, limit = self.factory, self.factory.limits.connections
         if not factory.txraft_refusals.go_on(factory.accepted >= limit):
             return []
