@@ -1,8 +1,8 @@
 """
-Which code is which: the code that a server runs, and the log entry that makes some code the *active code*.
+Identify and compare code: the code that a server runs, and the log entry that makes some code the *active code*.
 
-Each release has recorded more of the code. So a part of an `Activate` may be None, and then doesn't count in a
-comparison. The methods here know that, and the rules in `txraft.deploy` only ask them.
+Each release has recorded more details about the code. So a field of `Activate` may be None, in which case comparisons
+ignore it. The methods here handle those cases, so that the rules in `txraft.deploy` don't have to.
 """
 
 from __future__ import annotations
@@ -17,20 +17,23 @@ Hashes = dict[str, str]
 """A hash of each file, library or key, by name."""
 
 UNCOUNTED = ""
-"""In `Activate`, this replaces the hash of something that differs from host to host, and so isn't part of the code."""
+"""
+In `Activate`, this replaces the hash of something that differs between hosts, and so isn't treated as part of the code.
+"""
 
 
 class CodeId(Struct, frozen=True):
     """
-    Identifies the code that a server runs, or that a source archive has.
+    Identifies the code that a server runs, or that a source archive contains.
 
     :ivar fingerprint: a hash of the source.
     :ivar libraries: the version of each library that the code imports. None from a server of txraft 0.4.
-    :ivar dependencies: the other modules and files that importing the code loads or reads.
+    :ivar dependencies: hashes of the other modules and files that importing the code loads or reads.
     :ivar builds: Python's minor version, and a hash of each library's files.
-    :ivar next_dependencies: what replaces `dependencies` once the log records level 7; None if that changes nothing.
-    :ivar keys: a salted hash of each of the plugin's keys in raft.conf that may count. None if they are unknown, as
-        from a server of txraft 0.7, and for a typed machine.
+    :ivar next_dependencies: the value that replaces `dependencies` once the log records level 7; None if it is the
+        same.
+    :ivar keys: a salted hash of each of the plugin's keys in raft.conf that may count as part of the code. None for a
+        typed machine, and if the keys are unknown, as from a server of txraft 0.7.
     """
 
     fingerprint: str
@@ -43,22 +46,25 @@ class CodeId(Struct, frozen=True):
 
 class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
     """
-    An entry after which commands mean what this code does. `CodeId` explains the fields that it shares with this class.
+    A log entry that makes this code the active code. `CodeId` documents the fields that both classes have.
 
-    Snapshots encode the entry again. It keeps its bytes, since no release has written a field with its default.
+    Snapshots re-encode the entry. That yields the same bytes, because no release has written a field with its default
+    value.
 
     :ivar modules: a hash of each module that the fingerprint covers, so that messages can name a changed one.
-    :ivar first_index: the entries from here on are this code's, even if they come before this entry.
-    :ivar versions: those of this code's class, by path. If they aren't active, the next entry activates them. It is
-        set once all members run release 0.5.
-    :ivar libraries: it is set once all members have had the same versions.
-    :ivar dependencies: it is set once all members run release 0.6, like `builds`. A value may be `UNCOUNTED`.
-    :ivar keeps_writes: what the entries since `first_index` have written to new attributes stays there when `versions`
-        become active. See `txraft.typed.versions.additions`.
-    :ivar stated_level: see `level`. It is set from release 0.7 on, and only with `dependencies`.
-    :ivar lacks_digests: this code can't hash its state, so nothing can verify a replay. It needs `stated_level`.
-    :ivar keys: they count like `dependencies`. It is set for a plugin once all members run release 0.8.
-    :ivar has_keys_of_one_host: `keys` are those of a cluster of one, so it is unknown which of them belong to the host.
+    :ivar first_index: this code applies the entries from this index on, even those that precede this entry.
+    :ivar versions: the versions of this code's class and its parts, by path. If they aren't active, the next entry
+        activates them. Set once all members run release 0.5.
+    :ivar libraries: set once all members have had the same library versions.
+    :ivar dependencies: set, like `builds`, once all members run release 0.6. A value may be `UNCOUNTED`.
+    :ivar keeps_writes: whether values written to new attributes since `first_index` are kept when `versions` become
+        active. See `txraft.typed.versions.additions`.
+    :ivar stated_level: see `level`. Set from release 0.7 on, and only together with `dependencies`.
+    :ivar lacks_digests: whether this code can't hash its state, so that a replay can't be verified. Requires
+        `stated_level`.
+    :ivar keys: compared like `dependencies`. Set for a plugin once all members run release 0.8.
+    :ivar has_keys_of_one_host: whether `keys` come from a single-server cluster, where it is unknown which of them are
+        host-specific.
     """
 
     fingerprint: str
@@ -76,7 +82,9 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
 
     @classmethod
     def naming(cls, code: CodeId) -> Activate:
-        """Return an entry that isn't meant for the log. It tells a child process to run the archive of this code."""
+        """
+        Return an `Activate` that tells a child process to run the source archive of `code`. It isn't meant for the log.
+        """
         return cls(code.fingerprint, {}, 0, dependencies=code.dependencies, keys=code.keys)
 
     @property
@@ -93,22 +101,22 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
 
     @property
     def counts_libraries(self) -> bool:
-        """Whether another version of a library is a change of the code."""
+        """Whether a different version of a library counts as a code change."""
         return self.libraries is not None
 
     @property
     def counts_files(self) -> bool:
-        """Whether another dependency, another Python or another build of a library is a change of the code."""
+        """Whether a changed dependency, Python version or library build counts as a code change."""
         return self.dependencies is not None
 
     @property
     def uncounted(self) -> list[str]:
-        """The dependencies and builds that differ from host to host, and so don't count."""
+        """The names of the dependencies and builds that differ between hosts, and so are excluded from comparisons."""
         return uncounted(self.dependencies) + uncounted(self.builds)
 
     @property
     def uncounted_keys(self) -> list[str]:
-        """The keys that differ from host to host, and so don't count."""
+        """The names of the configuration keys that differ between hosts, and so are excluded from comparisons."""
         return uncounted(self.keys)
 
     def covers(self, index: int) -> bool:
@@ -120,11 +128,16 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
         return index >= self.first_index
 
     def has_dependencies(self, code: CodeId | Activate) -> bool:
-        """Return whether `code` has the dependencies and the keys that count for this entry."""
+        """
+        Return whether `code` matches this entry's dependencies and configuration keys, ignoring the uncounted ones.
+        """
         return not (differing_names(self.dependencies, code.dependencies or {}) or self.differing_keys(code))
 
     def differing_keys(self, code: CodeId | Activate) -> list[str]:
-        """Return the keys that count, and that `code` is known to have changed, added or removed."""
+        """
+        Return the configuration keys that `code` is known to have changed, added or removed, ignoring the uncounted
+        ones.
+        """
         return [] if code.keys is None else differing_names(self.keys, code.keys)
 
     def has_source(self, code: CodeId | Activate) -> bool:
@@ -132,11 +145,11 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
         return self.fingerprint == code.fingerprint and self.has_dependencies(code)
 
     def has_library_versions(self, code: CodeId) -> bool:
-        """Return whether `code` has this entry's versions of the libraries, or these don't count."""
+        """Return whether `code` has the same library versions as this entry, or this entry doesn't record any."""
         return self.libraries is None or self.libraries == code.libraries
 
     def has_libraries(self, code: CodeId) -> bool:
-        """Return whether `code` has this entry's libraries, down to their files, and its Python."""
+        """Return whether `code` matches this entry's library versions, library file hashes and Python version."""
         return self.has_library_versions(code) and not differing_names(self.builds, code.builds)
 
     def names(self, code: CodeId) -> bool:
@@ -144,7 +157,10 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
         return self.has_source(code) and self.has_libraries(code)
 
     def counted(self, code: CodeId) -> CodeId:
-        """Reduce `code` to what counts for this entry. Two servers have the same code if their results are equal."""
+        """
+        Reduce `code` to the details that this entry compares. Two servers run the same code if their reduced ids are
+        equal.
+        """
         libraries = code.libraries if self.counts_libraries else None
         dependencies, builds = _changes(self.dependencies, code.dependencies), _changes(self.builds, code.builds)
         keys = {} if code.keys is None else _changes(self.keys, code.keys)
@@ -152,7 +168,9 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
 
 
 def differing_names(recorded: Mapping[str, str] | None, found: Mapping[str, str]) -> list[str]:
-    """Return the files or builds that count, and that were changed, added or removed since they were recorded."""
+    """
+    Return the names whose hashes were changed, added or removed since `recorded`, except those marked `UNCOUNTED`.
+    """
     if recorded is None or recorded == found:
         return []
     return sorted(name for name in {*recorded, *found} if recorded.get(name) not in (UNCOUNTED, found.get(name)))

@@ -1,20 +1,20 @@
 """
-The comparison of replicas, as the log records it.
+The replicated record of comparisons between replicas.
 
 1. The leader appends a `Check`. At that entry, each member computes a digest of its state.
-2. Each member proposes its `Report`, as it proposes a client's command.
+2. Each member proposes its `Report`, in the same way as a client's command.
 3. Each server applies the reports to its `ComparisonTable`, and so reaches the same verdict at the same entry.
 
-The table is part of the replicated state. So an alarm survives restarts, snapshots and changes of the leader.
+The table is part of the replicated state, so an alarm survives restarts, snapshots and leader changes.
 
-A machine without digests is compared by hashes of its snapshots, at *timed* checks. A difference there proves nothing.
-So it makes a `Suspicion` instead of an `Alarm`; see `txraft.deploy.replicas.timed_checks`.
+A machine without digests is compared by hashes of its snapshots, at *timed* checks. Different snapshots don't prove
+that the states differ, so they create a `Suspicion` instead of an `Alarm`; see `txraft.deploy.replicas.timed_checks`.
 
-The table also knows which code is active, see `txraft.sessions.active_code`.
+The table also records which code is active; see `txraft.sessions.active_code`.
 
 **Log entries** of the kind CHECK are msgpack maps with a field `type`. In a snapshot, the table is a record of the
-session table: the letter "k", 4 bytes length (big-endian), and a msgpack map. It is there from the first check on.
-The active code, or `NoActiveCode`, is another such record, with the letter "f".
+session table: the letter "k", 4 bytes length (big-endian), and a msgpack map. The record exists from the first check
+on. The active code, or `NoActiveCode`, is another such record, with the letter "f".
 """
 
 from __future__ import annotations
@@ -33,11 +33,13 @@ CODE_LETTER = b"f"
 _LENGTH_BYTES = 4
 
 ATTEMPTS = 3
-"""A server's snapshots must differ from a majority's at so many checks in a row."""
+"""
+A server counts as an outlier once its snapshots have differed from the majority's at this many consecutive checks.
+"""
 
 
 class Point(Struct, frozen=True, order=True):
-    """An entry of the log, and its time in ms since 1970. Index 0: never."""
+    """The index of a log entry, and its time in ms since 1970. Index 0 means never."""
 
     index: int = 0
     time_ms: int = 0
@@ -45,13 +47,14 @@ class Point(Struct, frozen=True, order=True):
 
 class Check(Struct, frozen=True, tag="check"):
     """
-    An entry at which the states are compared.
+    A log entry at which the members compare their states.
 
-    :ivar halves: the voters. While they change, both the old and the new ones need a majority.
+    :ivar halves: the sets of voters. During a membership change there are two, the old and the new, and each needs a
+        majority.
     :ivar members: the data directory id of each member; 0 if it isn't known.
-    :ivar attempt: 1 for a timed check, and up to `ATTEMPTS` for its repetitions. All members must run release 0.8.
-    :ivar scans: whether the members read all rows of their `Database`, or use its running sums. It is unset before
-        revision 9 of `Database`, and without one. See `txraft.deploy.replicas.scans`.
+    :ivar attempt: 1 for a timed check, and up to `ATTEMPTS` for its repetitions. Requires release 0.8 on all members.
+    :ivar scans: True if the members read all rows of their `Database`, False if they use its running checksums. Unset
+        without a `Database`, and before its revision 9. See `txraft.deploy.replicas.scans`.
     """
 
     cluster_id: str
@@ -63,18 +66,21 @@ class Check(Struct, frozen=True, tag="check"):
 
 class Report(Struct, frozen=True, tag="report"):
     """
-    An entry with one server's digest of its state at the check `index`.
+    A log entry with one server's digest of its state at the check with this `index`.
 
     :ivar directory: the id of the server's data directory.
     :ivar origin: the last entry of the snapshot that the server's state was restored from; 0 if there was none.
     :ivar method: only digests with the same method are compared. See `IComparedMachine.digest_method`.
-    :ivar digests: a hash of each part of the state, by name. Beside a `problem`, it is a hash of the snapshot, which
-        raises no alarm.
-    :ivar cost_ms: the processor time that the digest took. At a check of sums, reading unknown ones doesn't count.
+    :ivar digests: a hash of each part of the state, by name. If `problem` is set, it holds a hash of the snapshot
+        instead, which never raises an alarm.
+    :ivar cost_ms: the CPU time that the digest took. At a check of running checksums, this excludes scanning the tables
+        whose checksums were unknown.
     :ivar problem: why there is no digest; empty if there is one.
-    :ivar asks_again: the server's present state wasn't there at this check, so it asks for another one.
-    :ivar changed_parts: with a `problem`: the parts in which this server's changed code has given another state.
-    :ivar is_partial: the state has values in fields that the active version lacks, which the digests leave out.
+    :ivar asks_again: whether the server requests another check, because its current state didn't exist at this one.
+    :ivar changed_parts: only with a `problem`: the parts for which this server's changed code produced a different
+        state.
+    :ivar is_partial: whether the state has values in fields that the active version doesn't have, which the digests
+        omit.
     :ivar exact: see `MachineExtras.exact_digest`. It is set only while a server is unconfirmed or on standby. At a
         timed check, it is an ordinary hash of the snapshot, which affects only what operators are shown.
     """
@@ -99,10 +105,10 @@ class Report(Struct, frozen=True, tag="report"):
 
 class Rebuild(Struct, frozen=True, tag="rebuild"):
     """
-    An entry after which servers give up their state for a snapshot that includes this entry.
+    A log entry that tells some servers to replace their state with a snapshot that includes this entry.
 
-    :ivar servers: the data directory id of each of them; 0 if it isn't known.
-    :ivar kept: the server whose state the operator has chosen. Empty: the majority's state is kept.
+    :ivar servers: the data directory id of each of those servers; 0 if it isn't known.
+    :ivar kept: the server whose state the operator has chosen to keep. If empty, the majority's state is kept.
     """
 
     servers: dict[str, int]
@@ -111,12 +117,12 @@ class Rebuild(Struct, frozen=True, tag="rebuild"):
 
 class NoActiveCode(Struct, frozen=True, tag="no code"):
     """
-    An entry after which no code is active, and a plugin's code may become active without `protected = True`.
+    A log entry after which no code is active, and a plugin's code may become active without `protected = True`.
 
-    It ends the protection of a plugin that says `protected = False`. It also marks a new cluster whose first command
-    can't wait for an `Activate`. All members must run release 0.7.
+    It ends the protection of a plugin that sets `protected = False`. It also marks a new cluster whose first command
+    can't wait for an `Activate`. Requires release 0.7 on all members.
 
-    :ivar first_index: the next `Activate` covers the entries from here on.
+    :ivar first_index: the next `Activate` covers the entries from this index on.
     """
 
     first_index: int
@@ -124,11 +130,12 @@ class NoActiveCode(Struct, frozen=True, tag="no code"):
 
 class Alarm(Struct, frozen=True):
     """
-    The state of one server differs. This lasts until it agrees with a majority, is rebuilt, or leaves the cluster.
+    Records that one server's state differs. It lasts until the server agrees with a majority, is rebuilt, or is
+    removed.
 
     :ivar parts: the names of the parts that differ.
-    :ivar is_quarantined: a majority, or the operator, has chosen another state.
-    :ivar rebuild_index: the `Rebuild` that names this server; 0 if there is none.
+    :ivar is_quarantined: whether a majority, or the operator, has chosen a different state.
+    :ivar rebuild_index: the index of the `Rebuild` that names this server; 0 if there is none.
     """
 
     directory: int
@@ -137,19 +144,23 @@ class Alarm(Struct, frozen=True):
     rebuild_index: int = 0
 
     def is_about(self, directory: int) -> bool:
-        """Return whether the server still has that data directory. One with a new directory has a new state."""
+        """
+        Return whether this alarm applies to the given data directory (0 if unknown). A new directory means a new state.
+        """
         return not directory or self.directory in (0, directory)
 
 
 class Suspicion(Struct, frozen=True):
-    """The snapshots of the server with this data directory have differed from a majority's, `count` times in a row."""
+    """Records that the snapshots from this data directory have differed from the majority's `count` times in a row."""
 
     directory: int
     count: int
 
 
 class LastScan(Struct, frozen=True):
-    """The time of the last check at which a server has read all rows, and the highest `Report.cost_ms` there."""
+    """
+    The time of the last check at which a server read all SQL rows, and the highest `Report.cost_ms` at that check.
+    """
 
     time_ms: int
     cost_ms: int
@@ -164,12 +175,15 @@ class Round(Struct):
 
     @property
     def is_scan(self) -> bool:
-        """Whether the digests come from the whole state, and not from running sums. Only then do alarms follow."""
+        """
+        Whether the digests were computed from the whole state, not from running checksums. Only such rounds raise
+        alarms.
+        """
         return self.check.scans is not False
 
     @property
     def cost_ms(self) -> int:
-        """The most processor time that a member has needed."""
+        """The highest CPU time that any member needed for its digest."""
         return max((report.cost_ms for report in self.reports.values()), default=0)
 
     @property
@@ -183,12 +197,12 @@ class Round(Struct):
         return [report for _, report in sorted(self.reports.items()) if not report.problem]
 
     def of_snapshots(self) -> Round:
-        """Return this round with only the hashes of snapshots, as if they were digests."""
+        """Return a copy of this round with only the reports that have snapshot hashes, treating those as digests."""
         hashed = [each for each in self.reports.values() if each.problem and each.digests]
         return Round(self.check, self.at, {each.server_id: replace(each, problem="") for each in hashed})
 
     def like(self, report: Report) -> list[str]:
-        """Return the servers that have reported this state."""
+        """Return the ids of the servers that reported the same state as `report`."""
         return [other.server_id for other in self.compared if other.says_same(report)]
 
     def majority(self) -> Report | None:
@@ -202,14 +216,15 @@ class Round(Struct):
 
 class Findings(Struct):
     """
-    What the checks of one cluster have found.
+    The accumulated results of one cluster's replica checks.
 
-    :ivar previous: the round before `current`. It is the last result while reports are on their way.
+    :ivar previous: the round before `current`. It is the latest result while the current round's reports are pending.
     :ivar all_agreed: the last check at which all members had the same state.
     :ivar agreed: by server id, the last check at which that server had the majority's state.
     :ivar sources: the servers from which others may be rebuilt: the last majority, or the operator's choice.
-    :ivar suspicions: by server id. It is unset until the first timed check, so that earlier releases have equal tables.
-    :ivar last_scan: likewise unset until a check with `scans` has had a report.
+    :ivar suspicions: by server id. Unset until the first timed check, so that the table equals that of earlier
+        releases.
+    :ivar last_scan: likewise unset until a check with `scans` has received a report.
     """
 
     current: Round
@@ -223,19 +238,24 @@ class Findings(Struct):
 
     @property
     def has_difference(self) -> bool:
-        """Whether confirmed states are known to differ. A rebuild after a deployment is no sign of that."""
-        # A suspicion restricts no server, except as the source of a rebuild.
+        """Whether confirmed states are known to differ. A rebuild after a deployment doesn't count as a difference."""
+        # A suspicion alone doesn't restrict a server, except that it can't be the source of a rebuild.
         has_outlier = bool(self.alarms and self.outliers(self.current.check.members))
         return has_outlier or any(alarm.parts for alarm in self.alarms.values())
 
     def outliers(self, members: Mapping[str, int]) -> list[str]:
-        """Return those of these members, with these data directories, whose snapshots have differed often enough."""
+        """
+        Return the members whose snapshots differed at `ATTEMPTS` consecutive checks. `members` maps ids to data
+        directories.
+        """
         found = sorted((self.suspicions or {}).items())
         return [name for name, each in found if each.count == ATTEMPTS and members.get(name) in (0, each.directory)]
 
     @property
     def next_attempt(self) -> int:
-        """The `Check.attempt` that would test a suspicion; 0 if none is due. An operator's check only interrupts."""
+        """
+        The `Check.attempt` number for retesting a suspicion; 0 if none is needed. An operator's check doesn't reset it.
+        """
         counts = {each.count for each in (self.suspicions or {}).values()} - {ATTEMPTS}
         return max((count + 1 for count in counts if self.current.check.attempt in (count, UNSET)), default=0)
 
@@ -250,7 +270,10 @@ class Findings(Struct):
         }
 
     def surprises(self, round_: Round) -> set[str]:
-        """Return the servers that differ in this round without an alarm, or agree with the others despite one."""
+        """
+        Return the servers whose result in this round contradicts the alarms: they differ without one, or agree despite
+        one.
+        """
         majority = round_.majority()
         others = (
             [majority] if majority else [each for each in round_.compared if not self.is_quarantined(each.server_id)]
@@ -259,7 +282,7 @@ class Findings(Struct):
         return differing ^ ({each.server_id for each in round_.compared} & self.alarms.keys())
 
     def begin(self, round_: Round) -> None:
-        """Begin the next round, and forget servers that have left."""
+        """Start the next round, and discard the findings about servers that are no longer members."""
         members = round_.check.members
         self.previous, self.current = self.current, round_
         self.agreed = {server_id: at for server_id, at in self.agreed.items() if server_id in members}
@@ -277,13 +300,15 @@ class Findings(Struct):
         }
 
     def add(self, report: Report) -> None:
-        """Take a report. A server that has replayed its log may correct its earlier one."""
+        """
+        Record a report and update the findings. A server that has replayed its log may replace its earlier report.
+        """
         current, alarm = self.current, self.alarms.get(report.server_id)
         if report.index != current.at.index or report.server_id not in current.check.members:
             return
         if alarm is not None and alarm.rebuild_index:
             if report.origin < alarm.rebuild_index and alarm.is_about(report.directory):
-                # This is about the state that the server has to give up.
+                # This report describes the old state, which the rebuild is about to replace.
                 return
             del self.alarms[report.server_id]
         if not (report.asks_again and report.server_id in current.reports):
@@ -320,7 +345,7 @@ class Findings(Struct):
                 self.suspicions.pop(report.server_id, None)
                 self.agreed[report.server_id] = hashed.at
             elif hashed.check.attempt == known.count + 1 and len(self.sources) > 1:
-                # A single voter is a majority, but agrees with itself whatever its snapshots contain.
+                # Require two agreeing servers: a single voter is a majority, but agrees with itself regardless.
                 self.suspicions[report.server_id] = Suspicion(report.directory, known.count + 1)
 
     def _judge(self) -> None:
@@ -330,7 +355,7 @@ class Findings(Struct):
             self.sources = current.like(majority)
             if len(self.sources) == len(current.check.members):
                 self.all_agreed = current.at
-        # To differ from a state that is known to be wrong is no fault.
+        # Ignore quarantined servers, since differing from a state that is known to be wrong isn't a fault.
         serving = [report for report in current.compared if not self.is_quarantined(report.server_id)]
         for report in current.compared:
             if majority is None or report.method != majority.method:
@@ -342,11 +367,11 @@ class Findings(Struct):
                 self._compare(report, [majority], is_outvoted=True)
 
     def is_quarantined(self, server_id: str) -> bool:
-        """Return whether a majority, or the operator, has chosen another state than this server's."""
+        """Return whether a majority, or the operator, has chosen a state that differs from this server's."""
         return server_id in self.alarms and self.alarms[server_id].is_quarantined
 
     def _compare(self, report: Report, others: Iterable[Report], is_outvoted: bool) -> None:
-        """Raise an alarm if one of the others has another state."""
+        """Record an alarm for the reporting server if its state differs from that in any of the other reports."""
         parts = differing_parts(report, others)
         # The loss of a good server must not bring a bad one back into service.
         is_kept_out = self.is_quarantined(report.server_id) and not is_outvoted
@@ -354,7 +379,7 @@ class Findings(Struct):
             self.alarms[report.server_id] = Alarm(report.directory, parts, is_outvoted)
 
     def rebuild(self, index: int, entry: Rebuild) -> None:
-        """Quarantine the servers until they report a state that comes from a newer snapshot."""
+        """Apply a `Rebuild`: quarantine its servers until they report a state restored from a newer snapshot."""
         if entry.kept:
             self.alarms.pop(entry.kept, None)
             self.sources = [entry.kept]
@@ -370,7 +395,10 @@ class Findings(Struct):
 
 
 def differing_parts(report: Report, others: Iterable[Report]) -> tuple[str, ...]:
-    """Return the names of the parts in which any of the others has another state, sorted."""
+    """
+    Return the sorted names of the parts whose digests differ between `report` and any other report with the same
+    method.
+    """
     parts = {
         name
         for other in others
@@ -390,7 +418,9 @@ _codes = msgspec.msgpack.Decoder(Activate | NoActiveCode)
 
 
 def decode(data: bytes) -> Entry | None:
-    """Return an entry of the kind CHECK, or None if it is damaged. All servers ignore such an entry alike."""
+    """
+    Decode a log entry of the kind CHECK. Return None if it is damaged; all servers then ignore it in the same way.
+    """
     try:
         entry: Entry = _entries.decode(data)
     except (ValueError, RecursionError, msgspec.DecodeError):
@@ -400,11 +430,11 @@ def decode(data: bytes) -> Entry | None:
 
 class ComparisonTable:
     """
-    The comparisons up to one index of the log.
+    The replicated state of replica comparisons and of the active code, as of one log index.
 
-    :ivar is_stale: whether a check could find something new, since the state may have changed after the last one.
-    :ivar code: the active code; None if there is none yet. It stays in a restored or recovered cluster.
-    :ivar no_code: the entry that says that no code is active, if that is still so.
+    :ivar is_stale: whether the state may have changed since the last check, so that a new check could find something.
+    :ivar code: the active code; None if there is none yet. It is retained in a restored or recovered cluster.
+    :ivar no_code: the `NoActiveCode` entry, while it is still in effect.
     """
 
     def __init__(self) -> None:
@@ -415,14 +445,15 @@ class ComparisonTable:
 
     @property
     def last(self) -> Findings | None:
-        """The findings of the cluster that has made the last check, or None."""
+        """The latest findings, regardless of which cluster id made the check; None if there has been no check."""
         return self._findings
 
     def of(self, cluster_id: str) -> Findings | None:
         """
         Return the findings of this cluster, or None before its first check.
 
-        A restored or recovered cluster has a new id, and all its states come from one. Earlier findings don't count.
+        A restored or recovered cluster has a new id, and all its replicas start from the same state, so earlier
+        findings don't apply.
         """
         findings = self._findings
         return findings if findings is not None and findings.current.check.cluster_id == cluster_id else None
@@ -455,14 +486,16 @@ class ComparisonTable:
     # -- snapshots
 
     def records(self) -> list[bytes]:
-        """Return the table as it is now. Before the first check there is no record, which release 0.2 would refuse."""
+        """
+        Return the table's snapshot records. Before the first check there are none, since release 0.2 would reject them.
+        """
         values = {LETTER: self._findings and (self.is_stale, self._findings), CODE_LETTER: self.code or self.no_code}
         records = {letter: encode(value) for letter, value in values.items() if value is not None}
         return [letter + len(data).to_bytes(_LENGTH_BYTES) + data for letter, data in records.items()]
 
     def read(self, chunk: bytes, at: int) -> int:
         """
-        Become the record that begins at `at`, and return where it ends.
+        Load the snapshot record that starts at offset `at`, and return the offset of its end.
 
         :raises ValueError: the record is damaged.
         """
@@ -474,11 +507,11 @@ class ComparisonTable:
             else:
                 self.is_stale, self._findings = _records.decode(chunk[start:stop])
         except msgspec.DecodeError as error:
-            # Before msgspec 0.21, this is no `ValueError`.
+            # Before msgspec 0.21, `DecodeError` isn't a `ValueError`.
             raise ValueError(str(error)) from None
         return stop
 
     def become(self, other: ComparisonTable) -> None:
-        """Take over a table that was read from a snapshot."""
+        """Replace this table's contents with those of `other`, which was read from a snapshot."""
         self._findings, self.code, self.no_code = other._findings, other.code, other.no_code
         self.is_stale = other.is_stale or other._findings is None

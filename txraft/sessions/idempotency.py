@@ -1,11 +1,13 @@
 """
 Idempotency keys: a command that is sent again with its key is applied only once, and gets the same answer.
 
-A client that can't keep a session, such as one of HTTP, names each command with a key of its choice. The table of
-sessions has the keys, so they are in each snapshot and backup. Before the first key, snapshots have no record of them.
+A client that can't maintain a session, such as an HTTP client, labels each command with a key of its choice. The keys
+are stored in the session table, so they are in each snapshot and backup. Until the first key is used, snapshots have no
+records for them.
 
-Only the log decides whether a command is applied. So an entry has its own limits, keys expire by the elapsed time of
-entries, and no decision depends on an answer: other code, or another Python, may word the same answer differently.
+Only the log decides whether a command is applied. So each entry carries its own limits, and keys expire by the
+entries' elapsed time. No decision depends on an answer, because other code, or another Python version, may word the
+same answer differently.
 
 **Log entries** of the kind SESSION, from `Level.V0_4` on. Numbers are big-endian:
 
@@ -13,8 +15,9 @@ entries, and no decision depends on an answer: other code, or another Python, ma
          the name, which is empty for a client that hasn't logged in, and the command
     "j"  the same, from `Level.V0_5` on, with 16 bytes hash of the values before the name
 
-The hash of the arguments stands for what the client has written, and that of the values for what the method gets. A
-repetition must match one of them. Neither is enough alone: a default such as `uuid4` gives each request other values.
+The hash of the arguments covers what the client sent, and the hash of the values covers what the method receives. A
+retry must match at least one of them. Neither is sufficient alone: for example, a default such as `uuid4` produces
+different values for each request.
 
 If the command's result is bytes that begin with `?`, the machine has refused it and done nothing. Its key stays unused.
 
@@ -45,16 +48,17 @@ from txraft.sessions.users import DEFAULT, UserTable
 LETTER, WITH_VALUES = b"i", b"j"
 _USED, _USED_WITH_VALUES, _USER = b"I", b"J", b"U"
 LETTERS = (LETTER, WITH_VALUES, _USED, _USED_WITH_VALUES, _USER)
-"""How the records of this table begin in a snapshot."""
+"""The first bytes that identify this table's records in a snapshot."""
 
 PART = "idempotency keys"
-"""What the comparison of replicas calls this table."""
+"""The name under which this table appears in replica comparisons."""
 
 SWEEP = 32
 """
-How many expired keys of a user one entry drops at most. A server may apply a thousand entries in one reactor turn.
+The maximum number of a user's expired keys that one entry removes.
 
-All servers must drop the same, so never change this.
+It is small because a server may apply a thousand entries in one reactor turn. All servers must remove the same keys, so
+never change this.
 """
 
 KEY_BYTES = 200
@@ -70,7 +74,7 @@ _TIME = struct.Struct(">Q")
 
 
 class KeyReused(Refusal):
-    """The key belongs to a command with other arguments. Nothing was done."""
+    """The idempotency key was already used for a command with different arguments. Nothing was done."""
 
     def __init__(self) -> None:
         super().__init__(
@@ -81,9 +85,9 @@ class KeyReused(Refusal):
 
 class TooManyKeys(Refusal):
     """
-    The user has no space for another key. Nothing was done.
+    The user has reached the limit for stored idempotency keys. Nothing was done.
 
-    :ivar wait_ms: how long it takes until the user's next key expires.
+    :ivar wait_ms: the time until the user's next key expires.
     """
 
     def __init__(self, wait_ms: int) -> None:
@@ -95,16 +99,17 @@ class TooManyKeys(Refusal):
 
 
 def hash_of(data: bytes) -> bytes:
-    """Return the hash of a key, or of arguments, as an entry has it."""
+    """Return the 16-byte hash that a log entry stores for a key or for arguments."""
     return hashlib.blake2b(data, digest_size=16).digest()
 
 
 class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
     """
-    An entry with a command and its key.
+    A log entry with a command and its idempotency key.
 
     :ivar user: empty if the client hasn't logged in.
-    :ivar max_keys: the command is refused if its key is new, and the user has so many. 0 only asks for a kept answer.
+    :ivar max_keys: the command is refused if its key is new and the user already has this many keys. So 0 only
+        retrieves a stored answer.
     :ivar values_hash: empty in an entry that release 0.4 can read.
     """
 
@@ -123,7 +128,7 @@ class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
 
     @classmethod
     def decode(cls, data: bytes) -> KeyedCommand:
-        """:raises ValueError: the entry is damaged."""
+        """Decode a log entry. Raise `ValueError` if it is damaged."""
         start = _ENTRY.size + (len(_NO_HASH) if data[:1] == WITH_VALUES else 0)
         if len(data) < start or len(data) < (stop := start + data[_ENTRY.size - 1]):
             raise ValueError("a command with an idempotency key is incomplete")
@@ -134,11 +139,13 @@ class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
 
 class _Account:
     """
-    The keys of one user. All are plain bytes, so the garbage collector has nothing to visit.
+    One user's idempotency keys. They are stored as plain bytes, so that the garbage collector has nothing to traverse.
 
-    :ivar records: `_HEAD` and the answer, by the key's hash. A key without a hash of the values has `_NO_HASH`.
-    :ivar expiries: a heap with expiry and hash of each key. Servers may state different ages.
-    :ivar generation: how often the user was removed. A new user of the same name gets no answer of an earlier one.
+    :ivar records: `_HEAD` and the answer, by the key's hash. A key without a hash of the values has `_NO_HASH` there.
+    :ivar expiries: a heap of each key's expiry time and hash. A heap is needed because servers may specify different
+        ages.
+    :ivar generation: how often the user has been removed, so that a new user with the same name can't get the old one's
+        answers.
     """
 
     __slots__ = ("expiries", "generation", "records", "size")
@@ -155,7 +162,7 @@ class _Account:
         self.size += KEY_BYTES + len(record) - _HEAD.size
 
     def sweep(self, elapsed_ms: int) -> None:
-        """Drop up to `SWEEP` keys that are older than their age."""
+        """Remove up to `SWEEP` expired keys."""
         now, expiries, left = _TIME.pack(elapsed_ms), self.expiries, SWEEP
         while left and expiries and expiries[0] < now:
             record = self.records.pop(heapq.heappop(expiries)[_TIME.size :])
@@ -170,8 +177,8 @@ class KeyTable:
     """
     All idempotency keys of a cluster at one index of the log. `len()` returns their number.
 
-    :ivar is_used: whether the cluster has ever had an entry with a key. Then release 0.3 can't read its log.
-    :ivar has_values: whether one of those entries had a hash of the values. Then release 0.4 can't either.
+    :ivar is_used: whether the cluster has ever had an entry with a key. If so, release 0.3 can't read its log.
+    :ivar has_values: whether any of those entries had a hash of the values. If so, release 0.4 can't read it either.
     """
 
     def __init__(self, users: UserTable) -> None:
@@ -193,7 +200,7 @@ class KeyTable:
         return account is not None and key_hash in account.records
 
     def usage(self) -> tuple[int, int]:
-        """Return the most keys that one user has, and the most bytes."""
+        """Return the highest key count and the highest size in bytes of any single user."""
         accounts = self._accounts.values()
         counts, sizes = [len(each.records) for each in accounts], [each.size for each in accounts]
         return max(counts, default=0), max(sizes, default=0)
@@ -209,7 +216,7 @@ class KeyTable:
         self.is_used = True
         if entry.values_hash:
             self.has_values = True
-        # The server that took the request may have had an old table of users.
+        # Check again, because the server that received the request may have had an outdated user table.
         user = self._users.get(entry.user) if entry.user else self._users.stranger
         if user is None or not user.may_write:
             return Failure(NotAllowed("the user was removed, or may no longer write"))
@@ -227,7 +234,10 @@ class KeyTable:
         return result
 
     def _use(self, name: str, elapsed_ms: int) -> _Account:
-        """Return a user's account. Drop expired keys of that user, and of the one that has been quiet for longest."""
+        """
+        Return a user's account, creating it if needed. Also sweep it, and the account of the least recently active
+        user.
+        """
         accounts = self._accounts
         account = accounts.get(name)
         if account is None:
@@ -242,14 +252,19 @@ class KeyTable:
         return account
 
     def user_removed(self, name: str) -> None:
-        """Hide a user's answers. The keys stay: if the user is added again, no command may be applied twice."""
+        """
+        Invalidate a removed user's stored answers. The keys are kept, so no command runs twice if the user is added
+        again.
+        """
         if name in self._accounts:
             self._accounts[name].generation += 1
 
     # -- the comparison of replicas
 
     def digest(self, progress: Callable[[int], None]) -> bytes:
-        """Return a hash of all but the answers. An answer may have line numbers, which each deployment changes."""
+        """
+        Return a hash of the table without its answers, which may contain line numbers that change with each deployment.
+        """
         hashed = hashlib.blake2b()
         for name, account in self._accounts.items():
             hashed.update(_account_record(name, account.generation))
@@ -261,7 +276,10 @@ class KeyTable:
     # -- snapshots
 
     def records(self, is_image: bool) -> Iterator[bytes]:
-        """Return the records of a snapshot. With `is_image`, later changes don't show, which costs a copy of dicts."""
+        """
+        Return the table's snapshot records. If `is_image`, copy the dicts first, so that later changes don't affect
+        them.
+        """
         accounts = [
             (name, account.generation, account.records.copy() if is_image else account.records)
             for name, account in self._accounts.items()
@@ -270,9 +288,9 @@ class KeyTable:
 
     def read(self, chunk: bytes, at: int) -> int:
         """
-        Add the record that begins at `at`, and return where it ends.
+        Load the snapshot record that starts at offset `at`, and return the offset of its end.
 
-        :raises ValueError: it is damaged. `struct.error` means the same.
+        :raises ValueError: the record is damaged. `struct.error` may be raised for the same reason.
         """
         self.is_used, letter = True, chunk[at : at + 1]
         self.has_values |= letter == _USED_WITH_VALUES
@@ -308,7 +326,7 @@ def _kept(result: object) -> bytes:
 
 
 def _repeat(entry: KeyedCommand, record: bytes, present_generation: int) -> object:
-    """Return what the client gets for a key that exists."""
+    """Return the response to a command whose key is already stored: the stored answer, or a `Failure`."""
     _, generation, arguments_hash, values_hash = _HEAD.unpack_from(record)
     if arguments_hash != entry.arguments_hash and values_hash != entry.values_hash:
         return Failure(KeyReused())

@@ -1,5 +1,5 @@
 """
-Passwords: how they are stored, and which ones and which user names are allowed.
+Password hashing, and the rules for valid passwords and user names.
 
 A hash is `scrypt$N$r$p$salt$key` with salt and key in base64 (RFC 7914).
 """
@@ -46,7 +46,7 @@ class PasswordHash:
     @classmethod
     def parse(cls, text: str) -> PasswordHash:
         """
-        Return the hash that `str` has written as `text`.
+        Parse a hash from the format that `str` produces.
 
         :raises ValueError: `text` isn't a hash, or checking a password would take more than 256 MiB.
         """
@@ -87,12 +87,12 @@ class PasswordHash:
 
 
 def check_user(name: str) -> None:
-    """:raises ValueError: `name` can't be a user name. The message doesn't repeat it, as it may be a password."""
+    """Raise `ValueError` unless `name` is a valid user name. The message omits the name, since it may be a password."""
     if not _USER.fullmatch(name):
         raise ValueError("a user name must have 1 to 64 characters from A-Z a-z 0-9 _ . -")
 
 
 def check_password(password: bytes) -> None:
-    """:raises ValueError: a new password is too short or too long."""
+    """Raise `ValueError` if a new password is too short or too long."""
     if not MIN_PASSWORD_BYTES <= len(password) <= MAX_PASSWORD_BYTES:
         raise ValueError(f"the password has {len(password)} bytes; use {MIN_PASSWORD_BYTES} to {MAX_PASSWORD_BYTES}")

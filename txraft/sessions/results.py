@@ -24,9 +24,9 @@ from typing import cast
 MAX_ANSWER_BYTES = 64 << 10
 MAX_DEPTH = 16
 """
-How deep tuples may be nested.
+The maximum nesting depth of tuples in a result.
 
-Both limits decide what a session keeps. All servers must decide the same, so never change them.
+This and `MAX_ANSWER_BYTES` determine which results a session stores. All servers must agree, so never change them.
 """
 
 _LENGTH = struct.Struct(">I")
@@ -37,9 +37,9 @@ _OF_CONSTANTS = {letter[0]: value for value, letter in _CONSTANTS.items()}
 
 class NotKeepable(ValueError):
     """
-    A session can't keep this result. The message says why.
+    A result can't be stored in a session. The message says why.
 
-    The message itself is kept, and must be the same on all servers. So never change the wording.
+    The message is stored in place of the result, and must be the same on all servers. So never change its wording.
     """
 
 
@@ -59,9 +59,9 @@ def encode_answer(result: object) -> bytes:
 
 def encode_short_answers(results: Sequence[object]) -> list[bytes]:
     """
-    Return the encoded results if all are `bytes` and short, like most results of typed machines. Else return nothing.
+    Encode the results if all are short `bytes`, like most results of typed machines. Otherwise return an empty list.
 
-    This is faster than `encode_answer` for each.
+    This is faster than calling `encode_answer` for each.
     """
     if {*map(type, results)} != {bytes}:
         return []
@@ -73,17 +73,17 @@ def encode_short_answers(results: Sequence[object]) -> list[bytes]:
 
 
 def encode_long_answer(result: bytes) -> bytes:
-    """Return an encoded result without a limit. This is for a pack, whose outcomes each have their own."""
+    """Encode a result without enforcing the size limit. This is for a pack, whose outcomes are limited individually."""
     return _BYTES.pack(b"b", len(result)) + result
 
 
 def encode_refusal(why: NotKeepable) -> bytes:
-    """Return what to keep instead of a result that can't be kept."""
+    """Return the record that is stored in place of a result that can't be stored."""
     return b"!" + str(why).encode()
 
 
 def _encode(result: object, parts: list[bytes], room: int, depth: int) -> int:
-    """Append the encoded `result` to `parts`, at most `room` bytes. Return how many bytes of room are left."""
+    """Append the encoded `result` to `parts`, using at most `room` bytes. Return how many of those bytes remain."""
     kind = type(result)
     if isinstance(result, tuple) and kind is tuple:
         if depth == MAX_DEPTH:
@@ -117,7 +117,7 @@ def _add(parts: list[bytes], part: bytes, room: int) -> int:
 
 def decode_answer(data: bytes) -> object:
     """
-    Return the result, or a `NotKeepable` if the result couldn't be kept. That one is returned, not raised.
+    Decode a stored result. If the result couldn't be stored, return (not raise) a `NotKeepable`.
 
     :raises ValueError: `data` is damaged.
     """

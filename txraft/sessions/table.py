@@ -1,5 +1,5 @@
 """
-Client sessions: a command that is sent again is carried out only once. Thesis §6.3.
+Client sessions: a command that is sent again is executed only once. Thesis §6.3.
 
 A log entry opens a session. Each command in the session has a sequence number. Servers keep the answers until the
 client says that it has received them.
@@ -18,8 +18,8 @@ Snapshots include the table. The limits are in the log entries, too: servers wit
     "i"  a command with an idempotency key, see `txraft.sessions.idempotency`
     "j"  the same, from `Level.V0_5` on
 
-**The table in a snapshot.** Each session is followed by its answers. The users come first, then the
-comparisons of replicas (`txraft.sessions.comparisons`), the idempotency keys, and the least recently used session:
+**The table in a snapshot.** The users come first, then the replica comparisons (`txraft.sessions.comparisons`), the
+idempotency keys, and the sessions, least recently used first. Each session is followed by its answers:
 
     "o"  a session: 8 bytes index, 4 nonce, 8 lowest sequence, 4 max_answers
     "O"  the same, for a session that "O" has opened
@@ -64,25 +64,25 @@ CHUNK_BYTES = 64 << 10
 """The approximate size of a chunk of the table in a snapshot."""
 
 PIECE_BYTES = 256 << 10
-"""A longer answer is divided, since a chunk must fit into one record of the snapshot file."""
+"""A longer answer is split into pieces in a snapshot, because a chunk must fit into one record of the snapshot file."""
 
 MAX_SEQUENCE = 2**64 - 1
 
 MAX_ANSWERS_BYTES = 1 << 30
 """
-How much the answers of all sessions may take. Beyond that, commands are still carried out once, but their answers
-aren't kept.
+The limit on the total size of the answers in all sessions.
 
-All servers must keep the same answers, so never change this.
+Beyond it, commands are still executed only once, but their answers aren't stored. All servers must store the same
+answers, so never change this.
 """
 
 MIN_TOGETHER = 8
-"""For fewer commands, `SessionTable.admit_all` takes longer than `admit` for each."""
+"""The smallest batch for which `SessionTable.admit_all` is faster than calling `admit` for each command."""
 
 _OPENING = struct.Struct(">III")
 _COMMAND = struct.Struct(">cQIQQ")
 _COMMAND_BYTES = _COMMAND.size
-_OF_SESSION = struct.calcsize(">cQI")  # So many bytes at the beginning are the same for all commands of a session.
+_OF_SESSION = struct.calcsize(">cQI")  # The length of the prefix that all commands of a session share.
 _SESSION = struct.Struct(">QIQI")
 _ANSWER = struct.Struct(">QI")
 _CHECKSUM = struct.Struct(">I")
@@ -94,7 +94,7 @@ PENDING = object()
 
 Key = tuple[int, int]
 """
-A session's index in the log, and a random nonce.
+Identifies a session: the index of the log entry that opened it, and a random nonce.
 
 After a restore or a recovery, a cluster may reuse an index of the old cluster. The nonce tells their sessions apart.
 """
@@ -107,7 +107,7 @@ def id_of(key: Key) -> str:
 
 @lru_cache(1024)
 def key_of(session_id: str) -> Key:
-    """:raises ValueError: this can't be a session id."""
+    """Parse a session id into its `Key`. Raise `ValueError` if it is malformed."""
     found = _ID.fullmatch(session_id)
     if found is None:
         raise ValueError(f"{session_id!r} is not a session id; expected an index and 8 hexadecimal digits")
@@ -117,9 +117,10 @@ def key_of(session_id: str) -> Key:
 @attrs.frozen
 class Opening:
     """
-    An entry that opens a session. If that makes more than `max_sessions`, the least recently used expire.
+    A log entry that opens a session. If there are then more than `max_sessions`, the least recently used ones expire.
 
-    :ivar is_checked: whether the session refuses another command with a sequence that it has an answer to.
+    :ivar is_checked: whether the session rejects a different command that reuses the sequence number of a stored
+        answer.
     """
 
     nonce: int
@@ -149,8 +150,10 @@ class SessionCommand(msgspec.Struct, frozen=True, gc=False):
     @classmethod
     def of(cls, session_id: str, sequence: int, lowest: int, command: bytes) -> SessionCommand:
         """
-        :raises ValueError: the session id or a sequence is invalid.
-        :raises TypeError: the command isn't bytes, or a sequence isn't an integer.
+        Validate the arguments, and return the entry for them.
+
+        :raises ValueError: the session id or a sequence number is invalid.
+        :raises TypeError: the command isn't bytes, or a sequence number isn't an integer.
         """
         if type(command) is not bytes:
             raise TypeError(f"a command is bytes, not {type(command).__name__}")
@@ -170,13 +173,19 @@ class SessionCommand(msgspec.Struct, frozen=True, gc=False):
 
 
 class SessionPack(SessionCommand, frozen=True, gc=False):
-    """An entry whose command has several calls. The state machine limits the outcome of each, and the table doesn't."""
+    """
+    A log entry whose command is a pack of calls. The state machine, not the table, limits the size of each outcome.
+    """
 
     letter: ClassVar[bytes] = _PACK
 
 
 def decode_entry(data: bytes) -> Opening | SessionCommand | KeyedCommand | UserChange:
-    """:raises ValueError: this version doesn't know such an entry. A leader with a later version appended it."""
+    """
+    Decode a log entry of the kind SESSION.
+
+    :raises ValueError: this release doesn't know the entry's type, because a leader with a later release appended it.
+    """
     if len(data) >= _COMMAND_BYTES:
         kind, index, nonce, sequence, lowest = _COMMAND.unpack_from(data)
         if kind == _IN_SESSION:
@@ -206,12 +215,13 @@ class NewCommands:
 
 class _Session:
     """
-    One session.
+    The state of one client session.
 
-    :ivar answers: encoded answers by sequence, none below `lowest`. `_PENDING` while a command is being carried out.
-    :ivar checksums: those of the commands in `answers`; None if the session isn't checked.
-    :ivar images: how many images of the table existed when this object was made. If there are more now, a newer image
-        may share this object, and it must not change again.
+    :ivar answers: encoded answers by sequence number, none below `lowest`. `_PENDING` while a command is being
+        executed.
+    :ivar checksums: the CRC-32 of each command in `answers`; None if the session isn't checked.
+    :ivar images: how many images (copy-on-write snapshots) of the table had been taken when this object was created. If
+        there are more now, a newer image may share this object, so it must be copied before it is modified.
     """
 
     __slots__ = ("answers", "checksums", "images", "lowest", "max_answers")
@@ -232,12 +242,12 @@ class _Session:
     def raise_lowest(self, lowest: int) -> int:
         """Drop the answers below `lowest`. Return how many bytes they took."""
         if lowest == self.lowest + 1:
-            # The same as below, for a client that makes one call at a time.
+            # Fast path, for a client that makes one call at a time.
             self.lowest = lowest
             if self.checksums:
                 self.checksums.pop(lowest - 1, 0)
             return len(self.answers.pop(lowest - 1, b""))
-        # Mostly `lowest` rises by a few. Then this is quick, however many answers there are.
+        # Usually `lowest` rises only slightly. Iterating over that range is then fast, however many answers there are.
         is_near = lowest - self.lowest <= len(self.answers)
         dropped = range(self.lowest, lowest) if is_near else [each for each in self.answers if each < lowest]
         self.lowest = lowest
@@ -267,9 +277,10 @@ class SessionTable:
 
     def has_space(self, count: int) -> bool:
         """
-        Whether there is room for the answers to `count` commands, however long they are. A pack may need more.
+        Return whether answers to `count` commands fit, even at their maximum size. A pack may need more.
 
-        If not, apply one entry at a time. Otherwise, it would depend on a server's batches which answers are kept.
+        If not, the caller must apply one entry at a time. Otherwise, which answers are stored would depend on how each
+        server batches its entries.
         """
         return self._answers_bytes + count * MAX_ANSWER_BYTES <= MAX_ANSWERS_BYTES
 
@@ -293,10 +304,10 @@ class SessionTable:
 
     def admit(self, entry: SessionCommand) -> object:
         """
-        Decide what to do with a command.
+        Decide whether a session's command is new or a retry.
 
-        Return `EXECUTE` if it is new, and `PENDING` until the caller has passed its result to `answer`. Otherwise
-        return what the client gets: the answer from the first time, or a `Failure`.
+        Return `EXECUTE` if it is new; the caller must then pass its result to `answer`. Until then, a retry returns
+        `PENDING`. Otherwise return what the client gets: the stored answer, or a `Failure`.
         """
         session = self._use(entry.session)
         if session is None:
@@ -310,7 +321,7 @@ class SessionTable:
             if session.checksums is not None and session.checksums[entry.sequence] != crc32(entry.command):
                 return Failure(SessionShared(id_of(entry.session), entry.sequence))
             return _outcome(kept) if kept != _PENDING else PENDING
-        # Limit the distance, not the number of answers. Else later commands could lock out the one at `lowest`.
+        # Limit the distance from `lowest`, not the number of answers, or later commands could lock out that one.
         if entry.sequence >= session.lowest + session.max_answers:
             return Failure(Overloaded("max_session_answers", session.max_answers))
         session.answers[entry.sequence] = _PENDING
@@ -320,8 +331,9 @@ class SessionTable:
 
     def answer(self, entry: SessionCommand, result: object) -> object:
         """
-        Keep the result of a command that was admitted since the last image. Return what the client gets: the result, or
-        a `Failure`.
+        Store the result of an admitted command. Return what the client gets: the result, or a `Failure`.
+
+        No image may have been taken since the command was admitted.
         """
         try:
             is_long = type(entry) is SessionPack and type(result) is bytes
@@ -339,17 +351,17 @@ class SessionTable:
 
     def admit_all(self, entries: Sequence[bytes]) -> NewCommands | None:
         """
-        Do the same as `admit` for many entries, but much faster. Pass the results to `answer_all`.
+        A much faster equivalent of calling `admit` for many entries. Pass their results to `answer_all`.
 
-        The table must have space for them, see `has_space`.
+        The table must have space for the answers; see `has_space`.
 
-        Return None, and admit nothing, unless all are new commands of one session. So they mostly are if a client has
-        many in flight.
+        Return None, and admit nothing, unless all entries are new commands of one session. That is the usual case when
+        a client has many commands in flight.
         """
         if len(entries) < MIN_TOGETHER or min(map(len, entries)) < _COMMAND_BYTES:
             return None
         if entries[0][:_OF_SESSION] != entries[-1][:_OF_SESSION]:
-            # This is quick, and mostly shows already that there are several sessions.
+            # This cheap test catches most batches that mix several sessions.
             return None
         letters, indexes, nonces, sequences, lowests = zip(*map(_COMMAND.unpack_from, entries), strict=True)
         if {*letters} != {_IN_SESSION} or len({*indexes}) > 1 or len({*nonces}) > 1:
@@ -359,7 +371,7 @@ class SessionTable:
         if session is None:
             return None
         lowest = max(session.lowest, *lowests)
-        # The first command counts, since `lowest` may rise only after it.
+        # Use the first command's window, since `lowest` may rise only after that command.
         stop = max(session.lowest, lowests[0]) + session.max_answers
         are_in_window = lowest <= min(sequences) and max(sequences) < stop
         if not are_in_window or len({*sequences}) < len(sequences) or not session.answers.keys().isdisjoint(sequences):
@@ -383,12 +395,14 @@ class SessionTable:
         return results
 
     def _use(self, key: Key) -> _Session | None:
-        """Return a session that may change, and note that it was used now. Return None if it has expired."""
+        """
+        Return a session that is safe to modify, and mark it as the most recently used. Return None if it has expired.
+        """
         session = self._sessions.get(key)
         if session is None:
             return None
         if session.images != self._images:
-            # An image shares it.
+            # Copy on write, because an image shares this session.
             session = self._sessions[key] = session.copy(self._images)
         self._sessions.move_to_end(key)
         return session
@@ -397,10 +411,11 @@ class SessionTable:
 
     def image(self) -> Iterator[bytes]:
         """
-        Return the current table in chunks, none if it is empty. Later changes don't show.
+        Return a copy-on-write image of the table, as snapshot chunks; an empty table has none. Later changes don't
+        affect it.
 
-        Each chunk is made when it is asked for, on any thread. Cost: one list of all sessions now, and later a copy of
-        each session that changes.
+        Chunks are produced lazily, and may be read from any thread. Cost: one list of all sessions now, and later a
+        copy of each session that changes.
         """
         self._images += 1
         # Two lists are several times faster than one of (key, session) tuples.
@@ -408,7 +423,7 @@ class SessionTable:
         return _chunks(chain(self._others(is_image=True), _items(sessions)))
 
     def chunks(self) -> Iterator[bytes]:
-        """Return the same as `image`, at no extra cost. Use it up before the table changes."""
+        """Return the same chunks as `image`, without copying anything. Consume them all before the table changes."""
         return _chunks(chain(self._others(is_image=False), _items(self._sessions.items())))
 
     def _others(self, is_image: bool) -> Iterator[bytes]:
@@ -503,7 +518,11 @@ def _chunks(items: Iterable[bytes]) -> Iterator[bytes]:
 
 
 def comparisons_after(chunks: Iterable[bytes], checks: Iterable[tuple[int, bytes]]) -> ComparisonTable:
-    """Return the comparisons after a snapshot's sessions and the later CHECK entries. :raises ValueError: damage."""
+    """
+    Return the `ComparisonTable` that results from a snapshot's session chunks and the CHECK entries after it.
+
+    :raises ValueError: a chunk is damaged.
+    """
     sessions = SessionTable()
     for chunk in chunks:
         sessions.add(chunk)

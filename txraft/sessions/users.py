@@ -26,7 +26,7 @@ from txraft.errors import UserRefused
 
 LETTER = b"u"
 DEFAULT = "default"
-"""The user of clients that don't log in, if this user needs no password."""
+"""The name of the user that applies to clients which don't log in, provided that this user has no password."""
 
 _HEAD = struct.Struct(">BBHHH")
 
@@ -34,13 +34,13 @@ _HEAD = struct.Struct(">BBHHH")
 @attrs.frozen
 class User:
     """
-    What clients may do that have logged in as this user.
+    A user of the cluster, with the permissions of the clients that log in as this user.
 
-    :ivar password: the hash of the password, see `txraft.sessions.passwords`. Empty: no password is needed.
-    :ivar may_write: False: this user may only read. A user that may write may also read, because most writes return
+    :ivar password: the hash of the password, see `txraft.sessions.passwords`. Empty if no password is needed.
+    :ivar may_write: if False, this user may only read. A user that may write may also read, because most writes return
         something.
-    :ivar prefix: this user may only use keys that begin with it.
-    :ivar may_run_scripts: False: this user may use neither EVAL nor the other commands for Lua scripts.
+    :ivar prefix: this user may only use keys that start with this prefix.
+    :ivar may_run_scripts: if False, this user may not use EVAL or the other commands for Lua scripts.
     """
 
     name: str
@@ -55,7 +55,7 @@ class User:
         return not self.may_write or bool(self.prefix) or not self.may_run_scripts
 
     def has_rights_of(self, other: User) -> bool:
-        """Return whether both may do the same."""
+        """Return whether both users have exactly the same permissions."""
         return attrs.evolve(self, name=other.name, password=other.password) == other
 
 
@@ -72,7 +72,7 @@ class ChangeKind(IntEnum):
 
 
 class _Part(IntFlag):
-    """What an entry changes. These numbers are in the log on disk."""
+    """Flags for the user attributes that an entry sets. These numbers are in the log on disk."""
 
     PASSWORD = 1
     MAY_WRITE = 2
@@ -96,7 +96,7 @@ class UserChange:
 
     @classmethod
     def adding(cls, user: User) -> UserChange:
-        # Without the flag for scripts, 0.2 can read the entry.
+        # Omit the flag for scripts where possible, so that release 0.2 can read the entry.
         may_run_scripts = None if user.may_run_scripts else False
         return cls(ChangeKind.ADD, user.name, user.password, user.may_write, user.prefix, may_run_scripts)
 
@@ -115,9 +115,9 @@ class UserChange:
     @classmethod
     def read(cls, data: bytes, at: int = 0) -> tuple[UserChange, int]:
         """
-        Return the entry that begins at `at`, and where it ends.
+        Decode the entry that starts at offset `at`. Return it, and the offset of its end.
 
-        :raises ValueError: there is none, or a later version of txraft has written it.
+        :raises ValueError: the entry is damaged, or was written by a later version of txraft.
         """
         try:
             kind, flags, *lengths = _HEAD.unpack_from(data, at + 1)
@@ -144,7 +144,7 @@ class UserChange:
         ), at
 
     def of(self, user: User) -> User:
-        """Return what becomes of `user`."""
+        """Return a copy of `user` with this change applied."""
         return User(
             user.name,
             user.password if self.password is None else self.password,
@@ -158,9 +158,10 @@ class UserTable:
     """
     All users at one index of the log. `len()` returns their number.
 
-    :ivar is_used: whether the cluster has ever had a user. Then servers of earlier versions can't read its log.
-    :ivar listeners: each is called after a change, with the name of a user that was removed, or an empty string. A
-        server may have several `Host`s, and all of them must hear of it.
+    :ivar is_used: whether the cluster has ever had a user. If so, releases without support for users can't read its
+        log.
+    :ivar listeners: each is called after a change, with the name of the removed user, or an empty string if none was
+        removed. It is a list because a server may have several `Host` objects.
     """
 
     def __init__(self) -> None:
@@ -180,19 +181,19 @@ class UserTable:
 
     @property
     def stranger(self) -> User | None:
-        """The user of clients that don't log in. None: they must log in."""
+        """The user that applies to clients which don't log in; None if a login is required."""
         if not self._users:
             return ANYBODY
         user = self._users.get(DEFAULT)
         return user if user is not None and not user.password else None
 
     def apply(self, change: UserChange) -> object:
-        """Carry out an entry of the log. Return None, or a `Failure` with `UserRefused` if nothing was changed."""
+        """Apply a log entry. Return None, or a `Failure` with `UserRefused` if nothing was changed."""
         self.is_used = True
         user = self._users.get(change.name)
         if change.kind is ChangeKind.ADD:
             new = change.of(User(change.name))
-            # The same request may come twice, if the leader fails before it answers.
+            # Adding an identical user succeeds, because a request may be retried if the leader fails before it answers.
             if user not in (None, new):
                 return Failure(UserRefused(f"there already is a user {change.name}; use `raftctl user change`"))
             self._users[change.name] = new
@@ -206,7 +207,7 @@ class UserTable:
         return None
 
     def records(self) -> Iterator[bytes]:
-        """Return the entries that make this table. Later changes don't show."""
+        """Return the encoded entries that recreate this table, for a snapshot. Later changes don't affect them."""
         users = list(self)
         if not users and self.is_used:
             return iter([UserChange(ChangeKind.REMOVE, "").encode()])
@@ -214,9 +215,9 @@ class UserTable:
 
     def become(self, other: UserTable) -> None:
         """
-        Take over the users of `other`, which must not be used after this.
+        Replace the users with those of `other`, which must not be used afterwards.
 
-        A user with another password counts as removed, because it may have been removed and added again.
+        A user whose password differs is reported as removed, because it may have been removed and added again.
         """
         before, self._users, self.is_used = self._users, other._users, other.is_used
         for user in before.values():
