@@ -1,1 +1,1 @@
-"""Bytes for the network and the disk: `codec` encodes messages and entries, `framing` adds lengths and checksums."""
+"""The wire and disk formats: `codec` encodes messages and entries, and `framing` adds lengths and checksums."""

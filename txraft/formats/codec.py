@@ -1,11 +1,12 @@
 """
 Converts messages and log entries to bytes and back, for the network and the disk. `proto/raft.proto` has the format.
 
-A run of entries is encoded once. All peers and the disk share its bytes, which stay in `run.encoded` until they are
-written. The encoders of messages return dicts, because protobuf would copy a message of its own into the `Envelope`.
+A run of entries is encoded only once. All peers and the disk share its bytes, which are cached in `run.encoded` until
+they are written. The message encoders return dicts, because protobuf would have to copy a message object into the
+`Envelope`.
 
-The decoded values don't refer to protobuf messages, because one of these keeps the memory of its whole frame in use.
-Every `decode_*` function raises `ProtocolError` for invalid bytes, and nothing else.
+Decoded values don't refer to protobuf objects, because such a reference would keep the whole frame in memory. Every
+`decode_*` function raises `ProtocolError`, and no other exception, for invalid bytes.
 """
 
 from __future__ import annotations
@@ -61,7 +62,7 @@ MAX_MESSAGE_BYTES = 1 << 30
 """The highest `max_message_bytes` that raft.conf allows."""
 
 MAX_DIGEST_BYTES = 64
-"""A snapshot's checksum becomes a part of a file's name."""
+"""The maximum length of a snapshot's checksum. It is limited because the checksum becomes part of a file name."""
 
 Payload = bytes | memoryview
 _T = TypeVar("_T", bound=ProtobufMessage)
@@ -111,7 +112,7 @@ class Hello:
 
 @attrs.frozen
 class SnapshotPosition:
-    """The receiver of a snapshot has `offset` bytes of the file."""
+    """A frame in which the receiver of a snapshot reports that it has the first `offset` bytes of the file."""
 
     offset: int
 
@@ -126,7 +127,7 @@ class SnapshotData:
 
 @attrs.frozen
 class SnapshotEnd:
-    """The receiver has the whole snapshot, or refuses it if there is a `refusal`."""
+    """The receiver's final frame: it has the whole snapshot, or rejects it if `refusal` isn't empty."""
 
     refusal: str
 
@@ -145,11 +146,15 @@ def _parse(message_class: type[_T], payload: Payload) -> _T:
 
 
 _LONG_BYTES = 1 << 15
-"""From this length on, a loop in Python costs less than protobuf's three copies of each value."""
+"""
+Above this average value size, assembling a message in Python is cheaper than protobuf's three copies of each value.
+"""
 
 
 def _pieces(message_class: Any, fields: dict[str, Any], name: str) -> list[bytes]:
-    """Return protobuf's encoding of a message in pieces. The items of its repeated field `name` aren't copied."""
+    """
+    Return a message's protobuf encoding as a list of pieces, without copying the items of its repeated field `name`.
+    """
     numbers = {field.name: field.number for field in message_class.DESCRIPTOR.fields}
     before = {key: value for key, value in fields.items() if numbers[key] < numbers[name]}
     after = {key: value for key, value in fields.items() if numbers[key] > numbers[name]}
@@ -160,7 +165,7 @@ def _pieces(message_class: Any, fields: dict[str, Any], name: str) -> list[bytes
 
 
 def _field_start(number: int, length: int) -> bytes:
-    """Return what precedes `length` bytes in a protobuf field whose number is below 16: its tag, and a varint."""
+    """Return the tag and varint length that precede `length` bytes in a protobuf field. `number` must be below 16."""
     start = bytearray([number << 3 | 2])
     while length > 0x7F:
         start.append(length & 0x7F | 0x80)
@@ -199,12 +204,12 @@ def _serialize_run(run: EntryRun) -> bytes:
 
 def decode_run(data: Payload, max_overhead_bytes: int = MAX_MESSAGE_BYTES) -> EntryRun:
     """
-    Return the run, with `encoded` set to `data`.
+    Decode a run, and set its `encoded` to `data`.
 
-    :param max_overhead_bytes: with `ENTRY_OVERHEAD_BYTES` for each, the entries may take this much.
+    :param max_overhead_bytes: limits the number of entries, each of which counts as `ENTRY_OVERHEAD_BYTES`.
     """
     parsed = _parse(raft_pb2.EntryRun, data)
-    entries = parsed.data  # Each access would make a new object.
+    entries = parsed.data  # Fetch once, since each access creates a new object.
     if len(entries) * ENTRY_OVERHEAD_BYTES > max_overhead_bytes:
         raise ProtocolError(f"{len(entries)} entries in one run")
     first_index, term, commands = parsed.first_index, parsed.term, entries[:]
@@ -217,7 +222,7 @@ def decode_run(data: Payload, max_overhead_bytes: int = MAX_MESSAGE_BYTES) -> En
 
 
 def _encode_append_entries(message: AppendEntries) -> bytes:
-    """Return the message in its `Envelope`."""
+    """Encode an `AppendEntries`, wrapped in its `Envelope`."""
     runs = [*map(encode_run, message.entries.runs)]
     fields: dict[str, Any] = {
         "term": message.term,
@@ -240,10 +245,10 @@ def _encode_append_entries(message: AppendEntries) -> bytes:
 
 def _decode_runs(encoded: Sequence[bytes], max_bytes: int) -> list[EntryRun]:
     """
-    Return the runs of a message.
+    Decode the runs of an `AppendEntries`.
 
-    A leader counts overhead for each entry and each further run. What it can't have sent is refused before Python
-    handles it: a million tiny runs would take seconds.
+    A leader counts an overhead for each entry and each additional run against `max_bytes`. A message with more of them
+    than a leader could have sent is rejected early, because decoding a million tiny runs in Python would take seconds.
     """
     room = max_bytes - RUN_OVERHEAD_BYTES * (len(encoded) - 1)
     if room < 0:
@@ -331,7 +336,7 @@ def _plain(message_class: type) -> tuple[_Encoder, _Decoder]:
 
 
 def _vote_response(message_class: type) -> tuple[_Encoder, _Decoder]:
-    """Do the same as `_plain` for a message whose last field is a `Refusal` or None."""
+    """Like `_plain`, for a message whose last field is a `Refusal` or None."""
     (encode, _), (encode_refusal, _), (_, read) = _plain(message_class), _plain(Refusal), _fields_of(message_class)
     return (
         lambda message: encode(message) | {"refusal": message.refusal and encode_refusal(message.refusal)},
@@ -358,7 +363,7 @@ _DECODERS = {field: decode for field, _, decode in _MESSAGES.values()}
 
 
 def encode_message(message: Message | ClientMessage) -> bytes:
-    """Return the message in an `Envelope`. Runs that are encoded already are only copied."""
+    """Encode a message, wrapped in an `Envelope`. Runs that are already encoded are only copied."""
     if type(message) is AppendEntries:
         return _encode_append_entries(message)
     field, encode, _ = _MESSAGES[type(message)]
@@ -367,11 +372,12 @@ def encode_message(message: Message | ClientMessage) -> bytes:
 
 def decode_message(payload: Payload, max_bytes: int = MAX_MESSAGE_BYTES) -> Message | ClientMessage:
     """
-    Return the message in an `Envelope`.
+    Decode an `Envelope`, and return the message in it.
 
     Cost: one pass in C, then one step per run.
 
-    :param max_bytes: the entries may take this much by `Log.weight`. The length of the payload is the caller's matter.
+    :param max_bytes: the limit for the entries, measured as by `Log.weight`. The caller must limit the payload's
+        length.
     :raises ProtocolError: the bytes can't be parsed, or the message breaks one of these rules:
 
         - The group is 0.
@@ -414,7 +420,7 @@ def decode_hello(payload: Payload) -> Hello:
 
 
 def encode_snapshot_frame(frame: SnapshotFrame) -> bytes:
-    """Return a frame of a connection for a snapshot. A `Snapshot` is the sender's offer."""
+    """Encode one frame of a snapshot transfer. A `Snapshot` is encoded as the sender's offer."""
     if isinstance(frame, SnapshotData):
         return raft_pb2.SnapshotFrame(
             data=raft_pb2.SnapshotData(offset=frame.offset, data=frame.data)
@@ -462,7 +468,7 @@ def decode_record(payload: Payload) -> tuple[list[EntryRun], int]:
     There is at least one run. The caller must check that the runs follow the log before them.
     """
     parsed = _parse(raft_pb2.LogRecord, payload)
-    # To iterate over protobuf's own list would cost an exception at its end.
+    # Slice first, because iterating over protobuf's own container raises an exception internally, which is slow.
     return [*map(decode_run, parsed.runs[:])], parsed.commit_index
 
 
@@ -480,7 +486,7 @@ def encode_state(identity: Identity, hard_state: HardState, join_mark: bytes = b
 
 
 def decode_join_mark(payload: Payload) -> bytes:
-    """Return the `join_mark` that `encode_state` got."""
+    """Return the `join_mark` from the content of a state file. See `encode_state`."""
     return _parse(raft_pb2.State, payload).join_mark
 
 

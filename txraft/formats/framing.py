@@ -44,11 +44,11 @@ class Splitter:
         self.max_frame_bytes = max_frame_bytes
         self.held_bytes = 0
         self._held = bytearray()
-        # How many bytes the next frame needs, as far as known. So a large frame is parsed twice, not once per chunk.
+        # How many bytes the next frame needs, as far as is known. This avoids reparsing a large frame for every chunk.
         self._needed_bytes = HEADER_BYTES
 
     def drop(self) -> None:
-        """Free the memory. The splitter can't be used again."""
+        """Free the buffered data. The splitter can't be used again."""
         self._held, self.held_bytes = bytearray(), 0
 
     def feed(self, data: bytes) -> list[bytes]:
@@ -70,7 +70,7 @@ class Splitter:
         return self._split(held)
 
     def _split(self, data: bytes | bytearray) -> list[bytes]:
-        """Return the complete payloads in `data`, and hold the rest."""
+        """Return the complete payloads in `data`, and buffer the rest."""
         payloads = []
         view = memoryview(data)
         start, stop = 0, len(data)
