@@ -8,13 +8,19 @@ from twisted.application.service import ServiceMaker
 
 
 class Raftcore(ServiceMaker):
-    """Until the server has its own handlers, SIGTERM ends the process, and SIGHUP and SIGUSR1 don't."""
+    """
+    The `twistd raftcore` plugin, which also sets up signal handling for the startup phase.
+
+    Until the server installs its own handlers, SIGTERM ends the process, and SIGHUP and SIGUSR1 are ignored.
+    """
 
     @property
     def options(self) -> Any:
-        """Import the server, which takes most of the start."""
+        """
+        Set up the startup signal handling, and return the options class. Importing it takes most of the startup time.
+        """
         if not hasattr(signal, "SIGHUP"):
-            # An older txraft on PYTHONPATH also starts through this file, and it lacks that module.
+            # Import here, because an older txraft on PYTHONPATH also starts through this file, and has no such module.
             from txraft.util.system import needs_wsl
 
             raise SystemExit(needs_wsl("a txraft server"))
@@ -23,7 +29,7 @@ class Raftcore(ServiceMaker):
         if os.getpid() == 1:
             # In a container. The kernel drops a signal for which process 1 has no handler.
             signal.signal(signal.SIGTERM, lambda number, _: os._exit(128 + number))
-        # Our image starts Python with this signal blocked, so that an even earlier one waits until here.
+        # Our container image starts Python with SIGTERM blocked, so that an even earlier signal is delivered here.
         signal.pthread_sigmask(signal.SIG_UNBLOCK, [signal.SIGTERM])
         return super().options
 

@@ -1,1 +1,3 @@
-"""What keeps programs for an earlier release working: import paths, argument names, defaults and flags."""
+"""
+Backward compatibility for programs written for earlier releases: import paths, argument names, defaults and flags.
+"""

@@ -1,4 +1,6 @@
-"""Keeps the abbreviations of flags that a later flag has made ambiguous. Any other unique prefix works by itself."""
+"""
+Preserve flag abbreviations that became ambiguous when a flag was added. Any other unique prefix works automatically.
+"""
 
 from __future__ import annotations
 
@@ -14,11 +16,13 @@ KEPT = {
     "user": {"--no-password": "--n --no --no-", "--server": "--s"},
     "verify": {"--core-map-file": "--c --co"},
 }
-"""By the command of `raftctl` or `twistd`."""
+"""For each `raftctl` or `twistd` command, the full flags and the abbreviations that are preserved for them."""
 
 
 def spelled_out(command: str, words: Sequence[str]) -> list[str]:
-    """Return a command's words with whole flags in place of these abbreviations. Words after `--` stay."""
+    """
+    Return a command's arguments with the abbreviations in `KEPT` expanded. Arguments after `--` are left unchanged.
+    """
     flags = {short: flag for flag, shorts in KEPT.get(command, {}).items() for short in shorts.split()}
     end = words.index("--") if "--" in words else len(words)
     parts = (word.partition("=") for word in words[:end])

@@ -1,8 +1,8 @@
 """
-Defaults for the members that `ITransport` and `ILogStore` have gained since the first release.
+Default implementations of the members that were added to `ITransport` and `ILogStore` after the first release.
 
-A program may have its own class for these interfaces. It keeps working, without the features that need a newer member.
-Each new member gets a default here. `tests/releases/test_own_classes.py` checks that.
+A program's own implementation of these interfaces keeps working, without the features that need a newer member. Every
+new member must get a default here; `tests/releases/test_own_classes.py` checks that.
 """
 
 from __future__ import annotations
@@ -19,7 +19,10 @@ _T = TypeVar("_T")
 
 
 class TransportDefaults:
-    """A transport that knows nothing about its peers beyond their identities. Followers then redirect their clients."""
+    """
+    Defaults for a transport that knows only its peers' identities. Followers then redirect clients instead of
+    forwarding.
+    """
 
     is_disowned = False
 
@@ -48,7 +51,7 @@ class TransportDefaults:
 
 
 class LogStoreDefaults:
-    """A store whose disk is never full, and whose files are never deleted."""
+    """Defaults for an older `ILogStore`. They assume that the disk is never full, and that files are never deleted."""
 
     full = ""
 
@@ -71,7 +74,7 @@ class LogStoreDefaults:
 def with_defaults(provider: _T, defaults: object) -> _T:
     """Return `provider` itself if it has all members of `defaults`, else a proxy that adds the missing ones."""
     names = (name for name in vars(type(defaults)) if not name.startswith("_"))
-    # Ask the class first: a property may only work after the start.
+    # Check the class first, because a property may only work after the provider has started.
     if all(hasattr(type(provider), name) or hasattr(provider, name) for name in names):
         return provider
     return cast(_T, _Completed(provider, defaults))

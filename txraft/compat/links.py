@@ -1,4 +1,4 @@
-"""Finds the state of a link in its text, as `sentences` does for other facts. The texts are those of the releases."""
+"""Parse a link's state from its status text, as `sentences` does for other facts. The texts come from past releases."""
 
 from __future__ import annotations
 
@@ -6,7 +6,7 @@ from txraft.seams import CONNECTING, ITransport, LinkDiagnosis, LinkState
 
 
 def diagnose_link(transport: ITransport, server_id: str) -> LinkDiagnosis:
-    """Return the state of the link to a peer. A program's own transport has only the text of `link_status`."""
+    """Return the state of the link to a peer. For a program's own transport, parse the text of `link_status`."""
     if diagnose := getattr(transport, "diagnose_link", None):
         diagnosis: LinkDiagnosis = diagnose(server_id)
         return diagnosis
@@ -14,7 +14,7 @@ def diagnose_link(transport: ITransport, server_id: str) -> LinkDiagnosis:
 
 
 def read_link_status(text: str) -> LinkDiagnosis:
-    """Return what a result of `ITransport.link_status` means."""
+    """Parse a result of `ITransport.link_status` into a `LinkDiagnosis`."""
     if text == "connected":
         return LinkDiagnosis(LinkState.CONNECTED)
     if text == CONNECTING:

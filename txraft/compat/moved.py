@@ -100,14 +100,14 @@ _MOVES = {
     ),
     ("txraft.core", "txraft.testing.checks"): "invariants",
 }
-"""For an old and a new package, the modules that have moved. `old>new` is a module that has another name, too."""
+"""For each pair of an old and a new package, the modules that moved. `old>new` marks a module that was also renamed."""
 
 MOVED = {
     f"{old}.{name.partition('>')[0]}": f"{new}.{name.rpartition('>')[2]}"
     for (old, new), names in _MOVES.items()
     for name in names.split()
 } | {"txraft.images": "txraft.interfaces"}
-"""Today's path for each old one."""
+"""Maps each old module path to its current path."""
 
 _OLD_PACKAGES = (
     "txraft.node.deployments",
@@ -127,11 +127,15 @@ _SPLITS = {
     "txraft.kv.machine": "txraft.kv.store.entries",
     "txraft.kv.resp": "txraft.kv.server.parser txraft.kv.server.lines",
 }
-"""For an old path, the modules that have some of its names today. Only an import of the old path links them."""
+"""
+For an old module path, the modules that now hold some of its names. They are linked only if the old path is imported.
+"""
 
 
 class Finder:
-    """Imports an old path as today's module: both are one object. Python asks it only for paths without a file."""
+    """
+    An import hook that makes an old module path an alias of the current module. It only sees paths that have no file.
+    """
 
     def find_spec(self, name: str, path: object = None, target: object = None) -> ModuleSpec | None:
         if name not in MOVED and name not in _OLD_PACKAGES:
@@ -150,7 +154,7 @@ class Finder:
 
 
 def also_has_names_of(module: str, *others: str) -> None:
-    """Let `module` still give the names that have moved from it to `others`. These are imported on demand."""
+    """Keep the names that moved from `module` to `others` accessible through `module`. `others` are imported lazily."""
     is_package = hasattr(sys.modules[module], "__path__")
 
     def find(name: str) -> object:

@@ -11,9 +11,9 @@ _T = TypeVar("_T", bound=Callable[..., Any])
 
 def also_takes(**new_names: str) -> Callable[[_T], _T]:
     """
-    Let a function, or the constructor of a class, also take arguments by the names of an earlier release.
+    Decorate a function or a class so that it also accepts keyword arguments under their names from an earlier release.
 
-    :param new_names: today's name for each old one.
+    :param new_names: the current name for each old one.
     """
 
     def decorate(target: Any) -> Any:

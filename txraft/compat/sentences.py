@@ -1,8 +1,8 @@
 """
-Finds facts in the sentences of earlier releases, which have no other way to say them.
+Extract facts from the message texts of earlier releases, which don't report them in any structured form.
 
-Don't change these texts: they are those of the releases, and logs and snapshots store some of them. For a new fact,
-pass an enum or a type instead.
+Don't change these texts: they must match what those releases produce, and some are stored in logs and snapshots. For a
+new fact, pass an enum or a type instead.
 """
 
 from __future__ import annotations
@@ -11,17 +11,17 @@ import re
 
 
 def lacks_route(code: str, message: str) -> bool:
-    """Return whether an error of an admin port means that its release doesn't have the request's path."""
+    """Return whether an admin port's error means that the server's release doesn't support the request's path."""
     return code == "not_found" and message.startswith("unknown path")
 
 
 def lacks_field(code: str, message: str, field: str) -> bool:
-    """Return whether an error of an admin port means that its release doesn't have this field of the request."""
+    """Return whether an admin port's error means that the server's release doesn't support this request field."""
     return code == "bad_request" and field in message
 
 
 def private_in_migration(problem: str) -> str:
-    """Return the exception in the problem of a migration, which logs and snapshots store as "on SERVER: EXCEPTION"."""
+    """Return the private part (the exception) of a migration's problem, which is stored as "on SERVER: EXCEPTION"."""
     return problem.partition(": ")[2] if problem.startswith("on ") else ""
 
 
@@ -32,27 +32,29 @@ SNAPSHOTS_DIFFER = "the snapshots differ"
 """`why_unchecked` begins with these words if a machine without digests has written different snapshots."""
 
 IN_SNAPSHOTS = "the snapshots"
-"""The only one of a comparison's `parts` if just the snapshots of a machine without digests are known to differ."""
+"""The sole item in a comparison's `parts` if a machine has no digests, and only its snapshots are known to differ."""
 
 NO_DIGEST = "the state machine doesn't provide IComparedMachine"
-"""The stored problem of a comparison if the machine has no digests. It doesn't count as a failure."""
+"""The problem stored in a comparison if the machine has no digests. It doesn't count as a failure."""
 
 BESIDE_STANDBY = "snapshots aren't compared while a server is on standby"
-"""The stored problem of a timed check whose hashes were left out. The check is repeated when the standby is gone."""
+"""
+The problem stored for a timed check whose hashes were omitted. The check is repeated once no server is on standby.
+"""
 
 CHECKS_PAUSED = "a deployment or a rebuild is under way"
-"""The stored problem of a timed check for which a server took no snapshot. That check is repeated, too."""
+"""The problem stored for a timed check at which a server took no snapshot. That check is also repeated."""
 
 TIMED_SNAPSHOT_FAILED = "a timed snapshot has failed; see its log"
 NO_CHILD = "no child process writes its snapshots"
-"""These two stored problems of a timed check won't go away by themselves."""
+"""This and `TIMED_SNAPSHOT_FAILED` are the stored problems of a timed check that won't resolve themselves."""
 
 DIGEST_FAILED = "its digest failed: "
-"""In the stored problem of a comparison, the exception follows these words."""
+"""The prefix of the exception text in a comparison's stored problem."""
 
 
 def private_in_comparison(problems: str) -> str:
-    """Return the rest of a text with stored problems of a comparison, from the first exception on."""
+    """Return the private part of a text with a comparison's stored problems: everything from the first exception on."""
     return problems.partition(DIGEST_FAILED)[2]
 
 
@@ -61,18 +63,23 @@ _BEFORE_PRIVATE = {
     "snapshot_failed": "The last one failed: ",
     "check_failed": " has failed with ",
     "failed": "This server has failed: ",
-    # These two pass on the failure of another server.
+    # These two quote the failure of another server.
     "link_down": r" \((?=[^a-z])",
     "learner_down": r" \((?=[^a-z])",
 }
 
 
 def private_in_finding(code: str, sentence: str) -> str:
-    """Return `Reason.private` for a finding in a report of 0.3 or 0.4: all from where an exception may begin."""
+    """
+    Derive `Reason.private` for a finding from release 0.3 or 0.4: the end of the sentence, which may quote an
+    exception.
+    """
     found = re.search(_BEFORE_PRIVATE[code], sentence) if code in _BEFORE_PRIVATE else None
     return sentence[found.end() :] if found else ""
 
 
 def private_in_absence(why: str, detail: str) -> str:
-    """Return `Absence.private` for a report of 0.3 or 0.4."""
+    """
+    Derive `Absence.private` for a report from release 0.3 or 0.4: the detail, if the server stopped after a failure.
+    """
     return detail if why == "stopped by itself" else ""
