@@ -36,7 +36,9 @@ def read_objects(path: str) -> list[Any]:
 
 
 def make_idle(template: Any) -> None:
-    """Let the pods run no server. The readiness probe stays, and keeps clients away."""
+    """
+    Change the pod template so that the pods don't run a server. The readiness probe remains, and keeps clients away.
+    """
     template["metadata"]["labels"][LABEL] = "yes"
     template["spec"]["terminationGracePeriodSeconds"] = 1
     container = template["spec"]["containers"][0]
@@ -46,7 +48,7 @@ def make_idle(template: Any) -> None:
 
 
 def replace_pods(selector: str) -> None:
-    """Delete these pods, and wait until they are gone and all pods run."""
+    """Delete the pods that match `selector`, and wait until they are gone and all replicas are running."""
     applied = json.loads(kubectl("get", "statefulset", NAME, "-o", "json"))
     # Until Kubernetes has seen the change, a new pod would get the old template.
     seen = f"--for=jsonpath={{.status.observedGeneration}}={applied['metadata']['generation']}"

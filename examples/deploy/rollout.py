@@ -23,11 +23,13 @@ PATIENCE_S = 900
 """How long to wait before each step. Raise it for a large state."""
 POLL_S = 2
 NEEDS_THE_SWITCH = "code_differs"
-"""A standby with this problem votes, but isn't ready until the last old server has stopped."""
+"""A problem code: such a standby votes, but isn't ready until the last server with the old code has stopped."""
 NEEDS_THE_LEADER = "link_down"
-"""Two followers with this problem are ready, but can't elect one of them."""
+"""A problem code: two followers with a broken link between them are ready, but couldn't elect a leader on their own."""
 CAME_BACK_EMPTY = "recently_replaced"
-"""If the new template is the cause, each further pod would lose its data, too."""
+"""
+A problem code: a server came back without its data. If the new template is the cause, every pod would lose its data.
+"""
 
 
 def kubectl(*words: str) -> subprocess.CompletedProcess[str]:
@@ -47,7 +49,7 @@ def pod_of(server_id: str) -> str:
 
 
 def why_silent(asked: subprocess.CompletedProcess[str]) -> str:
-    """Return one line about a pod in which `raftctl health` has given no verdict."""
+    """Return a one-line explanation for a pod in which `raftctl health` didn't return a verdict."""
     try:
         detail = json.loads(asked.stdout)["error"]["message"]
     except (ValueError, KeyError):
@@ -65,10 +67,10 @@ def stop_after_replacement(health: Any) -> None:
 
 
 def troubles_in(name: str, pod: Any, health: Any) -> Iterator[tuple[str, str]]:
-    """Yield each pod on which the cluster can't rely, and why, as far as this pod knows."""
+    """Yield (pod name, reason) for each pod that the cluster can't rely on, according to this pod's health report."""
     verdict = health["verdict"]
     if verdict["state"] == "unavailable":
-        # This server may be cut off, and then its word about the others is wrong.
+        # This server may be cut off, in which case its view of the others is wrong.
         yield name, f"not ready; its own view is: {verdict['summary']}"
         return
     is_ready = any(each["type"] == "Ready" and each["status"] == "True" for each in pod["status"].get("conditions", ()))
@@ -84,7 +86,7 @@ def troubles_in(name: str, pod: Any, health: Any) -> Iterator[tuple[str, str]]:
 
 
 def look(stateful_set: Any) -> tuple[str, dict[str, str]]:
-    """Return the next pod to replace, or "" if all are new. Also return what to wait for first, by pod."""
+    """Return the next pod to replace ("" if all are up to date), and the problems to wait out first, by pod."""
     status = stateful_set["status"]
     if status.get("observedGeneration") != stateful_set["metadata"]["generation"]:
         return "", {NAME: "Kubernetes has yet to see the change"}
@@ -111,13 +113,15 @@ def look(stateful_set: Any) -> tuple[str, dict[str, str]]:
             warnings[name] = health["verdict"]["summary"]
     if not old:
         return "", {**troubles, **warnings}
-    # A pod that is out anyway comes first, so that you can roll back an image that doesn't start.
+    # Replace a pod that is already out of service first, so that you can roll back an image that doesn't start.
     chosen = min(old, key=lambda name: (name not in troubles, name not in learners))
     return chosen, {name: why for name, why in troubles.items() if name != chosen}
 
 
 def wait_for_step() -> str:
-    """Return the pod that `look` has allowed for `minReadySeconds`, or "" at the end."""
+    """
+    Wait until a pod has been safe to replace for `minReadySeconds`, and return its name; "" if the rollout is done.
+    """
     began = since = time.monotonic()
     last = None
     while time.monotonic() - began < PATIENCE_S:

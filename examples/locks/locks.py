@@ -12,7 +12,7 @@ from txraft.client import AsyncClient
 from txraft.errors import OutcomeUnknown, Unavailable
 
 TRUSTED = 0.9
-"""For this share of its lease, a holder believes in it. The rest is for clocks that differ, and for cleaning up."""
+"""A holder relies on its lease for this fraction of its duration. The rest allows for clock drift and cleanup."""
 
 
 @dataclass
@@ -108,7 +108,7 @@ async def held(client: AsyncClient[Locks], name: str, owner: str, seconds: float
 
 
 async def _take(client: AsyncClient[Locks], name: str, owner: str, seconds: float, claim: str) -> tuple[int, float]:
-    """Wait for a lock. Return its token, and until when to believe in it."""
+    """Wait for a lock. Return its token, and the time until which its lease can be relied on."""
     while True:
         # The lease begins at the servers, after this.
         asked = _now()
@@ -123,7 +123,7 @@ async def _take(client: AsyncClient[Locks], name: str, owner: str, seconds: floa
 
 
 async def _keep(client: AsyncClient[Locks], name: str, token: int, seconds: float, limit: asyncio.Timeout) -> None:
-    """Renew a lease again and again, and move the limit of its body."""
+    """Renew a lease periodically, and extend the timeout of the `async with` body to match."""
     while True:
         await asyncio.sleep(seconds / 4)
         asked = _now()

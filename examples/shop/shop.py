@@ -97,7 +97,7 @@ class Shop(Machine):
     @on_failed("charges")
     @on_failed("deadlines")
     def give_up(self, job: Failed[Order]) -> None:
-        """Nobody knows whether a failed charge has taken money, so it is refunded, too."""
+        """Refund an order whose job has failed permanently, because even a failed charge may have taken money."""
         self._refund(job.payload)
 
     @on_failed("refunds")
