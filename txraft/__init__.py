@@ -46,7 +46,7 @@ __all__ = [
 
 sys.meta_path.append(Finder())
 
-# On demand, because every twistd command imports this package.
+# Import these names lazily, because every twistd command imports this package.
 export_on_demand(
     __name__,
     {

@@ -1,7 +1,7 @@
 """
-What a key of raft.conf may be: the `Key` class, and the kinds of values, such as ports, sizes and addresses.
+Declare and parse the keys of raft.conf: the `Key` class, and the kinds of values, such as ports, sizes and addresses.
 
-A table of keys is an attrs class. Each attribute is one `key(...)`; `keys_of` returns them all.
+A table of keys is an attrs class in which each attribute is declared with `key(...)`; `keys_of` returns them all.
 
 `build_with` and its helpers withhold a plugin's `service_keys` from its state machine. They are here because every
 layer that builds a machine may import this module.
@@ -45,24 +45,27 @@ _QUOTED = re.compile(r"""(?:"([^"]*)"|'([^']*)'|“([^”]*)”|‘([^’]*)’)
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?::-([^}]*))?\})")
 _TEMPLATE = re.compile(r"\{\{|\{%|<%|\$[({]|`|%\(\w+\)s|%[A-Z_]{2,}%|@[A-Z_]{2,}@|<[\w -]+>|\{\w+\}")
 _NO_PART_OF_PATH = re.compile(r"""^["'“”‘’=>]|["'“”‘’,\\]$|[#;](?![^\s/]*/)|\s(//|--|\w+=)""")
-"""What is more likely a comment, another setting or a stray quote than a part of a file's name."""
+"""Matches text in an unquoted path that is probably a comment, another setting or a stray quote."""
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 
 class NotInDns(ConfigError):
-    """A host name or a network interface of this server has no address. At boot, it may soon have one."""
+    """A host name or network interface of this server doesn't resolve to an address. At boot, this may be transient."""
 
 
 @attrs.frozen
 class Kind:
     """
-    A kind of value.
+    The type of a configuration value, with its parser.
 
-    `words` describes it in raft.conf. `parse` turns text into the value, or raises `ValueError` with the end of a
-    sentence that starts with `key=text`, such as "is not a port; use 1 to 65535".
+    `words` describes the type in raft.conf. `parse` converts text to the value, or raises `ValueError` with a message
+    that completes a sentence starting with `key=text`, such as "is not a port; use 1 to 65535".
 
-    `plausible_ms` is None unless the value is a time. A number without a unit below it was probably meant as seconds.
-    `doubt` gets a valid value. It returns the end of such a sentence if the value is probably a mistake, else nothing.
+    `plausible_ms` is None unless the value is a duration. A number that has no unit and is below `plausible_ms` was
+    probably meant as seconds, and causes a warning.
+
+    `doubt` is an optional check of a valid, parsed value. If the value is probably a mistake, it returns a warning that
+    completes the same kind of sentence; otherwise it returns an empty string.
     """
 
     words: str
@@ -88,9 +91,10 @@ class Key:
 
     def parse(self, name: str, text: str) -> Any:
         """
-        Return the value that `text` means. It may have quotes, variables such as `$HOME`, and a `; comment`.
+        Parse `text` as the value of the key `name`. It may contain quotes, variables such as `$HOME`, and a
+        `; comment`.
 
-        :raises ConfigError: it isn't one. The message shows key and text, and says what to use.
+        :raises ConfigError: the value is invalid. The message shows the key and the text, and says what to use instead.
         """
         try:
             return self.kind.parse(expand(unwrap(text, self.kind)))
@@ -112,7 +116,7 @@ class Key:
 
 
 def in_quotes(path: object) -> str:
-    """Return a path from a program or a command line as a setting's value, in which `#` and `;` begin no comment."""
+    """Quote a path for use as a setting's value, so that a `#` or `;` in it isn't parsed as a comment."""
     return f"'{path}'" if '"' in str(path) else f'"{path}"'
 
 
@@ -125,7 +129,7 @@ def unwrap(text: str, kind: Kind) -> str:
     if kind.is_list and re.search(r";\s*\S", text):
         # Read as a comment, `servers=a; b; c` would make a cluster of one.
         raise ValueError("has a semicolon; write commas between the items, and # before a comment")
-    # In a path, a no-break space would name another directory.
+    # No-break spaces are tolerated, except in a path, where one would silently name a different directory.
     if not (value if kind is PATH else re.sub("[\t\xa0]", " ", value)).isprintable():
         raise ValueError("has an invisible character, or isn't UTF-8; type it again")
     if not quoted and kind is PATH and _NO_PART_OF_PATH.search(value):
@@ -135,9 +139,9 @@ def unwrap(text: str, kind: Kind) -> str:
 
 def expand(text: str) -> str:
     """
-    Replace `$NAME`, `${NAME}` and `${NAME:-default}` by variables of the environment.
+    Expand the environment variables `$NAME`, `${NAME}` and `${NAME:-default}` in `text`.
 
-    :raises ValueError: a variable is missing, or `text` has a placeholder of another kind.
+    :raises ValueError: a variable is missing, or `text` contains an unfilled placeholder in another template syntax.
     """
 
     def value_of(match: re.Match[str]) -> str:
@@ -158,18 +162,18 @@ def variables_in(text: str) -> list[str]:
 
 
 def key(kind: Kind, default: str | None, help: str, section: str = "") -> Any:
-    """Make an attribute of a table of keys. For the arguments see `Key`."""
+    """Declare a configuration key as an attrs field of a table of keys. See `Key` for the arguments."""
     return attrs.field(metadata={"key": Key(kind, default, help, section)})
 
 
 def keys_of(table: type[attrs.AttrsInstance], prefix: str = "") -> dict[str, Key]:
-    """Return the keys of a table by name, in order. `prefix` goes before the name of each attribute."""
+    """Return the keys that an attrs class declares, in order, indexed by `prefix` plus the attribute name."""
     return {f"{prefix}{field.name}": field.metadata["key"] for field in attrs.fields(table) if "key" in field.metadata}
 
 
 def parse_keys(keys: Mapping[str, Key], texts: Mapping[str, str]) -> dict[str, Any]:
     """
-    Return the value of each of `keys`. A key that isn't in `texts` has its default, or None if it has none.
+    Parse the value of each of `keys` from `texts`. A key missing from `texts` gets its default, or None without one.
 
     :raises ConfigError: a key is unknown, or a value isn't valid.
     """
@@ -186,14 +190,18 @@ def plain_key(name: str) -> str:
 
 
 def service_keys_attribute(plugin: object) -> Any:
-    """Return a plugin's `service_keys`, or None. An older plugin may have anything by that name, such as a property."""
+    """
+    Return a plugin's `service_keys` attribute, or None if it is missing or reading it raises an exception.
+
+    An older plugin may use that name for something unrelated, such as a property.
+    """
     with contextlib.suppress(Exception):
         return getattr(plugin, "service_keys", None)
     return None
 
 
 def service_keys_of(plugin: Any) -> set[str]:
-    """Return the keys that only the plugin's service gets, as `plain_key` spells them."""
+    """Return the keys that are passed only to the plugin's service, not to `build`, normalized by `plain_key`."""
     listed = service_keys_attribute(plugin)
     names = listed if isinstance(listed, Set | list | tuple) else ()
     plain = {plain_key(name) for name in names if isinstance(name, str)}
@@ -201,12 +209,12 @@ def service_keys_of(plugin: Any) -> set[str]:
 
 
 def may_be_secret(name: str, service_keys: Container[str]) -> bool:
-    """Return whether messages must leave out this key's value. The address of a port is no secret."""
+    """Return whether messages must hide this key's value: true for service keys, except ports and interfaces."""
     return plain_key(name) in service_keys and not re.search("_(port|interface)$", name)
 
 
 is_for_machine = ContextVar("is_for_machine", default=False)
-"""True while a plugin runs with the state machine's keys alone. `Plugin.parse` then omits the service's."""
+"""True while plugin code is called without its `service_keys`, as in `build`. `Plugin.parse` then omits those keys."""
 
 
 @contextlib.contextmanager
@@ -222,17 +230,19 @@ def for_machine() -> Iterator[None]:
 def build_options(plugin: Any, options: dict[str, str]) -> dict[str, str]:
     """Return the options that the plugin's state machine may depend on: all but those in `service_keys`."""
     if not (listed := service_keys_of(plugin)):
-        # Not a copy: an older plugin's `build` may change the options, and its service and the hashes see that.
+        # Don't copy: an older plugin's `build` may modify the options, and its service and the hashes see the changes.
         return options
     return {name: text for name, text in options.items() if plain_key(name) not in listed}
 
 
 def build_with(plugin: Any, options: dict[str, str]) -> Any:
     """
-    Return a new machine of the plugin, built without the keys in `service_keys`.
+    Build a new state machine by calling the plugin's `build`, without the options listed in `service_keys`.
 
-    :raises ConfigError: `build` has failed, and its error names such a key. An error that names no key, and quotes
-        no value, gains a note.
+    If `build` raises an exception that mentions no key and quotes no value, a withheld key may still be the cause, so
+    the exception is re-raised with a note about `service_keys`.
+
+    :raises ConfigError: `build` failed with an error that mentions a withheld key.
     """
     given = build_options(plugin, options)
     try:
@@ -263,7 +273,7 @@ def _whole_number(text: str) -> int | None:
 
 
 def _amount(text: str, units: Mapping[str, int]) -> Decimal | None:
-    """Return a whole number, or a number with one of `units` in the smallest of them. None if `text` is neither."""
+    """Parse a plain integer, or a number with one of `units`, into the smallest unit. Return None if it is neither."""
     if (number := _whole_number(text)) is not None:
         return Decimal(number)
     match = _AMOUNT.fullmatch(text.lower().replace("\xa0", " "))
@@ -277,7 +287,7 @@ def _in_range(value: int, minimum: int, maximum: int, allowed: str) -> int:
 
 
 def whole(minimum: int, maximum: int) -> Kind:
-    """Return the kind of whole numbers from `minimum` to `maximum`."""
+    """Return the `Kind` for integers from `minimum` to `maximum`."""
     allowed = f"{minimum} to {maximum}"
 
     def parse(text: str) -> int:
@@ -290,7 +300,7 @@ def whole(minimum: int, maximum: int) -> Kind:
 
 
 def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int = 0) -> Kind:
-    """Return the kind of times from `minimum` to `maximum` ms. A number without a unit is ms. See `Kind`."""
+    """Return the `Kind` for durations from `minimum` to `maximum` ms. A number without a unit means milliseconds."""
     allowed = f"{show_time(minimum)} to {show_time(maximum)}"
     examples = "150ms, 1.5s or 2min" if maximum >= 120_000 else "100ms"
 
@@ -304,7 +314,7 @@ def milliseconds(maximum: int = 3_600_000, minimum: int = 1, plausible_ms: int =
 
 
 def or_off(kind: Kind, off: int | None = None) -> Kind:
-    """Return the kind whose values are those of `kind`, or `off` for the word "off" and for 0."""
+    """Return a `Kind` that extends `kind` to accept "off" (or a synonym) and 0, which both parse to the value `off`."""
 
     def parse(text: str) -> Any:
         try:
@@ -316,13 +326,13 @@ def or_off(kind: Kind, off: int | None = None) -> Kind:
 
 
 def show_time(ms: int) -> str:
-    """Return a time as raft.conf spells it, in the largest unit that divides it: 120000 is "2min"."""
+    """Format a duration for raft.conf, in the largest unit that divides it evenly: 120000 becomes "2min"."""
     unit = next(unit for unit in ("d", "h", "min", "s", "ms") if ms % UNITS_MS[unit] == 0)
     return f"{ms // UNITS_MS[unit]}{unit}" if ms else "0"
 
 
 def size(minimum: int, maximum: int = 1 << 40) -> Kind:
-    """Return the kind of numbers of bytes from `minimum` to `maximum`. 1 MB is 1000 kB, and 1 MiB is 1024 KiB."""
+    """Return the `Kind` for sizes from `minimum` to `maximum` bytes. 1 MB is 1000 kB, and 1 MiB is 1024 KiB."""
     allowed = f"{'1 byte' if minimum == 1 else show_size(minimum)} to {show_size(maximum)}"
 
     def parse(text: str) -> int:
@@ -337,7 +347,7 @@ def size(minimum: int, maximum: int = 1 << 40) -> Kind:
 
 
 def bandwidth() -> Kind:
-    """Return the kind of numbers of bytes per second. They may end in `/s`."""
+    """Return the `Kind` for rates in bytes per second: a size with an optional `/s` suffix."""
     amount = size(0)
 
     def parse(text: str) -> int:
@@ -349,7 +359,7 @@ def bandwidth() -> Kind:
 
 
 def show_size(count: int) -> str:
-    """Return `count` bytes as raft.conf spells them, in the largest unit that divides them: 65536 is "64 KiB"."""
+    """Format `count` bytes for raft.conf, in the largest unit that divides it evenly: 65536 becomes "64 KiB"."""
     for unit in ("GiB", "MiB", "KiB"):
         factor = _BYTES[unit.lower()]
         if count and count % factor == 0:
@@ -381,9 +391,9 @@ def _parse_text(text: str) -> str:
 
 def parse_path(text: str) -> str:
     """
-    Return `text`, with the home directory in the place of a leading `~`.
+    Validate a path, and expand a leading `~` to the home directory.
 
-    :raises ValueError: `text` is empty, or there is no such home directory.
+    :raises ValueError: `text` is empty or not a usable path, or there is no such home directory.
     """
     if text in ("None", "null"):
         raise ValueError(f"is what a template writes for a missing value; write the path, or ./{text}")
@@ -410,7 +420,7 @@ def _parse_fingerprint(text: str) -> str:
 
 
 def _parse_list(text: str) -> tuple[str, ...]:
-    # The brackets of a list in JSON or YAML, but not those of an IPv6 address.
+    # Strip the brackets of a JSON or YAML list, but not those of an IPv6 address.
     if text.startswith("[") and text.endswith("]") and not re.match(r"\[[\da-fA-F.]*:[\da-fA-F.]*:[\w.:%]*\]", text):
         text = text[1:-1].strip()
     items = re.split(r"\s*,\s*|\s+", _parse_text(text).removesuffix(",").strip())
@@ -476,7 +486,7 @@ def _parse_public_address(text: str) -> str:
 
 
 def one_of(*words: str) -> Kind:
-    """Return the kind that is one of these words."""
+    """Return a `Kind` that accepts any one of `words`, ignoring case."""
     allowed = " or ".join(words)
 
     def parse(text: str) -> str:

@@ -17,7 +17,7 @@ REMOVED = "this server was removed from the cluster"
 
 
 def reduce_error(error: BaseException) -> tuple[Any, ...]:
-    """Tell `pickle` how to copy an exception without its `__init__`, which may take other arguments than `args`."""
+    """Implement `__reduce__` for an exception, bypassing its `__init__`, whose parameters may not match `args`."""
     return _bare_error, (type(error), error.args), vars(error)
 
 
@@ -28,7 +28,7 @@ def _bare_error(kind: type[BaseException], args: tuple[object, ...]) -> BaseExce
 
 
 class TxraftError(Exception):
-    """Base class of all exceptions of txraft. They can be pickled, so they can leave the processes of a pool."""
+    """Base class of all txraft exceptions. They can be pickled, so they can be raised in a process pool's workers."""
 
     def __reduce__(self) -> tuple[Any, ...]:
         return reduce_error(self)
@@ -89,8 +89,10 @@ class NotLeader(Refusal):
 
 class Quarantined(NotLeader):
     """
-    This server's state may be wrong, so it gives clients no results. Nothing was done: repeat the request later, or at
-    the leader. `leader_id` is None unless the leader serves.
+    This server's state may be wrong, so it doesn't serve results to clients.
+
+    Nothing was done: repeat the request later, or at the leader. `leader_id` is None unless the leader is serving
+    clients.
 
     Despite the name, a server also raises this on standby, and while its state is unconfirmed. The message says which.
 
@@ -114,9 +116,9 @@ class OutcomeUnknown(Refusal):
     """
     The command may be in the log, but this server can't tell whether it will be committed, or what its result was.
 
-    It can still commit after a query has found no trace of it. Repeat it only if it does no harm twice, for example
-    because it has an id, or with its sequence number in its session. A client's next call is a new command; see
-    docs/clients.md#repeat-a-command-safely.
+    The command can still commit later, even after a query has found no trace of it. Repeat it only if it is idempotent,
+    for example because it has an id, or in the same session with the same sequence number. A client's next call is a
+    new command; see docs/clients.md#repeat-a-command-safely.
 
     :ivar index: the command's index in the log; 0 if this server doesn't know it.
     """
@@ -143,7 +145,7 @@ class SessionExpired(Refusal):
 
 class SessionShared(SessionExpired):
     """
-    The session already has a different command with this sequence. Two clients use it, as after a fork.
+    The session already has a different command with this sequence number, so two clients share it, as after a fork.
 
     Nothing was done. Open a new session.
     """
@@ -159,10 +161,11 @@ class SessionShared(SessionExpired):
 
 class AnswerNotKept(Refusal):
     """
-    The answer to a command in a session is lost for good. Repeating the command doesn't help.
+    The result of a command in a session is permanently unavailable. Repeating the command doesn't help.
 
-    The message says why. Either the answer couldn't be stored, and then the command was executed. Or the client had
-    said that it needs no answer, and then the command may or may not have been executed.
+    The message says which of two cases applies. Either the result couldn't be stored, in which case the command was
+    executed. Or the client had declared that it no longer needs the result, in which case the command may or may not
+    have been executed.
     """
 
 
@@ -184,7 +187,7 @@ class DiskFull(Overloaded):
     """
     This server's disk has no space for more commands. Nothing was done: repeat the request later.
 
-    The server goes on by itself when there is space again. Until then, it asks another server to lead.
+    The server resumes automatically when space is available again. Until then, it asks another server to lead.
     """
 
     def __init__(self, why: str) -> None:
@@ -203,9 +206,9 @@ class NotAllowed(Refusal):
 
 class Unavailable(Refusal):
     """
-    A client found no server that answered in time. Nothing was done: repeat the call later.
+    No server answered the client in time. Nothing was done: repeat the call later.
 
-    The message has the last problem. It is raised only by `txraft.client`.
+    The message describes the most recent failure. It is raised only by `txraft.client`.
     """
 
 
@@ -231,9 +234,9 @@ class CommandRefused(Refusal):
 
 class CommandFailed(TxraftError):
     """
-    A command or query of a `txraft.Machine` raised an exception that the caller has no class for.
+    A command or query of a `txraft.Machine` raised an exception whose class isn't available to the caller.
 
-    If it was a command, the changes that it had made before stay.
+    If it was a command, any changes that it made before raising are not rolled back.
 
     :ivar type_name: the exception's type, with its module.
     """
@@ -245,16 +248,16 @@ class CommandFailed(TxraftError):
 
 class UpgradePending(Refusal):
     """
-    The cluster doesn't have this command or query of a `txraft.Machine`. Nothing was done.
+    The cluster doesn't support this command or query of a `txraft.Machine`. Nothing was done.
 
-    Mostly, not every server has the caller's version of the class. The message names those that have an older one.
-    Repeat the call when all of them are upgraded. If the caller's version isn't a later one, then its class differs
-    from that of the servers.
+    Usually, some servers haven't been upgraded to the caller's version of the class yet, and the message names them.
+    Repeat the call once they are all upgraded. If the caller's version isn't newer than the servers', then the caller's
+    class differs from theirs.
     """
 
 
 class UserRefused(Refusal):
-    """The cluster's users can't be changed like this. Nothing was done. The message says why."""
+    """The requested change to the cluster's users isn't possible. Nothing was done. The message says why."""
 
 
 class CheckRefused(Refusal):
@@ -270,7 +273,7 @@ class ChangeUnderWay(ChangeRefused):
 
 
 class ChangeFailed(Refusal):
-    """A change was started but given up. The members and the leader are unchanged. The message says why."""
+    """A change was started but then abandoned. The members and the leader are unchanged. The message says why."""
 
 
 class HandOverFailed(Refusal):
@@ -294,7 +297,9 @@ class ConstraintError(DatabaseError):
 
 
 class InvalidStatement(DatabaseError):
-    """A statement is wrong, doesn't fit its parameters, or isn't allowed. This is a mistake in the machine's code."""
+    """
+    A SQL statement is invalid, doesn't match its parameters, or isn't allowed. This is a bug in the machine's code.
+    """
 
 
 class LockLost(TxraftError):
@@ -302,21 +307,21 @@ class LockLost(TxraftError):
 
 
 class LockTimeout(TxraftError, TimeoutError):
-    """Others held a lock of `txraft.parts.Locks` for the whole time that the caller was willing to wait."""
+    """A lock of `txraft.parts.Locks` couldn't be acquired within the timeout, because other clients held it."""
 
     def __init__(self, name: str, seconds: float) -> None:
         super().__init__(f"the lock {name!r} is still held by others after {seconds} seconds")
 
 
 class JobLost(TxraftError):
-    """A worker no longer has its job of `txraft.parts.Jobs`, so it can't complete it. Nothing was changed."""
+    """A worker no longer holds its job of `txraft.parts.Jobs`, so it can't complete the job. Nothing was changed."""
 
 
 class QueueFull(TxraftError):
     """
-    A queue of `txraft.parts.Jobs` has no space. No job was added.
+    A queue of `txraft.parts.Jobs` is full. No job was added.
 
-    If a command of yours called `put`, the changes that it had made before stay.
+    If one of your commands called `put`, the changes that it made before that call are not rolled back.
     """
 
 
@@ -332,7 +337,7 @@ class ChildFailed(TxraftError):
     """
     A forked child process didn't finish its work. The message says why.
 
-    :ivar raised: the type's name of the exception that the work raised; empty if the child died for another reason.
+    :ivar raised: the type name of the exception raised in the child; empty if the child died for another reason.
     """
 
     def __init__(self, why: str, raised: str = "") -> None:
@@ -341,7 +346,7 @@ class ChildFailed(TxraftError):
 
 
 class FatalError(TxraftError):
-    """This server can't keep its promises. It stops, and acknowledges nothing more."""
+    """This server can no longer operate safely. It stops, and acknowledges nothing more."""
 
 
 class StorageError(FatalError):
@@ -350,21 +355,21 @@ class StorageError(FatalError):
 
 class NoSpace(StorageError):
     """
-    The disk or the quota is full, or the server may not change its files any more. The message names the file.
+    The disk or the quota is full, or the server's files are no longer writable. The message names the file.
 
     This isn't fatal for the log: see `ILogStore.write`. A failed sync never raises it.
     """
 
 
 class DatabaseFailed(StorageError):
-    """This server's working copy of a `Database` has failed, as on a full disk. No command can go on after that."""
+    """This server's working copy of a `Database` has failed, as on a full disk. No further command can be applied."""
 
 
 class OutdatedData(StorageError):
     """
-    The data directory has less than this server had acknowledged.
+    The data directory is missing data that this server had already acknowledged.
 
-    It is an old copy, it was replaced while the server was running, or the disk has lost writes.
+    Either it is an old copy, or it was replaced while the server was running, or the disk has lost writes.
     """
 
 

@@ -74,7 +74,7 @@ class IStateMachine(Interface):
         """
         Replace the whole state with a snapshot, which may come from another server.
 
-        The server does nothing else meanwhile. If this takes long, also implement `txraft.interfaces.IPreparedRestore`.
+        This call blocks the server. If it takes long, also implement `txraft.interfaces.IPreparedRestore`.
 
         :param chunks: the chunks that `snapshot` returned.
         :raises ValueError: the chunks aren't a valid snapshot. The state must be unchanged.
@@ -83,13 +83,13 @@ class IStateMachine(Interface):
 
 class ITimedStateMachine(Interface):
     """
-    Provide this beside `IStateMachine` if something must happen when time has passed, such as the end of a lease.
+    Implement this in addition to `IStateMachine` if the machine needs timers, for example to expire leases.
 
-    Elapsed time is in ms. It is the same on every server at the same entry, and doesn't follow anybody's time of day.
-    It never runs ahead of real time. It stands still while all servers are down, and lags by some ms after a change of
-    the leader. So a lease never expires early, and may expire a little late.
+    Timers use the cluster's elapsed time, in ms. It is the same on every server at the same entry, and is independent
+    of any host's wall clock. It never runs ahead of real time. It pauses while all servers are down, and loses a few ms
+    at each leader change. So a lease never expires early, but may expire a little late.
 
-    The last time that the machine was told is a part of its state. Put it into the snapshot if `apply` uses it.
+    The last time passed to the machine is part of its state. Include that time in the snapshot if `apply` uses it.
     """
 
     next_timer_ms = Attribute(
@@ -100,22 +100,22 @@ class ITimedStateMachine(Interface):
 
     def advance(index: int, time_ms: int, elapsed_ms: int) -> None:
         """
-        Do everything that is due at `elapsed_ms`, and set `next_timer_ms` to a later time or None.
+        Run all timers that are due at `elapsed_ms`, and set `next_timer_ms` to a later time or None.
 
-        This is called before each entry whose elapsed time is later than before. The commands of that entry come next,
-        in `apply`. So a command that renews a lease counts if it is in the log before the first entry with a time at
-        which the lease has expired.
+        This is called before each entry at which the elapsed time has increased. That entry's commands are then passed
+        to `apply`. So a lease renewal takes effect only if it is in the log before the first entry whose time has
+        reached the lease's expiry.
 
         :param index: the index of that entry.
-        :param time_ms: its time of day, as for `apply`.
-        :param elapsed_ms: its elapsed time, in ms since the cluster began to count; at least 1. Before, this is never
-            called: treat the time as 0.
+        :param time_ms: its wall-clock time, as for `apply`.
+        :param elapsed_ms: its elapsed time, in ms since the cluster started counting; at least 1. Until the cluster
+            starts counting, this method isn't called: treat the time as 0.
         :raises Exception: stops every server, as in `apply`.
         """
 
 
 class ITimeOfDayMachine(ITimedStateMachine):
-    """A machine with timers by the time of day, too. That time goes on while all servers are down."""
+    """A machine that also has wall-clock timers. Unlike elapsed time, that clock runs while all servers are down."""
 
     next_time_ms = Attribute(
         "Like `next_timer_ms`, but the `time_ms` at which `advance` next has something to do; None: never."
@@ -124,7 +124,8 @@ class ITimeOfDayMachine(ITimedStateMachine):
 
 class IComparedMachine(Interface):
     """
-    Provide this beside `IStateMachine`, and the servers compare their states while they run.
+    Implement this in addition to `IStateMachine` to have the running servers compare their states.
+
     See docs/plugin-digests.md.
 
     Typed machines and the key-value store provide it.
@@ -137,13 +138,14 @@ class IComparedMachine(Interface):
 
     def digest(progress: Callable[[int], None]) -> Mapping[str, bytes]:
         """
-        Return bytes of any length for each part of the state, by name. An alarm names the parts that differ.
+        Return a digest, of any length, for each named part of the state. A mismatch alarm names the parts that differ.
 
-        Equal states must give equal bytes in every process, also after `restore`. So sort the items of a set, and don't
-        use `hash` or `pickle`. Don't change the state. This may be called in a forked child, like `snapshot`.
+        Equal states must produce equal bytes in every process, including after `restore`. So sort the items of a set,
+        and don't use `hash` or `pickle`. Don't change the state. This may be called in a forked child, like `snapshot`.
 
-        :param progress: call it with the number of values that you are about to visit. At a large number, it raises an
-            exception, and the server calls `digest` again in a child. There it shows that the child is alive.
+        :param progress: call it with the number of values that you are about to visit. If the number is large, it
+            raises an exception, and the server calls `digest` again in a forked child. In the child, calling it signals
+            that the child is still alive.
         :raises Exception: this server's state counts as not checked.
         """
 
@@ -156,12 +158,12 @@ class SnapshotWay(Enum):
     INCREMENTAL = "incremental"
     """The server writes it in short slices of time, from what `ISnapshotImage.image` returns."""
     INLINE = "inline"
-    """The server writes it at once, and does nothing else until it is done. Only for a state that is always small."""
+    """The server writes it in one blocking step. Use this only for a state that is always small."""
 
 
 class ISnapshotImage(Interface):
     """
-    Provide this beside `IStateMachine` to choose how snapshots are taken.
+    Implement this in addition to `IStateMachine` to choose how snapshots are taken.
 
     Without it, the server forks. If it can't fork, it writes the snapshot inline.
     """
@@ -170,34 +172,38 @@ class ISnapshotImage(Interface):
 
     def image() -> Iterator[bytes]:
         """
-        Return the current state in chunks, as `snapshot` does, but make each chunk when it is asked for.
+        Return the current state in chunks, as `snapshot` does, but produce each chunk lazily.
 
-        This method and each step of the iterator must return soon. Later changes of the state must not show in the
+        This method and each step of the iterator must return quickly. Later changes to the state must not affect the
         chunks. It may also be called in a forked child.
         """
 
 
 class IStreamedSnapshot(Interface):
     """
-    Provide this beside `IStateMachine` if `snapshot` takes long, and `ISnapshotImage` would need a copy of the state.
+    Implement this in addition to `IStateMachine` if `snapshot` is slow, and `ISnapshotImage` would have to copy the
+    state.
 
-    A forked child then shows progress with each chunk. A server that can't fork applies no entries until it has all
-    chunks, but keeps in touch with its peers.
+    A forked child then reports progress after each chunk. A server that can't fork stops applying entries until it has
+    all chunks, but keeps communicating with its peers.
     """
 
     def chunks() -> Iterator[bytes]:
-        """Return the chunks of `snapshot`, but make each when it is asked for. The state doesn't change meanwhile."""
+        """
+        Return the same chunks as `snapshot`, but produce them lazily. The state doesn't change during the iteration.
+        """
 
 
 class IPreparedRestore(Interface):
     """
-    Provide this beside `IStateMachine` if `restore` would block the server for too long.
+    Implement this in addition to `IStateMachine` if `restore` would block the server for too long.
 
-    The server then keeps working while it prepares the new state. `restore` must still work, and do the same at once.
+    The server then keeps working while it builds the new state incrementally. `restore` must still work, and produce
+    the same state in a single call.
     """
 
     def restoring() -> IRestoring:
-        """Begin to restore. If the server never calls `finish`, the current state must stay unchanged."""
+        """Start an incremental restore. If the server never calls `finish`, the current state must stay unchanged."""
 
 
 class IRestoring(Interface):
@@ -276,30 +282,32 @@ class IStateMachinePlugin(IPlugin):
 
 class ISlicedMachine(Interface):
     """
-    A state machine whose commands differ much in cost. Implement it in addition to `IStateMachine`.
+    A state machine whose commands vary widely in cost. Implement it in addition to `IStateMachine`.
 
-    The server sizes each call of `apply` by the speed of the last one. So many slow commands after quick ones delay
-    heartbeats. A machine with this interface stops by itself when its time is over. Commands of sessions still come
-    through `apply`.
+    The server sizes each batch for `apply` from the speed of the previous batch, so a run of slow commands after quick
+    ones delays heartbeats. A machine with this interface stops early when its time slice is used up. Commands in
+    sessions are still passed to `apply`.
     """
 
     def apply_until(
         first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool]
     ) -> Sequence[object]:
         """
-        Do what `apply` does, but stop after a command if `is_late()`. Return the results up to there, at least one.
+        Like `apply`, but stop after any command if `is_late()`. Return the results so far, of which there is at least
+        one.
 
-        The other commands come with the next call. `is_late` differs between servers, so nothing else may depend on it.
+        The remaining commands are passed to the next call. `is_late` differs between servers, so nothing else may
+        depend on it.
         """
 
 
 class IVersionedMachine(Interface):
     """
-    A state machine that can be upgraded on one server after the other. Implement it in addition to `IStateMachine`.
+    A state machine that supports rolling upgrades. Implement it in addition to `IStateMachine`.
 
-    Servers with a new version do what the old one does, until an entry of the log activates the new one on all of
-    them. The leader appends that entry when all members have its own version. If no version is active yet, it doesn't
-    wait, and appends the entry before any command of clients.
+    Servers with a new version behave like the old version until a log entry activates the new one on all of them. The
+    leader appends that entry once all members have the same version as the leader. If no version is active yet, it
+    doesn't wait, and appends the entry before any client command.
     """
 
     version_in_force = Attribute("The number of the version that all replicas follow. 0: there is none yet.")
@@ -307,39 +315,44 @@ class IVersionedMachine(Interface):
 
 
 class ILeveledMachine(IVersionedMachine):
-    """A versioned machine whose formats also depend on the release of txraft that all members have."""
+    """A versioned machine whose formats also depend on the level (the txraft release) that all members support."""
 
     def next_upgrade(level: int, with_version: bool) -> bytes | None:
         """
-        Return the command for `apply` that is due, or None. The leader asks this instead of `upgrade`, at each flush.
+        Return the upgrade command that should be appended now, or None.
 
-        :param level: the `txraft.core.levels.Level` that all members have.
+        The leader calls this at each flush, instead of reading `upgrade`.
+
+        :param level: the `txraft.core.levels.Level` that all members support.
         :param with_version: whether the command may also activate this machine's version.
         """
 
 
 class IMachineWithParts(IVersionedMachine):
     """
-    A versioned machine whose parts have versions of their own. Its `upgrade` activates all of them.
+    A versioned machine whose parts have their own versions. Its `upgrade` command activates all of them.
 
-    Its plugin's `version` lists them after its own, sorted by name: `2,locks=1,mails=3`. Without parts, it is a number.
-    A name that no attribute can have, `txraft-parts`, stands for the revision of txraft's own parts.
+    The plugin's `version` lists the machine's version and then the parts' versions, sorted by name:
+    `2,locks=1,mails=3`. Without parts, it is just a number. The reserved name `txraft-parts`, which no attribute can
+    have, stands for the revision of txraft's built-in parts.
     """
 
     parts_in_force = Attribute("The version of each part that all replicas follow, by the part's name.")
 
 
 class IProposingMachine(Interface):
-    """Provide this beside `IStateMachine` to compute something on the leader alone, and to put it into the log."""
+    """
+    Implement this in addition to `IStateMachine` to compute something on the leader only, and append it to the log.
+    """
 
     def next_command(elapsed_ms: int) -> bytes | None:
         """
         Return a command for `apply` that the leader should append now, or None. Don't change the replicated state.
 
-        The leader asks at every tick, once it has applied the entries of earlier leaders. So be quick, and limit the
-        rate yourself. The command may get lost, and other commands may come before it.
+        The leader calls this at every tick, once it has applied the entries of earlier leaders. So be quick, and limit
+        the rate yourself. The command may be lost, and other commands may be applied before it.
 
-        :param elapsed_ms: the leader's elapsed time now, see `ITimedStateMachine`.
+        :param elapsed_ms: the leader's current elapsed time; see `ITimedStateMachine`.
         """
 
 
@@ -347,16 +360,16 @@ class ITextPlugin(Interface):
     """
     Lets operators type commands for the plugin's machine. Implement it in addition to `IStateMachinePlugin`.
 
-    The log's page, `/append_log_entry` and `log_reader` use it. Without it they append nothing, because one command
-    that makes `apply` raise an exception stops every server.
+    The log web page, `/append_log_entry` and `log_reader` use it. Without it they refuse to append anything, because a
+    single command that makes `apply` raise an exception stops every server.
     """
 
     def command_from_text(text: str, options: dict[str, str]) -> bytes:
         """
-        Return the command for `apply` that an operator means.
+        Convert text that an operator typed into a command for `apply`.
 
         :param options: the same as for `IStateMachinePlugin.build`.
-        :raises ValueError: this isn't a command of the machine. The message says why.
+        :raises ValueError: the text isn't a valid command for this machine. The message says why.
         """
 
 

@@ -1,4 +1,4 @@
-"""What txraft's own state machines tell a node, beyond the interfaces that users implement. It isn't public."""
+"""Private interfaces between a node and txraft's built-in state machines, beyond those that users implement."""
 
 from __future__ import annotations
 
@@ -14,22 +14,28 @@ if TYPE_CHECKING:
 
 Front = Callable[[KeysView[str]], tuple[set[str], Sequence[str]]]
 """
-Takes the names of clients that wait at one job queue or lock. Returns those whose turn it is, which may include others,
-and the order of substitutes. While it is nobody's turn, the query of each client must have a constant answer.
+A function that finds the clients at the front of one job queue or lock queue.
+
+It takes the names of the waiting clients. It returns the set of clients whose turn it is, which may include names that
+weren't passed in, and the order in which other clients substitute for them. While it is no client's turn, each client's
+query must return a constant result.
 """
 
 
 class MachineExtras:
     """
-    The base class of the key-value store and of typed replicas. Its defaults describe a user's plugin.
+    Optional features that a node can use in a state machine.
 
-    :ivar code: the user's code that applies the next entry, if a migration can change that; else None.
-    :ivar running_class: the user's class that applies the next entry; None if there is none.
-    :ivar class_versions: the versions of that class and of its parts, by path. They become active with its code.
-    :ivar switching: None if there can be no migrations.
-    :ivar newest_level: the highest level that changes what the machine does.
-    :ivar txraft_additions: None if the machine has no versions with attributes.
-    :ivar txraft_files: None if the whole state is in memory.
+    This is the base class of the key-value store and of typed replicas. Its defaults apply to a user's plugin.
+
+    :ivar code: the user code that will apply the next entry, if a migration can change which code that is; else None.
+    :ivar running_class: the user's class that will apply the next entry; None if there is no such class.
+    :ivar class_versions: the versions of that class and of its parts, by path. They are activated together with its
+        code.
+    :ivar switching: the interface for migrations; None if the machine doesn't support them.
+    :ivar newest_level: the highest cluster level that affects the machine's behavior.
+    :ivar txraft_additions: tracks attributes added by new versions; None if the machine doesn't have such versions.
+    :ivar txraft_files: the files that hold part of the state; None if the whole state is in memory.
     """
 
     code: Code | None = None
@@ -42,17 +48,21 @@ class MachineExtras:
 
     @property
     def txraft_extras(self) -> MachineExtras:
-        """This object. A user's wrapper that passes attributes on has the extras, too."""
+        """This object. Through this property, `extras_of` also works on a user's wrapper that delegates attributes."""
         return self
 
     @property
     def txraft_level(self) -> int:
-        """The level that the machine's own state shows the cluster to use; 0 if it shows none."""
+        """The cluster level recorded in the machine's own state; 0 if the state doesn't record one."""
         return 0
 
     @property
     def txraft_position(self) -> tuple[int, int | None] | None:
-        """The entry that runs or ran last, and the call in its pack, from 0. None: unknown. Any thread may ask."""
+        """
+        The index of the entry being applied (or applied last), and the 0-based position of the call within its pack.
+
+        None if unknown. This may be read from any thread.
+        """
         return None
 
     @property
@@ -67,25 +77,32 @@ class MachineExtras:
 
     @property
     def is_unobserved(self) -> bool:
-        """Whether it is known that no client of this server waits for the machine to report changes."""
+        """Whether it is certain that no client of this server is waiting for change notifications from the machine."""
         return False
 
     def are_quick(self, commands: Sequence[bytes]) -> bool:
-        """Return whether applying these commands soon is sure to take only a few ms. Cost: constant."""
+        """Return whether these commands are certain to take only a few ms if they are applied soon. Cost: constant."""
         return False
 
     def answer_for(self, is_awaited: Callable[[int], bool]) -> None:
-        """Learn how to ask whether a client of this server waits for the entry at an index. It is only for logging."""
+        """
+        Set the function that reports whether a local client is waiting for the entry at an index. Used only for
+        logging.
+        """
 
     def place_of(self, request: bytes) -> tuple[Front, str] | None:
-        """If a client watches this query to wait for its turn, return the front of its queue, and its name there."""
+        """
+        If `request` is a query that a client watches while queueing for a job or lock, identify its place in the queue.
+
+        Return the queue's `Front` function and the client's name in that queue, or None for any other query.
+        """
         return None
 
     def defer_table_check(self) -> None:
         """
-        Accept a snapshot or a log whose SQL tables don't fit the class, since a script may follow that makes them fit.
+        Tolerate a snapshot or log whose SQL tables don't match the class, since a later script may fix the tables.
 
-        The caller must look at `table_refusal` before the class becomes active.
+        The caller must check `table_refusal` before the class becomes active.
         """
 
     @property
@@ -95,7 +112,7 @@ class MachineExtras:
 
     @property
     def has_failed_script(self) -> bool:
-        """Whether an entry that `changes_tables` has failed since the last restore."""
+        """Whether a schema-changing script (see `changes_tables`) has failed since the last restore."""
         return False
 
     def changes_tables(self, entry: bytes) -> bool:
@@ -104,45 +121,58 @@ class MachineExtras:
 
     @property
     def table_differences(self) -> Sequence[str]:
-        """A text for each SQL object that the class declares otherwise than the database has it."""
+        """
+        A description of each SQL object whose declaration in the class differs from its definition in the database.
+        """
         return ()
 
     def versions_entry(self, level: int) -> bytes:
         """
-        Return the entry that activates `class_versions`. Only a machine that has some is asked.
+        Return the entry that activates `class_versions`. This is only called if `class_versions` isn't empty.
 
-        :param level: what all members know. It limits the revision of txraft's parts that the entry activates.
+        :param level: the level that all members support. It limits the revision of txraft's built-in parts that the
+            entry activates.
         """
         raise NotImplementedError
 
     def floor_entry(self, cluster_id: str) -> bytes | None:
-        """Return the entry that raises the counters of a restored or recovered cluster. None: there is no need."""
+        """
+        Return the entry that advances the token and id counters after a restore or recovery, so that none is reused.
+
+        Return None if no such entry is needed.
+        """
         return None
 
     def outcomes(self) -> tuple[int, int] | None:
         """
-        Return two sums over all calls that this object has executed: of what they raised, and of their results.
+        Return two running checksums over all calls that this object has executed: of their exceptions, and of their
+        results.
 
-        Only the difference of two readings has a meaning, modulo 2**64. It depends on nothing but the outcomes of the
-        entries between them. None: the machine keeps no sums.
+        Only the difference between two readings, modulo 2**64, is meaningful. It depends only on the outcomes of the
+        entries applied between those readings. Return None if the machine doesn't keep these checksums.
         """
         return None
 
     @property
     def last_none_index(self) -> int:
-        """The last entry at which a call has returned None or a timer has fired. `outcomes` says little of those."""
+        """
+        The index of the last entry at which a call returned None or a timer fired. `outcomes` barely verifies those.
+        """
         return 0
 
     def exact_digest(self, progress: Callable[[int], None]) -> bytes:
-        """Return a hash of what a command can see, but `digest` ignores, such as the order of a dict. Empty: none."""
+        """
+        Return a hash of details that commands can observe but `digest` ignores, such as dict order; empty if there is
+        none.
+        """
         return b""
 
     def may_propose_soon(self) -> bool:
-        """Return whether the leader must ask an `IProposingMachine` for a command at each tick, even if it is idle."""
+        """Return whether even an idle leader must poll this `IProposingMachine` for a command at every tick."""
         return True
 
     def failing_timers(self, elapsed_ms: int) -> dict[str, str]:
-        """Return a sentence for each timer's method that fails, by its name. It runs none of the user's code."""
+        """Return a message for each timer method that is failing, by method name. This doesn't run any user code."""
         return {}
 
     def versions(self) -> dict[str, int]:
@@ -158,12 +188,13 @@ def extras_of(machine: object) -> MachineExtras:
     return getattr(machine, "txraft_extras", _OF_PLUGIN)
 
 
-# -- what only a typed machine has
+# -- interfaces that only typed machines provide
 
 
 class ClassPlugin:
     """
-    The base class of `txraft.typed.plugin.TypedPlugin`, by which a server knows one without importing `txraft.typed`.
+    The base class of `txraft.typed.plugin.TypedPlugin`, so that a server can recognize one without importing
+    `txraft.typed`.
 
     :ivar machine: the user's class.
     """
@@ -171,12 +202,16 @@ class ClassPlugin:
     machine: Any
 
     def class_codes(self) -> list[tuple[Any, Code]]:
-        """Return the class, and each old class that it migrates from, with its code, if it has a source file."""
+        """
+        Return (class, code) for the class and each old class that it migrates from, skipping any without a source file.
+        """
         raise NotImplementedError
 
 
 class NewAttributes(Protocol):
-    """What a node needs of `txraft.typed.versions.additions.Additions`, which explains these members."""
+    """
+    The interface through which a node uses `txraft.typed.versions.additions.Additions`, which documents the members.
+    """
 
     fills_fields: bool
     lacked_fields: bool
@@ -191,7 +226,7 @@ class NewAttributes(Protocol):
 
 
 class StateFiles(Protocol):
-    """What a node needs of `txraft.typed.model.stores.Files`."""
+    """The interface through which a node uses `txraft.typed.model.stores.Files`."""
 
     @property
     def used_bytes(self) -> float: ...
@@ -200,7 +235,7 @@ class StateFiles(Protocol):
 
 
 class Scanned(NamedTuple):
-    """What a scan has found out about one table's running sum, and how much processor time it took."""
+    """The result of scanning one SQL table to compute its running checksum, with the CPU time that the scan took."""
 
     epoch: int
     base: bytes
@@ -209,62 +244,73 @@ class Scanned(NamedTuple):
 
 class TableSums(Protocol):
     """
-    What a node needs of `txraft.parts.database.sums.Sums`.
+    The interface through which a node uses `txraft.parts.database.sums.Sums`, the running checksums of SQL tables.
 
-    :ivar corrected: the tables whose sums didn't fit their rows. Snapshots leave these sums out.
+    :ivar corrected: the tables whose checksums didn't match their rows. Snapshots omit these checksums.
     """
 
     corrected: set[str]
 
     @property
     def unknown(self) -> list[str]:
-        """The tables that the next digest must scan to learn their sums."""
+        """The tables whose checksums aren't known yet, so that the next digest must scan them."""
 
     def reading(self, scans: bool, cpu_s: Callable[[], float]) -> AbstractContextManager[dict[str, Scanned]]:
-        """In the block, let the machine's `digest` use the known sums, unless it `scans`. It fills the yielded dict."""
+        """
+        Return a context manager in which the machine's `digest` uses the known checksums instead of scanning tables.
+
+        If `scans` is true, `digest` scans the tables anyway. The results of any scans are stored in the yielded dict.
+        """
 
     def learn(self, scanned: Mapping[str, Scanned]) -> list[str]:
-        """Take over what `reading` has found, even in a child. Return the tables whose sums were wrong."""
+        """
+        Adopt the scan results from `reading`, which may have run in a forked child. Return the tables with wrong sums.
+        """
 
 
 class Attempt(Protocol):
     """
     One server's run of a pending migration.
 
-    :ivar digest: of the new state, once that is loaded; else empty.
-    :ivar problem: why there is no new state; else empty.
+    :ivar digest: the digest of the migrated state, once that state is loaded; else empty.
+    :ivar problem: why the migration failed to produce a state; else empty.
     """
 
     digest: str
     problem: str
 
     def compute(self, alive: Callable[[], None]) -> bytes:
-        """Migrate a copy of the state, and return the result for `load`. This is a job for a child."""
+        """Migrate a copy of the state, and return the serialized result for `load`. This runs in a forked child."""
 
     def load(self, result: bytes) -> Iterator[None]:
-        """Prepare the switch, in short steps."""
+        """Load the migrated state that `compute` returned, ready for the switch. Each iteration does one short step."""
 
     def release(self) -> Iterator[None]:
-        """After the migration's end, free the state that is no longer used, in short steps."""
+        """Free the state that is no longer used once the migration has ended. Each iteration does one short step."""
 
 
 class Switching(Protocol):
-    """What a machine with migrations has as its attribute `switching`."""
+    """The interface through which a node runs a machine's migrations. See `MachineExtras.switching`."""
 
     old_files: str
     """The modules with the old classes that this server has; empty if it has none."""
 
     @property
     def offer(self) -> str:
-        """Names the code of the migration that this server can run now. Empty: there is none."""
+        """
+        An identifier for the code of the migration that this server can run now; empty if there is no such migration.
+        """
 
     @property
     def title(self) -> str:
-        """What messages call the migration that is pending or offered."""
+        """The name used in messages for the pending or offered migration."""
 
     @property
     def is_old(self) -> bool:
-        """Whether an old class runs the entries, or may yet: the log has still to say which version is active."""
+        """
+        Whether an old class is applying the entries, or still might because the log hasn't named the active version
+        yet.
+        """
 
     @property
     def may_begin(self) -> bool:
@@ -272,11 +318,11 @@ class Switching(Protocol):
 
     @property
     def pending_index(self) -> int:
-        """The entry that has begun a migration which hasn't ended; else 0."""
+        """The index of the entry that started the migration in progress; 0 if no migration is in progress."""
 
     @property
     def switched_index(self) -> int:
-        """The last entry that has switched the class; 0 if there is none."""
+        """The index of the last entry that switched to a new class; 0 if there hasn't been a switch."""
 
     @property
     def problem(self) -> str:
@@ -286,30 +332,43 @@ class Switching(Protocol):
         """Return the command that begins the offered migration."""
 
     def end(self, index: int, digest: str = "", problem: str = "") -> bytes:
-        """Return the command that ends a migration: with a switch, a problem or neither. Index 0 clears the problem."""
+        """
+        Return the command that ends the migration started at `index`.
+
+        With a `digest`, the command switches to the new class. With a `problem`, it records the failure. With neither,
+        it just ends the migration. An `index` of 0 clears the recorded problem.
+        """
 
     def attempt(self) -> Attempt | None:
-        """Return a new attempt at the pending migration; None if this server doesn't offer that one."""
+        """Return a new attempt at the pending migration; None if that isn't the migration which this server offers."""
 
 
-# -- a query that takes too long for the server's only thread
+# -- queries that take too long to run on the reactor thread
 
 
 class Finisher(Protocol):
-    """A state machine whose queries can be `Unfinished`."""
+    """
+    A state machine that can interrupt a slow query, return `Unfinished`, and run the query in a forked child instead.
+    """
 
     def finish_query(self, request: bytes, limit_s: float) -> bytes:
-        """Return the answer to a query that may take this long. A server calls this in a forked child."""
+        """
+        Run an interrupted query again with a time limit of `limit_s`, and return its answer. Called in a forked child.
+        """
 
     def query_ended(self, request: bytes, answer: bytes | Exception, seconds: float) -> bytes:
-        """Count what has become of an unfinished query. Return the answer, or the one that stands for this error."""
+        """
+        Record the outcome of an unfinished query. Return `answer`, or if it is an exception, an answer that reports it.
+        """
 
 
 class Unfinished(bytes):
     """
-    The answer of a query that was interrupted, for a caller that can't wait. Mostly it is an error.
+    Marks a query that was interrupted because it took too long.
 
-    :ivar statement: the SQL that was running, for messages.
+    The bytes are the fallback answer, usually an error, for a caller that can't wait for the query to be finished.
+
+    :ivar statement: the SQL statement that was running, for use in messages.
     """
 
     machine: Finisher

@@ -1,8 +1,8 @@
 """
-The codes of txraft's own reasons of health, and what each one means for the verdict. See `Reason`.
+The codes of txraft's built-in health reasons, and how each one affects the verdict. See `Reason`.
 
-A code is a plain string, since it travels between releases and is a label of a metric. `docs/reasons.md` explains
-each one to operators.
+A code is a plain string, because different releases exchange codes and metrics use them as labels. `docs/reasons.md`
+explains each code to operators.
 """
 
 from __future__ import annotations
@@ -13,17 +13,19 @@ import attrs
 @attrs.frozen
 class Meaning:
     """
-    How the verdict and the log treat the reasons with one code.
+    How the health verdict and the log messages treat reasons with a given code.
 
-    :ivar advice: what to do, if the reason's sentence doesn't say so.
-    :ivar is_only_own: from a peer, the reason says nothing about the cluster. If it matters, the peer counts as down.
-    :ivar follows_from_down: the reason is left out while the server that it is about is down.
-    :ivar still_votes: the server serves no clients, but it counts towards a majority.
-    :ivar holds_commands: a leader with this reason appends no commands.
-    :ivar is_absence: servers are missing. The log has no warning at first, if they have stopped on purpose.
-    :ivar is_passing: a server goes through this when it starts, joins, leaves, or gets new code.
-    :ivar is_note: the reason is advice, and may last for ever in a healthy cluster. So it is in the `notes` of `why`,
-        and not in `waiting_for`, which scripts poll until it is empty.
+    :ivar advice: what the operator should do, if the reason's own sentence doesn't say.
+    :ivar is_only_own: the reason concerns only the reporting server, so a peer's report of it says nothing about the
+        cluster. Where it matters, that peer counts as down.
+    :ivar follows_from_down: the reason is omitted while the server that it is about is down.
+    :ivar still_votes: the server doesn't serve clients, but still counts towards a majority.
+    :ivar holds_commands: a leader with this reason doesn't append commands.
+    :ivar is_absence: the reason reports missing servers. If they were stopped deliberately, no warning is logged at
+        first.
+    :ivar is_passing: the reason is a normal, transient state of a server that starts, joins, leaves, or gets new code.
+    :ivar is_note: the reason is only advice, and may persist indefinitely in a healthy cluster. So `why` lists it under
+        `notes` instead of `waiting_for`, which scripts poll until it is empty.
     """
 
     advice: str = ""
@@ -40,7 +42,7 @@ MEANINGS: dict[str, Meaning] = {}
 
 
 def meaning_of(code: str) -> Meaning:
-    """Return the meaning of any code. That of a user's check or of a later release has the defaults."""
+    """Return the `Meaning` of a code. An unknown code, from a user's check or a later release, gets the defaults."""
     return MEANINGS.get(code) or Meaning()
 
 
@@ -129,7 +131,7 @@ NOT_RUNNING = _code("not_running")
 FAILED = _code("failed")
 LOG_DIFFERS = _code("log_differs")
 
-# -- for `raftctl why` alone: they never count for the verdict
+# -- shown only by `raftctl why`; these never affect the verdict
 
 MACHINE_UPGRADE = _code("machine_upgrade")
 UNPROTECTED = _code("unprotected", is_note=True)

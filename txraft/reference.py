@@ -1,4 +1,4 @@
-"""The path of release 0.1 for `txraft.config.reference`."""
+"""Compatibility alias: the import path that `txraft.config.reference` had in release 0.1."""
 
 from txraft.config.reference import render_reference
 

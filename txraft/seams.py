@@ -24,23 +24,29 @@ __all__ = [
 
 
 class SnapshotTooLarge(StorageError):
-    """A store has abandoned a snapshot that would take the log's space. Such a store has a method `free_bytes`."""
+    """
+    A snapshot was abandoned because it would use up disk space that the log needs.
+
+    A store that raises this also has a `free_bytes` method.
+    """
 
 
 @attrs.frozen
 class Identity:
     """
-    The owner of a data directory.
+    Identifies the server that owns a data directory.
 
-    :ivar cluster_id: the cluster's id; empty for a server that belongs to no cluster yet.
+    :ivar cluster_id: the cluster's id; empty for a server that doesn't belong to a cluster yet.
     :ivar server_id: the server's id.
-    :ivar incarnation: a random number that identifies the data directory. It is drawn when the directory is created.
+    :ivar incarnation: a random number that identifies the data directory. It is generated when the directory is
+        created.
     :ivar machine: the id of the state machine, see `txraft.core.machine_id`. Empty if it isn't known.
-    :ivar knows_users: of another server: whether it can read log entries that change the cluster's users.
-    :ivar level: of another server: which entries, fields and formats it understands.
-    :ivar version: of another server: its release of txraft, such as "0.3.0"; empty if it is unknown.
-    :ivar wish: of a server without a cluster: a digest of its bootstrap list, `servers`; empty if that list doesn't
-        name it. None if the transport doesn't pass it on. Then all servers are taken to have the same list.
+    :ivar knows_users: for a peer: whether it can read log entries that change the cluster's users.
+    :ivar level: for a peer: which entries, fields and formats it understands.
+    :ivar version: for a peer: its txraft release, such as "0.3.0"; empty if it is unknown.
+    :ivar wish: for a server without a cluster: a digest of its bootstrap list, `servers`; empty if the server isn't in
+        that list. None if the transport doesn't transmit the digest, in which case all servers are assumed to have the
+        same list.
     """
 
     cluster_id: str
@@ -69,9 +75,9 @@ class Addresses:
 @attrs.frozen
 class Timing:
     """
-    The times in raft.conf that must fit together on all servers.
+    The timing settings in raft.conf that must be compatible across all servers.
 
-    :ivar heartbeat_ms: `heartbeat_rate`; 0 if the server runs an earlier version, which doesn't say it.
+    :ivar heartbeat_ms: `heartbeat_rate`; 0 if the server runs an earlier release, which doesn't report it.
     :ivar election_ms: `min_election_timeout`; 0 likewise.
     """
 
@@ -157,10 +163,10 @@ class ILogStore(Interface):
 
     def open() -> Recovered:
         """
-        Lock the data directory and return what is in it. Create the directory if it doesn't exist. This blocks.
+        Lock the data directory and return its contents. Create the directory if it doesn't exist. This blocks.
 
-        The newest valid snapshot counts, and the log must reach back to it. If the log ends before the snapshot or
-        contradicts it, the log is deleted: the snapshot holds only committed entries.
+        The newest valid snapshot is used, and the log must reach back to it. If the log ends before the snapshot or
+        contradicts it, the log is deleted, because the snapshot holds only committed entries.
 
         :raises txraft.errors.StorageError: the directory is locked, damaged or not writable, or belongs to another
             server.
@@ -183,39 +189,39 @@ class ILogStore(Interface):
 
     def wait() -> None:
         """
-        Block for a moment if the pending write is about to end, and fire its Deferred. This may also do nothing.
+        Block briefly if the pending write is about to finish, and fire its Deferred. An implementation may do nothing.
 
-        On a quick disk, that costs less than another reactor turn. Call it only if nothing else is to be done.
+        On a fast disk, this is cheaper than another reactor turn. Call it only if there is no other work to do.
         """
 
     def find_room() -> None:
-        """Check soon whether a full disk has space again. Then `full` becomes empty."""
+        """Schedule a check of whether the full disk has space again. If it does, `full` becomes empty."""
 
     def bar(reason: str) -> Deferred[None]:
         """
-        Make every later `open` fail with this reason, until an operator has decided about the data.
+        Make every later `open` fail with this reason, until an operator has decided what to do with the data.
 
         An empty reason lets `open` succeed again.
 
-        Fires when that is durable. Fails with `StorageError`.
+        The Deferred fires when the change is durable, or fails with `StorageError`.
         """
 
     def note_served(index: int) -> Deferred[None]:
         """
-        Record, when the server stops, that its clients have seen the effect of no entry after `index`.
+        Record at shutdown that this server's clients haven't seen the effect of any entry after `index`.
 
         Only the next `open` may return this index, as `Recovered.served_index`.
 
-        Fires when that is durable. Fails with `StorageError`.
+        The Deferred fires when the record is durable, or fails with `StorageError`.
         """
 
     def restore_files() -> Deferred[bool]:
         """
-        Write files again that somebody has deleted while this server runs.
+        Recreate files that were deleted from the data directory while this server was running.
 
-        Fires with True if no server could start from what is there, because entries are lost that no snapshot has. Then
-        take a snapshot. Fails with `StorageError` if the directory of the snapshots can't be used, and with
-        `OutdatedData` if the server must stop.
+        The Deferred fires with True if a server couldn't start from the remaining files, because entries that aren't in
+        any snapshot are lost. The caller must then take a snapshot. It fails with `StorageError` if the snapshot
+        directory can't be used, and with `OutdatedData` if the server must stop.
         """
 
     def compact(first_index: int) -> Deferred[None]:
@@ -245,17 +251,18 @@ class ILogStore(Interface):
 
 
 class IPurgeableStore(Interface):
-    """An `ILogStore` provides this, too, if it can remove its past. Both methods fail with `StorageError`."""
+    """An optional interface of an `ILogStore` that can erase old data. Both methods fail with `StorageError`."""
 
     def cut() -> Deferred[int]:
-        """Go on with the log in a new file. Fires with the index of the last entry in the older ones."""
+        """Continue the log in a new file. The Deferred fires with the index of the last entry in the older files."""
 
     def purge(snapshot: Snapshot) -> Deferred[list[str]]:
         """
-        Verify a snapshot that includes the entry of the last `cut`. Then delete older and partial snapshots, and all
-        that was written to the log before the cut.
+        Delete older and partial snapshots, and everything written to the log before the last `cut`.
 
-        Fires with the places of `ISnapshotArchive.set_aside`, which stay.
+        `snapshot` must include the last entry before the cut, and is verified first.
+
+        The Deferred fires with the locations created by `ISnapshotArchive.set_aside`, which are not deleted.
         """
 
 
@@ -290,33 +297,32 @@ class ISnapshotStore(Interface):
 
     def receive(offer: Snapshot) -> Deferred[IPartialSnapshot]:
         """
-        Start or continue to receive a snapshot from another server. There can be only one at a time.
+        Start or resume receiving a snapshot from another server. There can be only one at a time.
 
-        If a part of the same snapshot has arrived earlier, even before a restart, it is kept. A part of another
-        snapshot is deleted.
+        If part of the same snapshot was received earlier, even before a restart, that part is kept. A partial copy of a
+        different snapshot is deleted.
 
         Returns a Deferred of an `IPartialSnapshot`. It fails with `StorageError`.
         """
 
 
 class ISnapshotArchive(Interface):
-    """An `ISnapshotStore` provides this, too, if it can keep the old state of a server that is rebuilt."""
+    """An optional interface of an `ISnapshotStore` that can preserve a server's old state during a rebuild."""
 
     def set_aside(name: str, index: int) -> Deferred[ISnapshotStore]:
         """
-        Make a place of this name for snapshots that must never be deleted, and return a Deferred of its store.
+        Create an archive location called `name`, whose snapshots are never deleted. Return a Deferred of its store.
 
-        When this store gets a snapshot that includes the entry at `index`, its earlier ones move there. The Deferred
-        fails with `StorageError`.
+        Once this store has a snapshot that includes the entry at `index`, its earlier snapshots move to the archive.
+        The Deferred fails with `StorageError`.
         """
 
 
 class ISnapshotWriter(Interface):
     """
-    Writes one snapshot. The snapshot doesn't count until `commit` or `adopt` has succeeded.
+    Writes one snapshot. The snapshot isn't part of the store until `commit` or `adopt` has succeeded.
 
-    Write the table of client sessions first, then the state machine's chunks. After an error, all further calls fail,
-    too.
+    Write the client session table first, then the state machine's chunks. After an error, all further calls fail too.
     """
 
     def write_sessions(chunk: bytes) -> Deferred[None]:
@@ -356,9 +362,9 @@ class ISnapshotWriter(Interface):
 
 class ISnapshotReader(Interface):
     """
-    Reads one snapshot, either as chunks or as bytes of the file. Don't mix the two.
+    Reads one snapshot, either as chunks or as raw bytes of the file. Don't mix the two.
 
-    The Deferreds of both ways can fail with `StorageError`.
+    In both cases, the Deferreds can fail with `StorageError`.
     """
 
     def next_chunk() -> Deferred[bytes | None]:
@@ -431,14 +437,14 @@ CONNECTING = "connecting"
 """Status of a link until the first attempt to connect has succeeded or failed."""
 
 REFUSED = "refused by the peer: "
-"""Begins the status of a link, and the result of `PeerTransport.probe`, if the other server refuses the handshake."""
+"""The prefix of a link's status, and of the result of `PeerTransport.probe`, if the peer refuses the handshake."""
 
 PREDATES_JOINING = "it runs a release before 0.7, which lacks auto_join"
-"""Why such a server has no answer to a request to join. It isn't public."""
+"""The reason reported when a server is too old to answer a request to join. It isn't public."""
 
 
 class LinkState(Enum):
-    """What the text of `ITransport.link_status` tells people, for txraft's own code. It isn't public."""
+    """The machine-readable form of the text that `ITransport.link_status` returns. It isn't public."""
 
     CONNECTED = auto()
     CONNECTING = auto()
@@ -456,8 +462,10 @@ class LinkState(Enum):
 @attrs.frozen
 class LinkDiagnosis:
     """
+    The state of the link to a peer, with details for diagnosing it.
+
     :ivar cause: why the peer is unreachable, such as "Connection refused". Empty in other states.
-    :ivar connect_s: how long TCP needed for a link that is connected; else 0.
+    :ivar connect_s: how long the TCP connection took to establish, if the link is connected; else 0.
     """
 
     state: LinkState
@@ -502,36 +510,38 @@ class ITransport(Interface):
         outdated: Callable[[str], None],
     ) -> None:
         """
-        Refuse servers whose disk has less than they have acknowledged, such as an old copy. Call this before `start`.
+        Refuse peers whose disk is missing entries that they acknowledged, as with an old copy. Call this before
+        `start`.
 
-        Positions are pairs of a term and the index of the last entry.
+        A position is a pair of a term and the index of the last entry.
 
-        :param start: the position of this server's disk when its process started; None to say nothing about it.
-        :param acknowledged: called with a server's id and incarnation. Returns the last position that this server knows
-            to be on that disk; (0, 0) if it knows none.
-        :param outdated: called with the reason if another server refuses this one because of its old disk.
+        :param start: the position of this server's disk when its process started; None to not report it.
+        :param acknowledged: called with a peer's id and incarnation. Returns the last position that this server knows
+            to be on that peer's disk; (0, 0) if it doesn't know any.
+        :param outdated: called with the reason if a peer refuses this server because its disk is outdated.
         """
 
     def set_peers(peers: Sequence[Contact]) -> None:
         """
-        Keep a connection to each of these servers. Each must have the identity that its `Contact` says.
+        Maintain a connection to each of these servers. Each must have the identity given in its `Contact`.
 
-        Other servers of the cluster get answers as long as they stay connected, because they may know newer members.
-        `peers` includes this server if it is a member.
+        Other servers of the cluster still get responses while they stay connected, because they may know a newer
+        membership. `peers` includes this server if it is a member.
         """
 
     def join(cluster_id: str) -> None:
-        """Tell other servers that this server belongs to a cluster. Repeat the handshake with those that may not."""
+        """Announce that this server now belongs to a cluster. Repeat the handshake with peers that may not be in it."""
 
     def watch_claims(claimed: Callable[[str], None]) -> None:
         """
-        Call `claimed` whenever a server of another cluster asks for this server with another data directory.
+        Call `claimed` whenever a server of another cluster connects and expects this server to have a different data
+        directory.
 
-        Its argument names that server, for operators.
+        The argument of `claimed` describes the connecting server, for operators.
         """
 
     def set_timing(timing: Timing) -> None:
-        """Tell other servers these times in every handshake. Call this before `start`."""
+        """Send these timing settings to other servers in every handshake. Call this before `start`."""
 
     def require_level(level: Level) -> None:
         """From now on, refuse servers with a lower level. The log has entries that they would misread."""
@@ -557,12 +567,13 @@ class ITransport(Interface):
 
     def takes_requests(server_id: str) -> bool | None:
         """
-        Return whether a server understands a `ClientMessage`, as it has said in its handshake. Servers of earlier
-        versions close the connection at such a message. None: there is no connection.
+        Return whether a peer understands `ClientMessage`, according to its handshake; None if there is no connection.
+
+        Servers of earlier releases close the connection when they receive such a message.
         """
 
     def timings() -> Mapping[str, Timing]:
-        """Return what the servers that completed a handshake have said about their times, by server id."""
+        """Return the timing settings reported by the servers that completed a handshake, by server id."""
 
     def identities() -> Mapping[str, Identity]:
         """Return the identities of the servers that completed a handshake, by server id."""
