@@ -553,5 +553,5 @@ def test_a_server_warns_of_a_command_whose_result_old_clients_cannot_read():
             return ""
 
     [warning] = TypedPlugin(Texts).doubts()
-    assert warning.startswith("Texts.add returns another type than in version 1: `int` is now `str`.")
+    assert warning.startswith("Texts.add returns a different type than in version 1: `int` is now `str`.")
     assert TypedPlugin(bank.Bank).doubts() == []

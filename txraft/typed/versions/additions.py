@@ -147,8 +147,8 @@ def _differs(value: object, initial: object) -> bool:
 
 def _early_write(names: Sequence[str], version: int) -> str:
     return (
-        f"A command has written to {', '.join(names)}, which the active version lacks. Such writes are dropped until "
-        "all members have the new version. If the calls of the rollout can do without them, finish it. Otherwise, "
-        "start the old code here, and write a migration that fills them in. To leave them out without this warning, "
-        f"guard them with `if self.version >= {version}`. See docs/deploy.md#add-something."
+        f"A command wrote to {', '.join(names)}, which the active version doesn't have. Such writes are dropped until "
+        "all members have the new version. If you need them, restart this server with the old code and write a "
+        f"migration. Otherwise, finish the rollout; `if self.version >= {version}` around the writes avoids this "
+        "warning. See docs/deploy.md#add-something."
     )

@@ -260,9 +260,9 @@ def changed_results(machine: Any) -> Iterator[str]:
             names = [signature_of(side).names for side in (before[name], method)]
             if names[0] == names[1][: len(names[0])] and old != "any" and not (reads(old, new) or reads(new, old)):
                 yield (
-                    f"{machine.__name__}.{name} returns another type than in version {version_of(each.old)}: "
-                    f"{contrast(*results)}. A client with the other class can't read the result, although its call "
-                    "has run; give the command a new name"
+                    f"{machine.__name__}.{name} returns a different type than in version {version_of(each.old)}: "
+                    f"{contrast(*results)}. If a client and the servers have different versions, the command runs, "
+                    "but the client can't read its result; rename the command"
                 )
 
 
@@ -271,9 +271,9 @@ def renumbered_enums(machine: Any) -> Iterator[str]:
     for each in _migrations_in(machine):
         if names := [name for name in renumbered(each.old, machine) if "." not in name]:
             yield (
-                f"{each.name} gives members of an enum other values than in version {version_of(each.old)}. Typed "
-                f"clients with the other class get UpgradePending from {', '.join(names)}. But HTTP has only the "
-                "values, so an old client would mean another member there; if you have one, rename these methods"
+                f"{each.name} changes enum values of version {version_of(each.old)}. Typed clients with a mismatched "
+                f"class get UpgradePending from {', '.join(names)}. But HTTP carries only the values, so old HTTP "
+                "clients would use the wrong member; if you have any, rename these methods"
             )
 
 
@@ -283,9 +283,8 @@ def skipped_migrations(machine: Any, version: int) -> Iterator[str]:
     for each in _migrations_in(machine) if version < new else ():
         yield (
             f"{each.name} won't run: it reads version {version_of(each.old)}, but the data has version {version}. "
-            f"Version {new} takes over that data unchanged. If the method is only for old backups, that is right. "
-            f"Otherwise, stop this deployment, and write a migration from version {version}; see "
-            "docs/migrations.md#remove-the-old-file"
+            f"Version {new} loads that data unchanged. Unless the method is only for old backups, stop this "
+            f"deployment and write a migration from version {version}; see docs/migrations.md#remove-the-old-file"
         )
 
 
