@@ -1,4 +1,4 @@
-"""Accepts the connections on which other servers send to this one."""
+"""Accepts incoming connections, on which other servers send messages and snapshots to this server."""
 
 from __future__ import annotations
 
@@ -22,10 +22,10 @@ MAX_PENDING_HANDSHAKES = 64
 """How many accepted connections may wait for a handshake at a time."""
 
 MAX_UNFINISHED_MESSAGES = 4
-"""All incomplete frames together may take as much memory as this many of the longest messages."""
+"""The memory limit for all partially received frames together, as a multiple of `max_message_bytes`."""
 
 CONFIRM_S = 0.1
-"""A server confirms within this time that something has arrived on a connection for messages."""
+"""The receiver sends a confirmation within this time after data has arrived on a message connection."""
 
 ReceiveMessages = Callable[[str, list[Message | ClientMessage]], None]
 
@@ -33,15 +33,15 @@ ReceiveMessages = Callable[[str, list[Message | ClientMessage]], None]
 @attrs.define(eq=False, repr=False, slots=False)
 class Acceptor(Factory):
     """
-    Accepts connections from other servers, and passes on their messages.
+    Accepts connections from other servers, and forwards their messages to a callback.
 
-    Each server has at most one connection for messages and one for a snapshot. A newer one replaces the older one.
+    Each server has at most one message connection and one snapshot connection. A new connection replaces the old one.
 
     :param receive: called with a server's id and its messages.
     :param accept_snapshot: called with a server's id and the snapshot that it offers.
     :param when_connected: called with a server's id after its handshake.
-    :param when_disconnected: called with a server's id when its connection for messages is closed.
-    :param arriving: called with a server's id after each read that has left one of its messages unfinished.
+    :param when_disconnected: called with a server's id when its message connection is closed.
+    :param arriving: called with a server's id after each read that ends in the middle of a message.
     :param reply: see `Exchanges.reply`.
     """
 
@@ -61,10 +61,10 @@ class Acceptor(Factory):
     _pending: dict[AcceptedLink, None] = attrs.Factory(dict)
     _links: dict[str, AcceptedLink] = attrs.Factory(dict)
     _replaced: dict[str, int] = attrs.Factory(dict)
-    """`Hello.start` of the process before the connected one, by server id."""
+    """By server id, the process id (`Hello.start`) of the process that the currently connected one has replaced."""
     _snapshot_links: dict[str, AcceptedLink] = attrs.Factory(dict)
     _unfinished: dict[AcceptedLink, int] = attrs.Factory(dict)
-    """Connections with a part of a frame, and how many bytes that has."""
+    """The number of buffered bytes for each connection that has a partially received frame."""
 
     def buildProtocol(self, addr: IAddress | None) -> AcceptedLink:
         return AcceptedLink(self._reactor, self)
@@ -74,7 +74,7 @@ class Acceptor(Factory):
         return list(self._open)
 
     def is_connected(self, server_id: str) -> bool:
-        """Return whether messages of a server may still arrive."""
+        """Return whether the server has an open incoming connection, so that its messages may still arrive."""
         return server_id in self._links
 
     def recheck_links(self) -> None:
@@ -94,10 +94,10 @@ class Acceptor(Factory):
 
     def opened(self, link: AcceptedLink) -> None:
         """
-        Add a connection whose handshake is pending.
+        Register a new connection whose handshake is pending.
 
-        If there are too many, close the oldest. A real server completes its handshake in one round trip, so idle
-        connections can't keep it out.
+        If too many are pending, close the oldest. A real server completes its handshake in one round trip, so idle
+        connections can't lock it out.
         """
         self._open[link] = self._pending[link] = None
         if len(self._pending) > MAX_PENDING_HANDSHAKES:
@@ -160,17 +160,22 @@ class Acceptor(Factory):
         self._snapshot_links[hello.server_id] = link
 
     def _make_room_for_stranger(self) -> None:
-        """Close the oldest link to a stranger if there are too many: any server that names our cluster is accepted."""
+        """
+        Close the oldest link from a non-member if there are already `MAX_STRANGERS` such links.
+
+        The limit is needed because the handshake accepts any server that presents our cluster id.
+        """
         strangers = [server_id for server_id in self._links if server_id not in self._registry.peers]
         if len(strangers) >= MAX_STRANGERS:
             self._links[strangers[0]].close(f"more than {MAX_STRANGERS} connections from servers that aren't members")
 
     def receive(self, hello: Hello, frames: list[bytes]) -> None:
         """
-        Pass on the messages of a server.
+        Decode the frames that a server has sent, and pass the messages to the `receive` callback.
 
-        If the server has another data directory than the known member of its id, drop its votes and acknowledgements:
-        it doesn't have what the member promised. It may still lead, if servers that know more have elected it.
+        If the server's data directory differs from that of the known member with its id, drop its votes and
+        acknowledgements, because it doesn't have the data that the member promised to keep. It may still be the leader,
+        if better-informed servers have elected it.
         """
         messages = [decode_message(payload, self._max_message_bytes) for payload in frames]
         if not self._registry.is_counted(hello.server_id, hello.incarnation):
@@ -179,10 +184,10 @@ class Acceptor(Factory):
 
     def holds(self, link: AcceptedLink, held_bytes: int) -> None:
         """
-        Record how much of an incomplete frame a connection keeps in memory.
+        Record how many bytes of an incomplete frame a connection is buffering.
 
-        If all of them keep too much, close the one that keeps most. That is hardly ever a server's: it sends each frame
-        to its end at once.
+        If the total across all connections exceeds the limit, close the connection with the largest buffer. That is
+        rarely a real server, since servers send each frame in full without pausing.
         """
         if not held_bytes:
             self._unfinished.pop(link, None)
@@ -214,11 +219,11 @@ class Acceptor(Factory):
 
 class AcceptedLink(Link):
     """
-    A connection on which another server sends.
+    An incoming connection, on which another server sends messages or a snapshot.
 
-    :ivar name: what the log calls the connection.
+    :ivar name: the connection's name in log messages.
     :ivar host: the peer's IP address.
-    :ivar where: the peer's address and port for the log, in parentheses.
+    :ivar where: the peer's address and port for log messages, in parentheses.
     """
 
     def __init__(self, reactor: Any, acceptor: Acceptor) -> None:
@@ -252,7 +257,7 @@ class AcceptedLink(Link):
 
     @property
     def is_complete(self) -> bool:
-        """Whether this connection has delivered its snapshot or its reply, so that its end needs no log line."""
+        """Whether the snapshot or join reply has been delivered, so that closing the connection needn't be logged."""
         return self.has_replied or (self._reception is not None and self._reception.is_complete)
 
     def frames_received(self, frames: list[bytes]) -> None:
@@ -271,7 +276,11 @@ class AcceptedLink(Link):
         self.on_bytes(is_unfinished=held_bytes > 0)
 
     def on_bytes(self, is_unfinished: bool = True) -> None:
-        """Handle a read. TLS calls this for a part of a record, which it can't decrypt yet."""
+        """
+        Note that data has arrived: report a partially received message, and schedule a confirmation.
+
+        The TLS layer also calls this for a partial record, which it can't decrypt yet.
+        """
         if not self.is_up or self.hello is None or self._reception is not None:
             return
         if is_unfinished:

@@ -1,7 +1,7 @@
 """
-Reads and writes addresses: `host:port`, `[IPv6]:port`, or a host alone if there is a default port.
+Parses and formats addresses: `host:port`, `[IPv6]:port`, or just a host if there is a default port.
 
-A server's id is usually its address, so each address must have only one spelling. `format_address` writes it.
+A server's id is usually its address, so each address needs one canonical spelling, which `format_address` produces.
 """
 
 from __future__ import annotations
@@ -19,7 +19,7 @@ MAX_HOST_BYTES = 253
 
 
 class UnknownName(ValueError):
-    """A name has no address: that of a host can't be resolved, or a network interface has none. This may change."""
+    """A host name can't be resolved, or a network interface has no address. The condition may be temporary."""
 
 
 def parse_address(text: str, default_port: int | None) -> tuple[str, int]:
@@ -70,7 +70,7 @@ def interface_address(name: str) -> str:
 
 
 def look_up(host: str) -> list[str]:
-    """Return the IP addresses of a host, or none if its name can't be resolved. This can block."""
+    """Return the IP addresses of a host, or an empty list if its name can't be resolved. This can block."""
     try:
         return [address for address, _ in find_addresses(host, 0)]
     except OSError:
@@ -78,13 +78,21 @@ def look_up(host: str) -> list[str]:
 
 
 def addresses_to_bind(host: str, port: int) -> list[tuple[socket.AddressFamily, Any]]:
-    """Return the family and the argument of `bind` for each address of a host. This can block. :raises OSError:"""
+    """
+    Return the address family and the `bind` argument for each address of a host. This can block.
+
+    :raises OSError: the name can't be resolved.
+    """
     found = [socket.getaddrinfo(*address, type=socket.SOCK_STREAM)[0] for address in find_addresses(host, port)]
     return [(family, address) for family, *_, address in found]
 
 
 def wildcard_for(host: str) -> str | None:
-    """Return `::` for a name that has only IPv6 addresses, None for an unknown one, else `0.0.0.0`. This can block."""
+    """
+    Return the wildcard address to listen on in order to be reachable under the name `host`. This can block.
+
+    That is `::` if the name has only IPv6 addresses, and `0.0.0.0` otherwise. Return None if it can't be resolved.
+    """
     found = look_up(host)
     reachable = [address for address in found if not is_loopback(address)] or found
     if not reachable:
@@ -94,9 +102,9 @@ def wildcard_for(host: str) -> str | None:
 
 def hidden_loopback(host: str) -> str | None:
     """
-    Return the loopback address that a host name means here, unless the name says so itself. This can block.
+    Return the loopback address to which a host name unexpectedly resolves, or None. This can block.
 
-    Debian's /etc/hosts gives a machine's own name the address 127.0.1.1.
+    For example, Debian's /etc/hosts maps the host's own name to 127.0.1.1. Obvious cases such as `localhost` give None.
     """
     return None if is_loopback(host) else next(filter(is_loopback, look_up(host)[:1]), None)
 
@@ -146,7 +154,7 @@ def _parse_port(port: str, text: str) -> int:
 
 
 def _canonical_host(host: str, text: str) -> str:
-    # `ipaddress` takes any text as the zone of an IPv6 address, also line breaks.
+    # `ipaddress` accepts any text as the zone of an IPv6 address, even line breaks.
     if "%" in host and not _ZONE.fullmatch(host.partition("%")[2]):
         raise ValueError(f"{text!r}: the part after % is not the name or number of a network interface")
     try:

@@ -1,10 +1,10 @@
 """
-The certificates of a cluster: what they say, and how they are made.
+Creates a cluster's TLS certificates, and extracts the names from them.
 
-A cluster has an authority (CA) of its own. Each server has a certificate that names its server id as a URI, such as
-`txraft://10.0.0.1:29922`. An operator's certificate has a URI such as `txraft-operator://alice`. A client's has none.
-Servers that share a certificate, such as the pods of a StatefulSet, each have a URI in it.
-Clients and operators can't use theirs for a server.
+Each cluster has its own certificate authority (CA). A server's certificate contains its server id as a URI, such as
+`txraft://10.0.0.1:29922`. An operator's certificate has a URI such as `txraft-operator://alice`, and a client's has no
+URI. A certificate shared by several servers, such as the pods of a StatefulSet, has one URI per server. Client and
+operator certificates can't be used by a server.
 
 This module needs the package `cryptography`, so import it only where TLS is used.
 """
@@ -29,11 +29,11 @@ _AUTHORITY = "txraft CA"
 _SCHEME = "txraft://"
 _OPERATOR_SCHEME = "txraft-operator://"
 _CLOCK_SKEW = datetime.timedelta(days=2)
-"""A certificate is valid from this long before it is made, because the clocks of the hosts may differ."""
+"""Certificates are backdated by this much, because the hosts' clocks may differ."""
 
 
 def server_ids_in(certificate: x509.Certificate) -> list[str]:
-    """Return the server ids that a certificate names; none if it isn't a server's."""
+    """Return the server ids in a certificate, or an empty list if it isn't a server certificate."""
     return _uris_in(certificate, _SCHEME)
 
 
@@ -43,7 +43,7 @@ def server_id_in(certificate: x509.Certificate) -> str:
 
 
 def operator_in(certificate: x509.Certificate) -> str:
-    """Return the operator's name that a certificate has, or an empty string if it isn't an operator's."""
+    """Return the operator name in a certificate, or an empty string if it isn't an operator certificate."""
     return "".join(_uris_in(certificate, _OPERATOR_SCHEME)[:1])
 
 
@@ -68,7 +68,7 @@ def owner_in(certificate: x509.Certificate) -> str:
 
 
 def is_by_raftctl(certificate: x509.Certificate) -> bool:
-    """Return True if an authority of `raftctl certs` has signed the certificate."""
+    """Return True if the certificate's issuer is a CA that was created by `raftctl certs`."""
     return certificate.issuer.rfc4514_string().startswith(f"CN={_AUTHORITY} ")
 
 
@@ -81,9 +81,9 @@ class Pair:
 
 
 def make_authority() -> Pair:
-    """Return a new authority."""
+    """Create a self-signed certificate authority (CA), and return its certificate and key."""
     key = ec.generate_private_key(ec.SECP256R1())
-    # The random part tells apart an old authority and the new one that replaces it.
+    # The random suffix distinguishes an old authority from the new one that replaces it.
     name = _name(f"{_AUTHORITY} {secrets.token_hex(4)}")
     builder = (
         _builder(name, name, key.public_key(), key.public_key(), AUTHORITY_DAYS)
@@ -95,11 +95,11 @@ def make_authority() -> Pair:
 
 def make_server_certificate(authority: Pair, server_id: str, days: int) -> Pair:
     """
-    Return a certificate for a server, valid for so many days.
+    Create a server certificate that is signed by `authority` and valid for `days` days.
 
-    It also names the server's host and the loopback addresses, for clients that check the name of the server.
+    It also lists the server's host and the loopback addresses, for clients that verify the host name.
 
-    :raises ValueError: the authority can't sign it.
+    :raises ValueError: the authority's key doesn't match its certificate, or the authority would expire first.
     """
     host, _ = parse_address(server_id, None)
     hosts = dict.fromkeys([host, "localhost", "127.0.0.1", "::1"])
@@ -109,12 +109,12 @@ def make_server_certificate(authority: Pair, server_id: str, days: int) -> Pair:
 
 
 def make_client_certificate(authority: Pair, name: str, days: int) -> Pair:
-    """Do the same for a client."""
+    """Create a client certificate that is signed by `authority` and valid for `days` days."""
     return _issue(authority, name, [], [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
 
 def make_operator_certificate(authority: Pair, name: str, days: int) -> Pair:
-    """Do the same for an operator, who may also use it as a client."""
+    """Create an operator certificate that is valid for `days` days. It also works as a client certificate."""
     names = [x509.UniformResourceIdentifier(f"{_OPERATOR_SCHEME}{name}")]
     return _issue(authority, name, names, [ExtendedKeyUsageOID.CLIENT_AUTH], days)
 
@@ -170,7 +170,7 @@ def _signed(
 
 
 def _name(text: str) -> x509.Name:
-    # The standard allows 64 characters. Clients have shorter names, and a server's certificate has its id, too.
+    # X.509 limits a common name to 64 characters. Client names are shorter, and a server's full id is in its URI.
     return x509.Name([x509.NameAttribute(NameOID.COMMON_NAME, text[:64])])
 
 

@@ -1,4 +1,4 @@
-"""The files in a `tls_dir`, and TLS by Python's own `ssl` for clients that don't use Twisted."""
+"""Locates the files in a `tls_dir`, and provides TLS with Python's `ssl` module for clients that don't use Twisted."""
 
 from __future__ import annotations
 
@@ -13,25 +13,25 @@ from txraft.util.signals import raise_if_from_handler
 from txraft.util.watched import Watched, stamp
 
 _PAIRS = (("server.pem", "server.key"), ("client.pem", "client.key"), ("tls.crt", "tls.key"))
-"""The names of a certificate and its key. The last are those of Kubernetes and cert-manager."""
+"""The accepted file names for a certificate and its key. Kubernetes and cert-manager use the last pair."""
 
 RECORD_BYTES = 1 << 14
 """TLS puts at most this much data into one record."""
 
 
 class TlsFault(Enum):
-    """What TLS has to do with the end of a client's connection."""
+    """The kinds of TLS failure that can end a client's connection."""
 
     UNTRUSTED_SERVER = auto()
     """The client doesn't accept the server's certificate."""
     REFUSED_CLIENT = auto()
     """The server has sent an alert, as it does if it doesn't accept the client's certificate."""
     EXPLAINED = auto()
-    """pyOpenSSL has failed. `txraft.net.tcp.why_lost` has the advice for that."""
+    """pyOpenSSL has raised an error, for which `txraft.net.tcp.why_lost` provides the explanation and advice."""
 
 
 def tls_fault(error: BaseException | None) -> TlsFault | None:
-    """Return the fault of TLS that this error of a connection shows, or None."""
+    """Classify a connection error as a kind of TLS failure. Return None if it isn't one."""
     if isinstance(error, ssl.SSLCertVerificationError):
         return TlsFault.UNTRUSTED_SERVER
     if isinstance(error, ssl.SSLError):
@@ -44,11 +44,12 @@ def tls_fault(error: BaseException | None) -> TlsFault | None:
 
 def own_files(directory: str, owner: str = "client") -> tuple[str, str, str]:
     """
-    Return the paths of the certificate, its key and the authority in a directory.
+    Return the paths of the certificate, private key and CA certificate in a TLS directory.
 
-    A client on a server's host may use the directory of the server.
+    A client on a server's host may use the server's directory.
 
-    :param owner: "client" or "server". If there is no certificate, the paths have the names that `raftctl certs` uses.
+    :param owner: "client" or "server". Selects the default file names, as `raftctl certs` writes them, if the directory
+        contains no certificate.
     """
     path = partial(os.path.join, directory)
     present = (pair for pair in _PAIRS if any(os.path.lexists(path(name)) for name in pair))
@@ -58,48 +59,57 @@ def own_files(directory: str, owner: str = "client") -> tuple[str, str, str]:
 
 
 def has_only_authority(directory: str) -> bool:
-    """Return True if the directory is that of a client without a certificate, which logs in with a password."""
+    """Return True if the directory contains only the CA certificate, as for a client that logs in with a password."""
     certificate, key, authority = map(os.path.lexists, own_files(directory))
     return authority and not certificate and not key
 
 
 def make_context(directory: str | None) -> ssl.SSLContext | None:
     """
-    Return what encrypts a client's connections with the files in a directory, or None for None.
+    Return a client `SSLContext` that uses the TLS files in `directory`, or None if `directory` is None.
 
-    Each new connection uses the files as they are then.
+    Changed files are picked up by each new connection.
 
     :raises ValueError: a file can't be used. The message names it.
     """
     if directory is None:
         return None
-    # The program may change its directory.
+    # The program may change its working directory later.
     directory = os.path.abspath(directory)
     try:
         stamps = stamp(own_files(directory))
     except OSError as error:
         raise_if_from_handler(error)
-        stamps = [object()]  # No other client has this, so `_load` names the problem.
+        stamps = [object()]  # A unique key bypasses the cache, so that `_load` reports the problem.
     return _shared_context(directory, has_only_authority(directory), *stamps)
 
 
 @lru_cache(8)
 def _shared_context(directory: str, *state_of_files: object) -> ssl.SSLContext:
-    """Return the context of all clients that begin with these files. To make one takes half as long as a handshake."""
+    """
+    Return a cached context, shared by all clients that are created with the same versions of the files.
+
+    Creating a context takes half as long as a handshake.
+    """
     context = _Renewing(ssl.PROTOCOL_TLS_CLIENT)
     context.watched = Watched(partial(own_files, directory), partial(_load, directory))
     return context
 
 
 class _Renewing(ssl.SSLContext):
-    """Leaves each connection to a context of the newest files, as a context can't forget an authority."""
+    """
+    An `SSLContext` that delegates each new connection to a context loaded from the current files.
+
+    Reloading in place isn't possible, because a CA certificate can't be removed from a context.
+    """
 
     watched: Watched[ssl.SSLContext]
 
     def wrap_socket(self, *args: Any, **kwargs: Any) -> ssl.SSLSocket:
         context = self.watched.current()
         if context.sslsocket_class is not ssl.SSLSocket:
-            # gevent has patched `ssl` since, as in a worker of gunicorn, whose user may be unable to read the files.
+            # gevent has patched `ssl` after the context was created, as in a gunicorn worker. Don't reload, since the
+            # worker's user may be unable to read the files.
             context.__class__ = ssl.SSLContext
         return context.wrap_socket(*args, **kwargs)
 
@@ -111,14 +121,14 @@ def _load(directory: str) -> ssl.SSLContext:
     certificate, key, authority = own_files(directory)
     context = ssl.SSLContext(ssl.PROTOCOL_TLS_CLIENT)
     context.minimum_version = ssl.TLSVersion.TLSv1_3
-    # The authority signs only for this cluster, and each of its servers may answer, at whatever address.
+    # The CA signs only for this cluster, and any of its servers may answer, at any address.
     context.check_hostname = False
     path = authority
     try:
         context.load_verify_locations(authority)
         path = certificate
         if not has_only_authority(directory):
-            # With a password, OpenSSL doesn't ask for one at the terminal.
+            # Passing a password stops OpenSSL from prompting for one at the terminal.
             context.load_cert_chain(certificate, key, password="")
     except OSError as error:
         raise ValueError(f"tls_dir: {path} or its key can't be used: {error.strerror or error}") from None
@@ -127,10 +137,11 @@ def _load(directory: str) -> ssl.SSLContext:
 
 class Encryption:
     """
-    The TLS of one connection, without its I/O. Its methods raise `ssl.SSLError` if the connection has to end.
+    The TLS state of one client connection, without I/O. Its methods raise `ssl.SSLError` on a fatal error.
 
     :ivar is_ready: whether the handshake is complete.
-    :ivar has_ended: whether the server has said that it sends no more. It then waits for the client to close.
+    :ivar has_ended: whether the server has shut down its side of the TLS connection. It then waits for the client to
+        close.
     """
 
     def __init__(self, context: ssl.SSLContext) -> None:
@@ -139,7 +150,7 @@ class Encryption:
         self._tls = context.wrap_bio(self._incoming, self._outgoing)
 
     def shake_hands(self, received: bytes | memoryview, send: Callable[[bytes], object]) -> None:
-        """Take a step of the handshake. The first step needs no bytes of the server."""
+        """Advance the handshake with the bytes `received`, which are empty at first. Pass any output to `send`."""
         self._incoming.write(received)
         try:
             self._tls.do_handshake()
@@ -151,16 +162,16 @@ class Encryption:
             send(self._outgoing.read())
 
     def encrypt(self, data: bytes) -> bytes:
-        """Return what to send for this data."""
+        """Encrypt `data`, and return the bytes to send."""
         self._tls.write(data)
         return self._outgoing.read()
 
     def decrypt(self, received: bytes | memoryview) -> bytes:
-        """Return the data of all records that are complete now."""
+        """Add the bytes `received`, and return the plaintext of all TLS records that are now complete."""
         self._incoming.write(received)
         pieces = []
         try:
-            # OpenSSL takes only one record at a time, so it holds back no part of the next one.
+            # OpenSSL consumes only one record at a time, so it never buffers a part of the next record.
             while self._incoming.pending and not self.has_ended:
                 pieces.append(self._tls.read(RECORD_BYTES))
                 self.has_ended = not pieces[-1]

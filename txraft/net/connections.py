@@ -1,4 +1,4 @@
-"""What all connections between servers share: dialling, framing, the handshake's timeout, closing and log lines."""
+"""Shared code for all connections between servers: dialling, framing, the handshake timeout, closing and logging."""
 
 from __future__ import annotations
 
@@ -30,26 +30,26 @@ from txraft.net.tcp import (
 from txraft.seams import LinkState
 
 CONNECT_S = 5.0
-"""Timeout of one attempt to connect, including name resolution. The look-up goes on for the next attempt."""
+"""Timeout of one connection attempt, including DNS. An unfinished DNS lookup continues, for the next attempt."""
 
 HANDSHAKE_S = 5.0
-"""Timeout of the handshake."""
+"""The default timeout for the exchange of `Hello` messages on a new connection."""
 
 CLOSE_S = 1.0
-"""When a connection closes, pending data has this long to leave. Then the connection is cut."""
+"""How long a closing connection may take to send its pending data before it is aborted."""
 
 STABLE_S = 5.0
-"""A link that lasted this long was healthy. After a shorter one, the delay before the next attempt keeps growing."""
+"""A link that lasts this long counts as healthy. If it ends sooner, the reconnect back-off keeps growing."""
 
 FIRST_RETRY_S = 0.05
 LAST_RETRY_S = 1.0
 RETRY_JITTER_S = 0.05
 
 MAX_REMEMBERED = 1000
-"""How many log lines a `LinkLogger` remembers."""
+"""How many distinct log lines a `LinkLogger` remembers in order to suppress duplicates."""
 
 CONFIRMATION = b"confirmed"
-"""The only frame that the receiver of messages sends: something has arrived."""
+"""The frame by which the receiver confirms that data has arrived. It sends nothing else after the handshake."""
 
 CONNECTED = "connected"
 NOT_A_MEMBER = "no longer a member of this cluster"
@@ -57,7 +57,7 @@ HAS_JOINED = "connecting again, since this server now belongs to a cluster"
 REPLACED = "replaced by a newer connection"
 
 _ROUTINE = CONNECTED, NOT_A_MEMBER, HAS_JOINED, REPLACED
-"""These happen in a healthy cluster, too."""
+"""Link events that also occur in a healthy cluster, and so are logged as info instead of as warnings."""
 
 _log = Logger()
 
@@ -70,13 +70,13 @@ class Link(Protocol):
 
     After `close`, everything that the peer still sends is ignored.
 
-    :ivar hello: what the peer said in the handshake; None until `accept`.
-    :ivar is_up: whether the handshake is complete and nobody has closed the connection.
+    :ivar hello: the peer's handshake message; None until `accept`.
+    :ivar is_up: whether the handshake is complete and neither side has closed the connection.
     :ivar closed: a Deferred that fires when the connection is closed.
-    :ivar handshake_s: timeout of the handshake. Set it before the connection is made.
-    :ivar has_timed_out: whether there was no handshake in this time.
-    :ivar end_state: the kind of reason that `ended` gets.
-    :ivar is_premature: whether the handshake was refused only because a new server has yet to be added.
+    :ivar handshake_s: the handshake timeout. Set it before the connection is made.
+    :ivar has_timed_out: whether the handshake has timed out.
+    :ivar end_state: the category of the reason that is passed to `ended`.
+    :ivar is_premature: whether the handshake was refused only because a new server hasn't been added yet.
     """
 
     transport: Any
@@ -97,10 +97,10 @@ class Link(Protocol):
     # For subclasses
 
     def opened(self) -> None:
-        """TCP has connected; the handshake is pending."""
+        """Called when TCP has connected, before the handshake."""
 
     def hello_received(self, hello: Hello) -> None:
-        """The peer has sent its `Hello`: call `accept` or `close`."""
+        """Handle the peer's `Hello`. The subclass must call either `accept` or `close`."""
         raise NotImplementedError
 
     def frames_received(self, frames: list[bytes]) -> None:
@@ -112,7 +112,7 @@ class Link(Protocol):
         raise NotImplementedError
 
     def ended(self, reason: str) -> None:
-        """The connection is closed. Called once."""
+        """Called exactly once, when the connection has closed."""
         raise NotImplementedError
 
     # For owners
@@ -132,7 +132,9 @@ class Link(Protocol):
         self.hello, self.is_up = hello, not self._reason
 
     def close(self, reason: str) -> None:
-        """Close the connection after sending pending data, for at most `CLOSE_S`. `ended` gets the first reason."""
+        """
+        Close the connection, allowing up to `CLOSE_S` to send pending data. Only the first reason reaches `ended`.
+        """
         if self._reason:
             return
         self._reason, self.is_up = reason, False
@@ -175,7 +177,7 @@ class Link(Protocol):
             self.close(str(problem))
 
     def cut(self, reason: str) -> None:
-        """Close the connection at once. Pending data is lost."""
+        """Abort the connection immediately, discarding pending data."""
         self._reason, self.is_up = self._reason or reason, False
         self.transport.abortConnection()
 
@@ -184,7 +186,7 @@ class Link(Protocol):
         self.is_up = False
         if not self._reason:
             self._reason = why_lost(reason, self.transport)
-            # If TLS has failed, `why_lost` has an explanation of its own, and a restart of the peer wouldn't help.
+            # If TLS has failed, `why_lost` returns a different explanation, and restarting the peer wouldn't help.
             if reason.check(ConnectionDone, ConnectionLost) and self._reason == reason.getErrorMessage():
                 self.end_state = LinkState.CLOSED
         self.ended(self._reason)
@@ -201,14 +203,15 @@ class Link(Protocol):
 
 def impostor_refusal(transport: Any, server_id: str) -> str | None:
     """
-    Return why a peer isn't the server that it claims to be, or None if its certificate names that server.
+    Return a refusal message if the peer's certificate doesn't list the `server_id` that it claims, or else None.
 
-    Without TLS, nothing proves who the peer is. A server that refuses an unknown peer doesn't say its id.
+    The check is skipped without TLS, where nothing proves the peer's identity. It is also skipped for an empty
+    `server_id`, since a server withholds its id when it refuses an unknown peer.
     """
     certificate = certificate_of(transport)
     if certificate is None or not server_id:
         return None
-    # Imported only here, because a server without TLS may lack the packages.
+    # Imported lazily, because a server without TLS may not have the packages installed.
     from txraft.net.certificates import server_ids_in
 
     named = server_ids_in(certificate)
@@ -246,16 +249,16 @@ def _timed_out(result: object, timeout_s: float) -> NoReturn:
 
 
 def cannot_connect(failure: Failure) -> str:
-    """Return why `dial` has failed."""
+    """Return a message that explains why `dial` has failed."""
     return f"cannot connect: {why_not_connected(failure.value)}"
 
 
 class Dialler(Generic[_Link]):
     """
-    Dials one server, and again after each failure, with growing delays.
+    Base class that connects to one server, and reconnects with exponential back-off after each failure.
 
-    This isn't Twisted's `ClientService`. That one logs every retry, and resets its delays as soon as TCP connects, even
-    if the handshake then fails each time.
+    Twisted's `ClientService` isn't used, because it logs every retry, and resets its back-off as soon as TCP connects,
+    even if the handshake then fails each time.
 
     :param jitter: returns a random number from 0 to 1, so that several servers don't retry at the same moment.
     """
@@ -294,7 +297,7 @@ class Dialler(Generic[_Link]):
         self._link = link
 
     def stop(self, reason: str) -> Deferred[None]:
-        """Close the link for good. Returns a Deferred that fires when it is closed."""
+        """Close the link and stop reconnecting. Returns a Deferred that fires when the link is closed."""
         self._is_stopped = True
         if self._retry is not None:
             self._retry.cancel()
@@ -310,7 +313,7 @@ class Dialler(Generic[_Link]):
             self._down(cannot_connect(failure))
 
     def _down(self, reason: str) -> None:
-        """There is no connection: report the reason, and call `_dial_later`."""
+        """Handle a failed attempt or a lost connection. The subclass must report the reason and call `_dial_later`."""
         raise NotImplementedError
 
     def _dial_later(self) -> None:
@@ -321,12 +324,12 @@ class Dialler(Generic[_Link]):
 
 class LinkLogger:
     """
-    Logs what happens to links, and leaves out repetitions: a link that keeps failing is retried forever.
+    Logs link events, and suppresses duplicates, because a link that keeps failing is retried forever.
 
-    A warning means that something is wrong, such as a refused handshake. Links also end at each start and stop of a
-    server. A link can't tell that from a crash, so the cluster's verdict warns of a crash.
+    A warning means that something is wrong, such as a refused handshake. Links also close whenever a server starts or
+    stops. A link can't distinguish that from a crash, so warning about crashes is left to the cluster's verdict.
 
-    :ivar is_silent: True while the server stops, as the end of its links is no news then.
+    :ivar is_silent: True while the server is stopping, when its links are expected to close.
     """
 
     def __init__(self) -> None:
@@ -334,7 +337,7 @@ class LinkLogger:
         self._logged: dict[tuple[str, str, bool], None] = {}
 
     def log(self, link: str, what: str, where: str = "", is_routine: bool = False) -> None:
-        """Log a line unless the same was logged about this link since `forget`. `where` may differ."""
+        """Log the event `what`, unless it was already logged for this link since `forget`, with any `where`."""
         if self.is_silent or (link, what, is_routine) in self._logged:
             return
         if len(self._logged) >= MAX_REMEMBERED:
@@ -344,6 +347,6 @@ class LinkLogger:
         _log.emit(level, "link {link}{where}: {what}", link=link, where=where, what=what)
 
     def forget(self, link: str) -> None:
-        """Log everything about this link again. Call this when the link is healthy."""
+        """Reset the duplicate suppression for this link. Call this when the link is healthy."""
         for key in [key for key in self._logged if key[0] == link]:
             del self._logged[key]

@@ -1,5 +1,5 @@
 """
-What one side of a TLS connection shows and accepts, and whether its files can work.
+Loads and validates the TLS credentials of a server or client: its certificate, key and trusted authorities.
 
 This module needs pyOpenSSL and `cryptography`, so import it only where TLS is configured.
 """
@@ -25,7 +25,7 @@ from txraft.net.refused import FILE, read_refused, refused_name
 from txraft.util.text import decode
 
 Check = Callable[[SSL.Connection, crypto.X509, int, int, int], bool]
-"""Judges a certificate of the other side. Also gets OpenSSL's error, the depth in the chain, and OpenSSL's verdict."""
+"""A verify callback for the peer's certificate. The integers are OpenSSL's error, the chain depth and its verdict."""
 
 _CODES = SSL.X509VerificationCodes
 _NO_ISSUER = (
@@ -40,12 +40,14 @@ _NO_ISSUER = (
 @attrs.frozen
 class Credentials:
     """
-    Make it with `read_credentials` or `client_credentials`.
+    The certificate, key and trusted authorities of one side of a TLS connection.
+
+    Create an instance with `read_credentials` or `client_credentials`.
 
     :ivar certificate: None for a client that has only a password. Then `key` is None, too.
     :ivar chain: the intermediate certificates between `certificate` and one of the `authorities`.
     :ivar refused: the names in `refused.txt`.
-    :ivar valid_until: when a server's certificate expires, or one that it depends on.
+    :ivar valid_until: for a server, the earliest expiry time in its certificate chain.
     """
 
     certificate: x509.Certificate | None
@@ -56,7 +58,11 @@ class Credentials:
     valid_until: datetime.datetime | None = None
 
     def context(self, check: Check, needs_certificate: bool = True) -> SSL.Context:
-        """Return a context for TLS 1.3, for both roles. `needs_certificate`: a client must show one."""
+        """
+        Return a TLS 1.3 context for use as either client or server.
+
+        :param needs_certificate: whether clients must present a certificate.
+        """
         context = SSL.Context(SSL.TLS_METHOD)
         context.set_min_proto_version(SSL.TLS1_3_VERSION)
         context.set_mode(SSL.MODE_RELEASE_BUFFERS)
@@ -85,10 +91,10 @@ def read_credentials(
     files: Sequence[str] = ("server.pem", "server.key", "ca.pem"),
 ) -> Credentials:
     """
-    Return the credentials of a server, from texts in PEM format, and from the text of `refused.txt`.
+    Parse and validate a server's credentials, given as PEM texts and the contents of `refused.txt`.
 
-    :param files: the names of the first three texts.
-    :raises ValueError: they are invalid, or don't fit together or to the server. The message names the file.
+    :param files: the file names of the first three arguments, for error messages.
+    :raises ValueError: a text is invalid, or doesn't match the other texts or `server_id`. The message names the file.
     """
     credentials = _load(certificate, key, authorities, files)
     assert credentials.certificate is not None
@@ -154,9 +160,10 @@ def _load(certificate: str, key: str, authorities: str, files: Sequence[str]) ->
 
 def _verified_chain(credentials: Credentials, server_id: str, files: Sequence[str]) -> list[x509.Certificate]:
     """
-    Return the certificates from the server's own to the root, after a handshake of the server with itself.
+    Verify the server's certificate by an in-memory handshake with itself, and return the chain from leaf to root.
 
-    So OpenSSL itself judges them, as it will on the other servers, and for both roles.
+    This way OpenSSL checks the certificates exactly as it will on the other servers, in both the client and server
+    role.
 
     :raises ValueError: the handshake fails.
     """
@@ -171,7 +178,7 @@ def _verified_chain(credentials: Credentials, server_id: str, files: Sequence[st
         client, server = SSL.Connection(context, None), SSL.Connection(context, None)
         client.set_connect_state()
         server.set_accept_state()
-        # OpenSSL may ask the client once for another hello.
+        # Three rounds, because OpenSSL may ask the client once to repeat its hello.
         for end, other in ((client, server), (server, client)) * 3:
             with suppress(SSL.WantReadError):
                 end.do_handshake()
@@ -217,5 +224,5 @@ def _missing_usage(certificate: x509.Certificate) -> str:
 
 
 def how_to_renew(certificate: x509.Certificate, server_id: str) -> str:
-    """Return what renews a server's certificate, for a sentence."""
+    """Return the command or tool that renews a server's certificate, as a phrase for use in a message."""
     return f"`raftctl certs {server_id}`" if is_by_raftctl(certificate) else "the tool that has made it"

@@ -1,11 +1,12 @@
 """
-Limits how long the connections of one port keep the reactor in one turn.
+Limits how much of each reactor turn the connections of one port can use.
 
-A reactor handles all sockets that are ready before it looks at its timers. If a thousand clients connect, call or leave
-at once, heartbeats and the other servers would wait for all of them. So a port's sockets are in a selector of their
-own, which the reactor sees as one socket. They get one slice of each turn, and the next turn goes on with the others.
+A reactor handles all ready sockets before it runs its timers. If a thousand clients connect, call or disconnect
+simultaneously, heartbeats and the other servers would have to wait for all of them. So each port's sockets are put into
+a separate selector, which the reactor sees as a single socket. They get one time slice per turn, and the remaining
+sockets are handled in the next turn.
 
-This lies below TLS and the protocols, so it holds for every port, and for every reactor.
+This works below TLS and the protocols, so it applies to every port and every reactor.
 """
 
 from __future__ import annotations
@@ -22,19 +23,23 @@ from txraft.net.tcp import disconnect
 from txraft.util.slices import SLICE_S
 
 DIRECT = 4
-"""So many sockets stay in the reactor itself. That saves a single client one system call for each request."""
+"""How many sockets are registered directly with the reactor. This saves a lone client one system call per request."""
 
 MAX_ACCEPTS = 16
-"""How many connections a port accepts in one turn. Twisted's own number grows without a limit."""
+"""The maximum number of connections that a port accepts per reactor turn. Twisted's own limit grows without bound."""
 
 READS_PER_ACCEPT = 4
-"""A busy port accepts one connection for so many reads. More would only wait, until their TLS handshakes time out."""
+"""
+A busy port accepts one new connection per this many reads. Any more would queue until their TLS handshakes time out.
+"""
 
 _log = Logger()
 
 
 def limit_turns(port: Any) -> None:
-    """Apply the limit to a listening port that has no connections yet. A second call changes nothing."""
+    """
+    Limit the time per reactor turn for a listening port's connections. Call it before the first one; it is idempotent.
+    """
     if not isinstance(port, tcp.Port) or "doRead" in vars(port) or not isinstance(port.transport, type):
         return
     readers, writers = _Crowd(port.reactor, is_reading=True), _Crowd(port.reactor, is_reading=False)
@@ -46,7 +51,8 @@ def limit_turns(port: Any) -> None:
             readers.handled = 0
             accept()
         else:
-            # The waiting transports may have paused. Then the selector is silent, and nothing else would go on.
+            # The queued transports may have paused reading. The selector then never fires, so drain the queue from
+            # here.
             readers.doRead()
 
     methods = {
@@ -61,13 +67,15 @@ def limit_turns(port: Any) -> None:
 
 class _Crowd:
     """
-    The transports of one port that want to read, or those that want to write. For the reactor, this is one reader.
+    Multiplexes the reading (or the writing) transports of one port, and appears to the reactor as a single reader.
 
-    :ivar ready: the transports that the last slice has left. None gets a second event before all have had one.
-    :ivar handled: counts the events.
+    :ivar ready: the ready transports that the last time slice didn't reach. No transport gets a second event before all
+        of these have been handled.
+    :ivar handled: the number of events handled since the port last accepted connections.
     """
 
-    # It is open only while there are `_descriptors`, since connections may outlive their port.
+    # Open only while `_descriptors` isn't empty. It can't be closed with the port, since connections may outlive their
+    # port.
     _selector: Any
 
     def __init__(self, reactor: Any, is_reading: bool) -> None:
@@ -88,7 +96,9 @@ class _Crowd:
             self._descriptors[transport] = self._selector.register(transport.fileno(), event, transport).fd
 
     def _open(self) -> bool:
-        """Open the selector. Return False if no descriptor is free, or if the system's selector has none."""
+        """
+        Open the selector. Return False if we are out of file descriptors, or if this system's selector has no `fileno`.
+        """
         try:
             self._selector = selectors.DefaultSelector()
             self.fileno = self._selector.fileno
@@ -110,7 +120,7 @@ class _Crowd:
             self.ready.clear()
 
     def doRead(self) -> None:
-        """Handle events for one slice. The selector stays readable while some are left."""
+        """Handle ready transports for one time slice. The selector stays readable as long as events remain."""
         ready, seconds = self.ready, self._reactor.seconds
         if not ready:
             ready += [key.data for key, _ in self._selector.select(0)]
@@ -127,7 +137,7 @@ class _Crowd:
         self.handled += count - len(ready)
 
     def _handle(self, transport: Any) -> None:
-        """Do what a reactor does with an event."""
+        """Dispatch a read or write event to a transport, and disconnect it on failure, as a reactor would."""
         try:
             why = transport.doRead() if self._is_reading else transport.doWrite()
         except KeyboardInterrupt:
@@ -140,7 +150,7 @@ class _Crowd:
             disconnect(self._reactor, transport, why, self._is_reading)
 
     def connectionLost(self, reason: Failure) -> None:
-        """The reactor stops, and closes all connections."""
+        """Called when the reactor shuts down: close all connections."""
         for transport in [*self._descriptors]:
             with _log.failuresHandled("unexpected error while closing a connection"):
                 transport.connectionLost(reason)

@@ -1,4 +1,4 @@
-"""Keeps the connections on which this server sends to the others."""
+"""Maintains the outgoing connections, on which this server sends messages to the other servers."""
 
 from __future__ import annotations
 
@@ -23,35 +23,40 @@ from txraft.util.clock import until_multiple
 
 SILENCE_S = 1.0
 """
-A link is replaced if nothing was confirmed for this long.
+A link is reconnected if sent data remains unconfirmed for this long.
 
-After lost packets, TCP waits for up to as long as the network was down before it sends again. A proxy may even keep a
+After packet loss, TCP may delay its retransmission for as long as the network was down. A proxy may even keep a
 connection open whose far end is gone.
 """
 
 SILENCE_CHECKS = 4
-"""`SILENCE_S` has this many parts. A pause of this process counts as one, so that it reads what has arrived first."""
+"""
+The number of timer checks into which `SILENCE_S` is divided.
+
+A pause of this process, however long, counts as only one check, so pending confirmations are read before giving up.
+"""
 
 CROWDED_FACTOR = 8
-"""A link waits this many times as long while the peer's long messages fill its line, which then drops confirmations."""
+"""Multiplies the silence timeout while large messages from the peer saturate its uplink and displace confirmations."""
 
 CONNECT_FACTOR = 2
-"""For a distant peer, `SILENCE_S` and the handshake's timeout grow by this many times what TCP needed to connect."""
+"""To allow for latency, `SILENCE_S` and the handshake timeout are extended by this multiple of the TCP connect time."""
 
 QUICK_RETRIES_S = (0.0, 0.005, 0.015)
 """
-The first delays after a peer has closed a working link, to learn whether it has crashed.
+The first reconnect delays after a peer has closed a working link, to detect quickly whether it has crashed.
 
-The system closes the files of a killed process one by one, so the port may still accept the first attempt.
+The OS closes the files of a killed process one by one, so its port may still accept the first attempt.
 """
 
 
 class Outgoing:
     """
-    What all peers of one server share between two flushes.
+    The pending output of this server between two flushes, shared by all `Peer` objects.
 
-    :ivar links: those with frames to write.
-    :ivar message: the last one that was encoded, as `framed`. A leader sends the same object to several peers.
+    :ivar links: the links that have frames to write.
+    :ivar message: the most recently encoded message, whose frame is cached in `framed`, because a leader sends the same
+        object to several peers.
     """
 
     def __init__(self) -> None:
@@ -69,15 +74,15 @@ class Outgoing:
 
 class Peer(Dialler["DialledLink"]):
     """
-    Keeps a link to one server, and dials again whenever the link is down.
+    Maintains the outgoing link to one server, and reconnects whenever the link is down.
 
-    :ivar status: "connected", "connecting", or why there is no link.
-    :ivar diagnosis: the same for programs.
+    :ivar status: "connected", "connecting", or the reason why there is no link.
+    :ivar diagnosis: `status` in machine-readable form.
     :ivar when_answered: called after each attempt, whether it succeeded or failed.
-    :ivar is_refused: whether the host has refused the last attempt. `when_refused` is called each time.
-    :ivar is_sending_much: whether a long message of the server has been arriving since the link last checked.
-    :ivar dropped_messages: messages that were too large, or found the queue full. Those sent while the link is down
-        don't count.
+    :ivar is_refused: whether the last attempt failed with "connection refused". `when_refused` is called each time.
+    :ivar is_sending_much: whether part of a large message has arrived from the server since the last silence check.
+    :ivar dropped_messages: the number of messages dropped because they were too large or the queue was full. Messages
+        sent while the link is down aren't counted.
     """
 
     def __init__(
@@ -133,7 +138,7 @@ class Peer(Dialler["DialledLink"]):
 
     @property
     def takes_requests(self) -> bool | None:
-        """Whether the server understands a `ClientMessage`; None while the link is down."""
+        """Whether the peer accepts forwarded client requests (`ClientMessage`); None while the link is down."""
         link = self._link
         return link.hello.takes_requests if link is not None and link.is_up and link.hello is not None else None
 
@@ -146,7 +151,7 @@ class Peer(Dialler["DialledLink"]):
                 link.close(refusal)
 
     def redial_unless_in(self, cluster_id: str) -> None:
-        """Repeat the handshake, unless the peer has answered with this cluster id."""
+        """Reconnect to repeat the handshake, unless the peer has already answered with this cluster id."""
         link = self._link
         if link is not None and (link.hello is None or link.hello.cluster_id != cluster_id):
             self._failures = 0
@@ -155,13 +160,13 @@ class Peer(Dialler["DialledLink"]):
     # Called by the link
 
     def refusal_of(self, hello: Hello) -> str | None:
-        """Return why this connection can't be used, or None if the wanted server has accepted it."""
+        """Return why this connection can't be used, or None if the intended server has accepted it."""
         if hello.refusal:
             self.registry.learn_refusal(hello)
         return refusal_in(hello) or self.registry.refusal_of(hello) or wrong_server(hello, self.server_id)
 
     def came_up(self, hello: Hello, connect_s: float) -> None:
-        """The handshake has succeeded."""
+        """Record that the handshake has succeeded. `connect_s` is the time that TCP took to connect."""
         self._quick_retries.clear()
         self.registry.learn(hello)
         self.registry.refusal, self._down_since = "", None
@@ -170,14 +175,14 @@ class Peer(Dialler["DialledLink"]):
         self.when_answered()
 
     def ended(self, link: DialledLink, reason: str) -> None:
-        """The connection is closed."""
+        """Record that the link has closed, and schedule a reconnect unless this dialler is stopped."""
         self._link = None
         if link.was_stable:
             self._logger.forget(self._name)
-        # After a timeout, it has waited long enough.
+        # A timeout has already caused enough delay, so reset the back-off.
         if link.was_stable or link.has_timed_out:
             self._failures = 0
-        # Not each time: a peer may close every link right after the handshake.
+        # Don't retry quickly every time: a peer may close every link right after the handshake.
         if link.end_state is LinkState.CLOSED and link.hello is not None and (self._may_hurry or link.was_stable):
             self._may_hurry, self._quick_retries = False, [*QUICK_RETRIES_S]
         self.diagnosis = LinkDiagnosis(link.end_state)
@@ -216,11 +221,11 @@ class Peer(Dialler["DialledLink"]):
 @implementer(IPushProducer)
 class DialledLink(Link):
     """
-    A connection on which only this server sends after the handshake.
+    An outgoing connection, on which this server sends messages and receives only confirmations.
 
-    Twisted buffers everything that is written. So this link counts the bytes since Twisted's buffer was last empty,
-    which is at least what the buffer holds, and takes no message beyond `max_queue_bytes`. If nothing is pending, it
-    takes a message of any size.
+    Twisted's write buffer is unbounded. So this link counts the bytes written since that buffer was last empty, which
+    is an upper bound on its size, and rejects messages that would exceed `max_queue_bytes`. If nothing is pending, it
+    accepts a message of any size.
     """
 
     def __init__(self, peer: Peer) -> None:
@@ -234,7 +239,7 @@ class DialledLink(Link):
         self._frames: list[bytes] = []
         self._pending_bytes = 0
         self._paused = False
-        # Checks since something was sent that the peer hasn't confirmed; None if it has confirmed all.
+        # The number of silence checks since unconfirmed data was sent; None if the peer has confirmed everything.
         self._silent_checks: float | None = None
         self._check: IDelayedCall | None = None
 
@@ -253,7 +258,7 @@ class DialledLink(Link):
         self._peer.came_up(hello, self._connect_s)
 
     def frames_received(self, frames: list[bytes]) -> None:
-        """The peer confirms that something has arrived."""
+        """Handle the peer's confirmations, which reset the silence timeout. Any other frame is a protocol error."""
         if {*frames} != {CONFIRMATION}:
             raise ProtocolError("the peer sent data on a connection that it may only read")
         self._silent_checks = None
@@ -280,7 +285,7 @@ class DialledLink(Link):
         self._peer.ended(self, reason)
 
     def enqueue(self, framed: bytes) -> bool:
-        """Keep a frame for `flush`. Returns False if the queue is full."""
+        """Queue a frame for the next `flush`. Returns False if the queue is full."""
         pending_bytes = self._pending_bytes + len(framed)
         if self._pending_bytes and pending_bytes > self._peer.max_queue_bytes:
             return False
@@ -291,13 +296,13 @@ class DialledLink(Link):
         return True
 
     def flush(self) -> None:
-        """Write all queued frames at once."""
+        """Send all queued frames in a single write, and start the silence timeout."""
         frames, self._frames = self._frames, []
         write_now(self.transport, b"".join(frames))
         self._silent_checks = self._silent_checks or 0
         if self._check is None:
             self._check_later()
-        # If Twisted hasn't paused us, its buffer holds little (64 KiB), and Twisted won't tell when that is sent.
+        # If Twisted hasn't paused us, its buffer holds at most 64 KiB, and it won't notify us when that has been sent.
         if not self._paused:
             self._pending_bytes = 0
 
@@ -317,4 +322,4 @@ class DialledLink(Link):
         self._pending_bytes = sum(map(len, self._frames))
 
     def stopProducing(self) -> None:
-        """The connection is closing, and `connectionLost` follows."""
+        """Do nothing. Twisted calls this when the connection is closing, and `connectionLost` follows."""

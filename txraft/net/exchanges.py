@@ -1,7 +1,8 @@
 """
-One question and its answer between servers that aren't peers, for `auto_join`.
+A single request and reply between servers that aren't peers yet, used by `auto_join`.
 
-Both travel in the `Hello`s of a connection of their own. These name no cluster, and the `Registry` learns nothing.
+Both are carried in the `Hello` messages of a dedicated connection. These contain no cluster id, and aren't recorded in
+the `Registry`.
 """
 
 from __future__ import annotations
@@ -23,7 +24,11 @@ from txraft.seams import PREDATES_JOINING
 
 
 def distrust(server_id: str, source: str, has_certificate: bool) -> str | None:
-    """Return why a peer at the IP address `source` may not speak as `server_id`. `Link` has checked a certificate."""
+    """
+    Return why a peer at the IP address `source` isn't trusted to be `server_id`, or None if it is trusted.
+
+    If the peer has a certificate, `Link` has already checked that it lists `server_id`.
+    """
     try:
         host, _ = parse_address(server_id, None)
     except ValueError:
@@ -45,7 +50,11 @@ def _hello(sender_id: str, receiver_id: str, **fields: Any) -> bytes:
 
 
 class Exchanges:
-    """:ivar answer: called with the id and the question of a trusted peer. Returns the answer."""
+    """
+    Sends this server's `auto_join` requests, and replies to those of other servers.
+
+    :ivar answer: called with the id and the request of a trusted peer. Returns the reply.
+    """
 
     def __init__(self, reactor: Any, endpoint: Callable[[str], IStreamClientEndpoint], registry: Registry) -> None:
         self._reactor, self._endpoint, self._registry = reactor, endpoint, registry
@@ -53,7 +62,9 @@ class Exchanges:
         self._attempts: dict[_AskingLink, Deferred[Any]] = {}
 
     def ask(self, server_id: str, address: str, question: bytes) -> Deferred[bytes | str]:
-        """Return a Deferred of a server's answer, or of a string that says why there is none. It never fails."""
+        """
+        Send a join request. The Deferred never fails: it fires with the reply as bytes, or an error message as str.
+        """
         link = _AskingLink(self._reactor, server_id, _hello(self._registry.us.server_id, server_id, join=question))
 
         def forget(outcome: bytes | str) -> bytes | str:
@@ -65,7 +76,7 @@ class Exchanges:
         return link.outcome.addCallback(forget)
 
     def reply(self, link: Link, hello: Hello) -> bytes:
-        """Return the frame that answers or refuses a peer's question."""
+        """Return the frame that answers or refuses a peer's join request."""
         own_id, refusal = self._registry.us.server_id, _distrust_on(link, hello)
         if refusal is None and hello.receiver_id != own_id:
             refusal = f"{quoted(own_id)} has this address: write that id in `servers`"
@@ -74,7 +85,7 @@ class Exchanges:
         return _hello(own_id, hello.server_id, join=self.answer(hello.server_id, hello.join))
 
     def stop(self) -> list[Deferred[None]]:
-        """End all exchanges. Return a Deferred for each connection that has yet to close."""
+        """Abort all exchanges. Return a Deferred for each connection that is still closing."""
         for attempt in [*self._attempts.values()]:
             attempt.cancel()
         links = [*self._attempts]
@@ -97,7 +108,7 @@ class _AskingLink(Link):
         refusal = refusal_in(hello) or wrong_server(hello, self._server_id) or _distrust_on(self, hello)
         if refusal is None:
             self._answer = hello.join
-        # The refusals of earlier releases state no level.
+        # A refusal from an earlier release has no `level`.
         self.close((refusal or "its answer is empty") if hello.level else PREDATES_JOINING)
 
     def ended(self, reason: str) -> None:

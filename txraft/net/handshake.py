@@ -1,5 +1,5 @@
 """
-The handshake: what each side of a connection says first, and whether the other side accepts it.
+The handshake between servers: the `Hello` that each side sends first, and the rules for accepting it.
 
 The handshake prevents accidents: servers of different clusters, a reused address, a wiped or copied disk, incompatible
 versions. It doesn't authenticate. TLS does, if it is configured.
@@ -21,13 +21,13 @@ from txraft.formats.framing import frame
 from txraft.seams import REFUSED, Addresses, Identity, Timing
 
 MAX_HELLO_BYTES = 4096
-"""Limit of a frame until the handshake is complete."""
+"""The maximum frame size until the handshake is complete."""
 
 MAX_STRANGERS = 64
-"""How many servers that aren't peers may be connected, and how many are remembered."""
+"""The limit on connections from non-members, and on the number of their handshakes that are remembered."""
 
 MAX_SERVER_ID = 300
-"""Length of a server id in characters. A host name with a port is shorter."""
+"""The maximum length of a server id, in characters. Any host name with a port fits."""
 
 MAX_SENTENCE = 500
 """How many characters of a peer's refusal are shown."""
@@ -46,19 +46,20 @@ def quoted(text: str, max_length: int = _MAX_QUOTED) -> str:
 
 def refusal_of(hello: Hello, us: Identity, peers: Collection[str], incarnations: Mapping[str, int]) -> str | None:
     """
-    Return why this server refuses a peer, in a sentence that says what to do, or None if it accepts the peer.
+    Return a message that says why this server refuses a peer and what to do, or None if it accepts the peer.
 
-    A server accepts every server of its cluster, even an unknown one. It may be a voter that needs this server's vote
-    (thesis §4.2.1). If its data directory is new, it may have been removed and added again, and may lead. An empty
-    server has nothing to protect. It accepts every server that has a cluster or wishes for one.
+    A server accepts every server of its cluster, even an unknown one, which may be a voter that needs this server's
+    vote (thesis §4.2.1). A peer with a new data directory may have been removed and added again, and may be the leader.
+    An empty server has nothing to protect, so it accepts every server that belongs to a cluster or wants to bootstrap
+    one.
 
-    The peer reads the sentence and may be a stranger. So the sentence must not name this server's cluster, and this
-    server only if `_our_id` allows it.
+    The message is sent to the peer, which may be untrusted. So it must not contain this server's cluster id, and may
+    contain this server's id only if `_our_id` returns it.
 
-    :param hello: what the peer said.
-    :param us: this server.
-    :param peers: ids of the servers that this server keeps a link to.
-    :param incarnations: the known data directories of other servers, by server id.
+    :param hello: the peer's handshake message.
+    :param us: this server's identity.
+    :param peers: the ids of the servers to which this server maintains a link.
+    :param incarnations: the known data directory ids of other servers, by server id.
     """
     peer, we = quoted(hello.server_id), _our_name(hello, us)
     if hello.protocol_version != PROTOCOL_VERSION:
@@ -95,12 +96,12 @@ def _is_well_formed(name: str) -> bool:
 
 
 def _may_be_our_cluster(hello: Hello, us: Identity) -> bool:
-    """Return whether a peer has the full id of this server's cluster, or of any cluster while this server is empty."""
+    """Return whether the peer has presented our cluster's full id, or any full cluster id if this server is empty."""
     return has_epoch(hello.cluster_id) and us.cluster_id in ("", hello.cluster_id, name_of(hello.cluster_id))
 
 
 def _our_id(hello: Hello, us: Identity) -> str:
-    """Return this server's id if the peer knows it already or has the cluster's id, else an empty string."""
+    """Return this server's id if it may be disclosed, since the peer already knows it or the cluster id; else ""."""
     is_member = has_epoch(us.cluster_id) and hello.cluster_id == us.cluster_id
     return us.server_id if is_member or hello.receiver_id == us.server_id else ""
 
@@ -111,16 +112,19 @@ def _our_name(hello: Hello, us: Identity) -> str:
 
 
 def refusal_in(answer: Hello) -> str | None:
-    """Return why the peer refuses this server, or None if it accepts this server."""
+    """
+    Return the refusal in a peer's handshake reply, formatted for the log, or None if the peer accepts this server.
+    """
     return f"{REFUSED}{quoted(answer.refusal, MAX_SENTENCE)}" if answer.refusal else None
 
 
 def copy_refusal(hello: Hello, host: str, connected: Hello, connected_host: str, replaced_start: int) -> str | None:
     """
-    Return why a server is refused that seems to run twice, or None if it doesn't.
+    Return a refusal message if two processes seem to be running as the same server, or else None.
 
-    Another process is connected, on another host, or newer than this one. One of them has a copy of the disk. A server
-    that has really moved is accepted as soon as TCP keep-alive has closed its old connection.
+    That is the case if a different process with this id is already connected, and either runs on a different host or
+    has replaced the process that is now connecting. One of the two must be using a copy of the disk. A server that has
+    really moved is accepted as soon as TCP keep-alive has closed its old connection.
 
     :param replaced_start: `Hello.start` of the process that the connected one has replaced; 0 if there was none.
     """
@@ -132,7 +136,7 @@ def copy_refusal(hello: Hello, host: str, connected: Hello, connected_host: str,
 
 
 def wrong_server(hello: Hello, wanted_id: str) -> str | None:
-    """Return why the server that answered isn't the wanted one, or None if it is."""
+    """Return an error message if the server that answered isn't `wanted_id`, or else None."""
     if hello.server_id == wanted_id:
         return None
     wanted = quoted(wanted_id)
@@ -140,12 +144,12 @@ def wrong_server(hello: Hello, wanted_id: str) -> str | None:
 
 
 def is_another(hello: Hello, incarnations: Mapping[str, int]) -> bool:
-    """Return True if the peer has another data directory than the known server of that id, so it lacks its votes."""
+    """Return True if the peer's data directory differs from the one known for its id, so its earlier votes are lost."""
     return incarnations.get(hello.server_id, hello.incarnation) != hello.incarnation
 
 
 def not_added(server_id: str) -> str:
-    """Return the refusal of an empty server. It also gets that while it is being added, so that is no fault."""
+    """Return the refusal message for an empty non-member. This refusal is normal while the server is being added."""
     return f"{quoted(server_id)} is not a member of the cluster: run `raftctl add` to make it one"
 
 
@@ -153,7 +157,7 @@ def _stranger(hello: Hello) -> str:
     peer = quoted(hello.server_id)
     if not hello.cluster_id:
         return not_added(hello.server_id)
-    # The peer knows only the cluster's name, so it may belong to another cluster of that name. Tell it nothing of ours.
+    # The peer knows only the cluster's name, so it may belong to a different cluster of that name. Disclose nothing.
     return (
         f"{peer} is not a member of the cluster. If it was removed, it may be stopped. To make it a member, {_REJOIN}"
     )
@@ -165,7 +169,7 @@ def _other_cluster(hello: Hello, us: Identity) -> str:
     clusters = f"{peer} belongs to cluster {quoted(theirs)}, but {we} belongs to another one"
     if name_of(ours) == name_of(theirs) and recoveries(ours) != recoveries(theirs):
         outdated = peer if recoveries(theirs) < recoveries(ours) else we
-        # A recovery by mistake must not make anyone delete the data of a healthy server.
+        # Word this cautiously: a mistaken recovery must not lead anyone to delete the data of a healthy server.
         return (
             f"{clusters}. The cluster was recovered without {outdated}. "
             f"If that was intended, make it a member again: {_REJOIN}"
@@ -179,21 +183,21 @@ def _other_cluster(hello: Hello, us: Identity) -> str:
 
 class Registry:
     """
-    What this server knows about itself and about the other servers.
+    What this server knows about itself and the other servers, as needed for handshakes and learned from them.
 
     :ivar us: this server's identity. Set it before the first connection.
-    :ivar advertised: the addresses that this server tells its peers.
-    :ivar timing: the times that this server tells its peers.
+    :ivar advertised: the client and admin addresses that this server advertises to its peers.
+    :ivar timing: the heartbeat interval and election timeout that this server advertises to its peers.
     :ivar required_level: see `ITransport.require_level`.
     :ivar contacts: the peers, by server id.
-    :ivar own_address: where this server's membership says that it is reached; empty if it isn't a member.
-    :ivar refusal: which server refused this one last, and why; empty after a successful connection.
+    :ivar own_address: this server's address according to the membership; empty if it isn't a member.
+    :ivar refusal: which server last refused this one, and why; empty after a successful connection.
     :ivar claimed: see `ITransport.watch_claims`.
-    :ivar start: this process's random id, and the term and last index that its disk had at its start. The id is 0 if
-        it says nothing about its disk.
+    :ivar start: this process's random id, and the term and last index that were on disk when it started. The id is 0 if
+        the process doesn't report the state of its disk.
     :ivar acknowledged: see `ITransport.set_history`.
     :ivar outdated: see `ITransport.set_history`.
-    :ivar met: called when something was learned about another server.
+    :ivar met: called after a server's handshake has been recorded.
     """
 
     def __init__(self) -> None:
@@ -210,7 +214,8 @@ class Registry:
         self.acknowledged: Callable[[str, int], tuple[int, int]] = lambda server_id, incarnation: (0, 0)
         self.outdated: Callable[[str], None] = lambda reason: None
         self._known: dict[str, Hello] = {}
-        # Each server's latest handshake, for its address. None while the log names this server's data directory.
+        # Each server's latest handshake, kept for the address in it. None while the membership lists this server with
+        # its current data directory.
         self._stated: dict[str, Hello] | None = {}
 
     @property
@@ -220,7 +225,7 @@ class Registry:
 
     def set_peers(self, contacts: Sequence[Contact]) -> None:
         """
-        Replace the peers, and forget every server that isn't a peer before and after.
+        Replace the set of peers, and forget the handshakes of all servers except those that remain peers.
 
         A server that was removed and added again counts as new, so its old data directory is forgotten, too.
         """
@@ -239,12 +244,12 @@ class Registry:
 
     @property
     def _pinned(self) -> dict[str, int]:
-        """The data directories that the replicated log names, by server id. They override what a peer says."""
+        """The data directory ids recorded in the replicated log, by server id. They override what a peer claims."""
         return {contact.server_id: contact.incarnation for contact in self.contacts.values() if contact.incarnation}
 
     @property
     def incarnations(self) -> dict[str, int]:
-        """The data directories of the servers that completed a handshake, by server id."""
+        """The data directory ids of the servers that completed a handshake, by server id."""
         return {server_id: known.incarnation for server_id, known in self._known.items()}
 
     @property
@@ -254,7 +259,7 @@ class Registry:
 
     @property
     def timings(self) -> dict[str, Timing]:
-        """The times of the servers that completed a handshake, by server id."""
+        """The heartbeat interval and election timeout of each server that completed a handshake, by server id."""
         return {server_id: Timing(known.heartbeat_ms, known.election_ms) for server_id, known in self._known.items()}
 
     def refusal_of(self, hello: Hello) -> str | None:
@@ -275,9 +280,10 @@ class Registry:
 
     def is_outdated(self, hello: Hello) -> bool:
         """
-        Return whether a server's disk had less at its start than the server had acknowledged before.
+        Return whether a restarted peer's disk is behind what that peer had acknowledged, which means it lost data.
 
-        A disk's term never decreases, and within a term, nothing that a leader knows to be there is lost.
+        On a sound disk, the term never decreases, and within a term, no entry that was acknowledged to the leader is
+        lost.
         """
         before = self._known.get(hello.server_id)
         if before is None or before.incarnation != hello.incarnation or hello.start in (0, before.start):
@@ -285,8 +291,8 @@ class Registry:
         return (hello.start_term, hello.start_index) < self.acknowledged(hello.server_id, hello.incarnation)
 
     def is_counted(self, server_id: str, incarnation: int) -> bool:
-        """Return whether votes and acknowledgements from this data directory count as those of this server."""
-        # This is called for all messages, so it looks up only this server.
+        """Return whether votes and acknowledgements from the data directory `incarnation` count for `server_id`."""
+        # This runs for every batch of messages, so it looks up just this one server.
         contact, known = self.contacts.get(server_id), self._known.get(server_id)
         if contact is not None and contact.incarnation:
             return contact.incarnation == incarnation
@@ -294,14 +300,16 @@ class Registry:
 
     def learn(self, hello: Hello, is_claim: bool = False) -> None:
         """
-        Remember an accepted peer.
+        Record the handshake of an accepted peer.
 
-        :param is_claim: the peer has connected to this server. False: it has answered at its own address.
+        :param is_claim: True if the peer connected to us, so that its id is only a claim. False if we dialled its
+            address.
         """
-        # This ignores the peer's data directory, because an old membership may name an earlier one for the leader.
+        # This ignores the peer's data directory, because an outdated membership may list an earlier one for the leader.
         if self._stated is not None:
             self._remember(self._stated, hello)
-        # An empty server relies on no peer's directory yet. But anybody can connect and say that it is a listed server.
+        # An empty server doesn't rely on any peer's data directory yet, so it may replace the record. But anybody can
+        # connect and claim to be a listed server.
         may_replace = not self.us.cluster_id and (bool(hello.cluster_id) or not is_claim)
         if not (may_replace or self.is_counted(hello.server_id, hello.incarnation)):
             return
@@ -325,10 +333,11 @@ class Registry:
 
     def address(self, server_id: str) -> str:
         """
-        Return the address to dial: the one in the replicated log, else the server id itself.
+        Return the address at which to dial a server: the one in the replicated log, or else the server id itself.
 
-        A joining server first has no membership, and then old ones, from before the leader may have moved. So until
-        its log names it with its data directory, it prefers the address that the peer has stated in the handshake.
+        A joining server starts with no membership, and then replays old memberships, in which the leader's address may
+        be outdated. So until its log lists the joining server with its own data directory, it prefers the address from
+        the peer's handshake.
         """
         hello = self._stated.get(server_id) if self._stated else None
         if hello is not None and _is_well_formed(hello.address) and _may_be_our_cluster(hello, self.us):
@@ -337,12 +346,14 @@ class Registry:
         return (contact and contact.address) or server_id
 
     def takes_requests(self, server_id: str) -> bool | None:
-        """Return what a server has said last about requests of clients; None if it is unknown."""
+        """
+        Return whether a server accepts forwarded client requests, according to its last handshake; None if unknown.
+        """
         hello = self._known.get(server_id)
         return None if hello is None else hello.takes_requests
 
     def addresses(self, server_id: str) -> Addresses:
-        """Return the client and admin addresses that this server advertised last; empty ones if it is unknown."""
+        """Return the client and admin addresses that `server_id` last advertised; empty ones if it is unknown."""
         hello = self._known.get(server_id)
         return Addresses(hello.client_address, hello.admin_address) if hello else Addresses()
 
@@ -377,14 +388,18 @@ class Registry:
         return frame(encode_hello(hello))
 
     def report_claim(self, hello: Hello) -> None:
-        """Report a refused peer whose cluster has this server as a member, with another data directory."""
+        """
+        Call `claimed` if a refused peer's cluster lists this server as a member, but with a different data directory.
+        """
         us = self.us
         is_for_another = hello.receiver_id == us.server_id and hello.receiver_incarnation not in (0, us.incarnation)
         if is_for_another and not may_be_one(hello.cluster_id, us.cluster_id):
             self.claimed(quoted(hello.server_id))
 
     def refuse(self, hello: Hello, refusal: str) -> bytes:
-        """Return the frame that refuses a peer. It may be a stranger, so it learns nothing else about this server."""
+        """
+        Return the frame that refuses a peer. The peer may be untrusted, so the frame discloses as little as possible.
+        """
         is_outdated = self.is_outdated(hello)
         answer = Hello(
             PROTOCOL_VERSION,
@@ -404,7 +419,7 @@ class Registry:
         """
         Return whether a refused peer runs a release before 0.3, and was wiped or removed.
 
-        Unless it is told so, such a server votes as it did at the cluster's first start.
+        Unless the refusal tells it so, such a server votes as if the cluster were starting for the first time.
         """
         has_place = hello.server_id in self.contacts and self.is_counted(hello.server_id, hello.incarnation)
         return has_epoch(self.us.cluster_id) and hello.cluster_id == name_of(self.us.cluster_id) and not has_place
@@ -412,9 +427,9 @@ class Registry:
 
 @lru_cache(maxsize=256)
 def _identity(hello: Hello) -> Identity:
-    """Return what a peer says of itself. A leader asks at each tick, to see whether all members know a new level."""
+    """Return the `Identity` in a handshake. Cached, because a leader checks all members' format levels at each tick."""
     level = stated_level(hello.level, hello.knows_users)
-    # The version is shown to operators. Earlier releases state none, but their level tells it.
+    # The version is shown to operators. Earlier releases don't send one, but it follows from their level.
     version = hello.version if _VERSION.fullmatch(hello.version) else level.release
     return Identity(
         hello.cluster_id,
@@ -429,7 +444,7 @@ def _identity(hello: Hello) -> Identity:
 
 
 def _is_new(before: Contact | None, now: Contact) -> bool:
-    """Return whether a contact may be another server than the previous one of its id: removed, and added again."""
+    """Return whether a contact is new: its id was unknown, or the server may have been removed and added again."""
     if before is None:
         return True
     return (before.is_leaving and not now.is_leaving) or bool(before.incarnation and not now.incarnation)

@@ -1,4 +1,4 @@
-"""Two rules of RFC 9112 for the head of a request. The HTTP API and the admin port share them."""
+"""Parses the request target and the Connection header (RFC 9112), for both the HTTP API and the admin port."""
 
 from __future__ import annotations
 
@@ -10,10 +10,10 @@ _BEFORE_PATH = re.compile(rb"(?:https?://([^/?#]*)|(?=/\.))(?:/\.\.?(?=/))*/?", 
 
 def split_target(target: bytes) -> tuple[bytes | None, bytes]:
     """
-    Return the host in a request's target or None, and its path with the query.
+    Split an HTTP request target into its host (None if it has none) and its path including the query.
 
-    A client may send a whole URL, as it does to a proxy. The URL's host then replaces the Host header (§3.2.2).
-    A generated client may begin the path with `/.` or `/..`, which it has from `servers` in the OpenAPI document.
+    A client may send a whole URL, as it does to a proxy. The URL's host then replaces the Host header (§3.2.2). A
+    leading `/.` or `/..` is removed, since generated clients may copy it from `servers` in the OpenAPI document.
     """
     found = _BEFORE_PATH.match(target)
     return (found[1], b"/" + target[found.end() :]) if found else (None, target)

@@ -18,11 +18,11 @@ from txraft.net.crowds import limit_turns
 from txraft.net.open_files import LimitedFactory, Peers
 
 BACKLOG = 4096
-"""How many new connections wait at a port while the server is busy. The system may allow fewer (`somaxconn`)."""
+"""The listen backlog: how many new connections can queue at a port. The OS may allow fewer (`somaxconn`)."""
 
 
 def unchanged(factory: IProtocolFactory) -> IProtocolFactory:
-    """Return a factory as it is: its connections aren't encrypted."""
+    """Return `factory` unchanged. This is the default `secure` wrapper, for ports without TLS."""
     return factory
 
 
@@ -30,11 +30,11 @@ def unchanged(factory: IProtocolFactory) -> IProtocolFactory:
 @attrs.define(eq=False, repr=False, slots=False)
 class ReservedPort(Service):
     """
-    A TCP port. The service binds it when it starts, and accepts connections after `listen`.
+    A TCP port that is bound when the service starts, but accepts connections only after `listen`.
 
-    So a port in use is found before the node creates its data directory, although the node listens only afterwards.
+    This detects a port conflict before the node creates its data directory, although the node listens only afterwards.
 
-    :param secure: wraps the factory of the connections, so that they have TLS.
+    :param secure: wraps the protocol factory to add TLS.
     :param peers: who connects to this port.
     """
 
@@ -57,9 +57,9 @@ class ReservedPort(Service):
             raise CannotListenError(self._host, self._port, error) from error
 
     def _bind(self) -> socket.socket:
-        # Ports for clients read an address as Twisted's `listenTCP` does, which is what plugins expect: a name means
-        # IPv4 if it has such an address, and `::` takes IPv4, too, if the system does so by default. The other ports
-        # listen on one family only.
+        # Client ports interpret an address as Twisted's `listenTCP` does, which is what plugins expect: a name resolves
+        # to IPv4 if possible, and `::` also accepts IPv4 if that is the system's default. The other ports listen on one
+        # address family only.
         is_for_clients = self._peers is Peers.CLIENTS
         found = addresses_to_bind(self._host or "0.0.0.0", self._port)
         preferred = [each for each in found if is_for_clients and each[0] == socket.AF_INET]

@@ -1,11 +1,11 @@
 """
-Looks up host names, so that a slow or dead name server holds up neither a connection nor the end of the program.
+Resolves host names such that a slow or dead name server delays neither a connection nor the program's exit.
 
-Nothing can interrupt `getaddrinfo`, and it takes 5 s if the first name server is dead. So it runs in a daemon thread,
-one at a time for each name and port, and may finish after its caller has given up. Each attempt to connect asks again,
-because an address can change. If the look-up is late or fails, the attempt uses the last addresses that were found.
+`getaddrinfo` can't be interrupted, and takes 5 s if the first name server is dead. So it runs in a daemon thread, at
+most one per name and port, and may finish after its caller has given up. Each connection attempt resolves the name
+again, because addresses can change. If the lookup is late or fails, the attempt uses the last known addresses.
 
-This module takes no lock, since signal handlers may call it. It uses threads of the system also under gevent.
+This module takes no lock, since signal handlers may call it. It uses native threads even under gevent.
 """
 
 from __future__ import annotations
@@ -25,20 +25,20 @@ from typing import Any
 from txraft.util.green import is_partly_eventlet, original
 
 SLOW_S = 0.5
-"""A look-up that takes longer is slow. A caller waits only this long if the name has addresses from an earlier one."""
+"""A lookup that takes longer than this counts as slow. If cached addresses exist, a caller waits only this long."""
 FRESH_S = 10.0
-"""For this long, callers use the addresses from a slow look-up at once. The next look-up runs meanwhile."""
+"""For this long after a slow lookup, callers use its addresses without waiting, while the next lookup runs."""
 
 
 class NameServerSilent(socket.gaierror):
-    """No name server has answered in time, so it is unknown whether the host exists. The argument is its name."""
+    """No name server answered in time, so it is unknown whether the host exists. The argument is the host name."""
 
     def __str__(self) -> str:
         return f"the name server didn't answer for {self.args[0]}"
 
 
 class Lookup:
-    """One call of `getaddrinfo`, which all callers that need this name meanwhile share. Get it from `begin_lookup`."""
+    """One background `getaddrinfo` call, shared by all concurrent callers for that name. Get it from `begin_lookup`."""
 
     def __init__(self, host: str, port: int) -> None:
         self.host, self.port = host, port
@@ -51,14 +51,16 @@ class Lookup:
         self._listeners: list[Callable[[], object]] = []
 
     def wait_s(self, limit_s: float) -> float:
-        """Return how much longer a caller should wait before it takes `addresses`; at most `limit_s`."""
+        """Return how much longer a caller should wait before it calls `addresses`; at most `limit_s`."""
         now, good = time.monotonic(), _last_found(self.host, self.port)
         if self.is_done or (good is not None and now < good._fresh_until):
             return 0.0
         return max(0.0, limit_s if good is None else min(limit_s, self._began_at + SLOW_S - now))
 
     def when_done(self, listener: Callable[[], object]) -> None:
-        """Call `listener` once the look-up has ended: in its thread, or now. It may come after `wait_s` is over."""
+        """
+        Call `listener` from the lookup's thread when it finishes, or now if it has. That may be later than `wait_s`.
+        """
         self._listeners.append(listener)
         if self.is_done:
             self._tell_listeners()
@@ -88,7 +90,8 @@ class Lookup:
             self._error = error
         now = time.monotonic()
         is_slow = now > self._began_at + SLOW_S
-        # No error shows that a name is gone. macOS, and glibc with `myhostname`, call it unknown when DNS is down.
+        # Keep the cached addresses after any error, because none proves that the name is gone: macOS, and glibc with
+        # `myhostname`, report an unknown name when DNS is down.
         if self._found:
             self._fresh_until = now + FRESH_S if is_slow else 0.0
             _last_good[self.host, self.port if any(port for _, port in self._found) else 0] = self
@@ -106,30 +109,43 @@ class Lookup:
 
 
 _running: dict[tuple[int, str, int], Lookup] = {}
-"""By process id, host and port. A forked child has none of the threads, and uWSGI forks without Python's hooks."""
+"""
+The lookups in progress, by process id, host and port.
+
+The process id is in the key because a forked child doesn't inherit the threads, and uWSGI forks without running
+Python's fork hooks.
+"""
 _last_good: dict[tuple[str, int], Lookup] = {}
 _limit_s = ContextVar("limit_s", default=math.inf)
 
 
 def _getaddrinfo() -> Callable[..., list[Any]]:
-    """Return the present function, which may be the program's patch, unless it is gevent's own."""
+    """Return the current `socket.getaddrinfo`, even if the program has patched it, but bypass gevent's version."""
     is_gevents = str(getattr(socket.getaddrinfo, "__globals__", {}).get("__name__")).startswith("gevent.")
     return original(socket, "getaddrinfo") if is_gevents else socket.getaddrinfo
 
 
 def _last_found(host: str, port: int) -> Lookup | None:
-    """The addresses of a host count for all its ports, unless a patch of `getaddrinfo` has changed the port."""
+    """
+    Return the last successful lookup of a host, or None.
+
+    A result applies to all ports of the host (stored under port 0), unless a patched `getaddrinfo` changed the port.
+    """
     return _last_good.get((host, port)) or _last_good.get((host, 0))
 
 
 def why_no_address(host: str, port: int) -> str:
-    """Return a sentence if an attempt to connect still waits for the name server, and an empty string otherwise."""
+    """
+    Return an error message if a host's first successful DNS lookup is still pending, and an empty string otherwise.
+    """
     is_waiting = (os.getpid(), host, port) in _running and _last_found(host, port) is None
     return str(NameServerSilent(host)) if is_waiting else ""
 
 
 def begin_lookup(host: str, port: int) -> Lookup:
-    """Start to look up a host, or return the look-up that is under way. That of an IP address is done at once."""
+    """
+    Start resolving a host, or return the lookup already in progress. For an IP address, the lookup is already done.
+    """
     new = Lookup(host, port)
     with contextlib.suppress(ValueError):
         ipaddress.ip_address(host)
@@ -138,17 +154,17 @@ def begin_lookup(host: str, port: int) -> Lookup:
     if (running := _running.setdefault(new._key, new)) is not new:
         return running
     try:
-        # A patch may call gevent's function. In a thread, that can abort the process when Python ends.
+        # A patched `getaddrinfo` may call gevent's version. In a thread, that can abort the process when Python exits.
         is_patched_after_gevent = original(socket, "getaddrinfo") is not _getaddrinfo()
         if sys.is_finalizing() or is_partly_eventlet() or is_patched_after_gevent:
             raise RuntimeError("a new thread might never run")
         original(_thread, "start_new_thread")(new._run, ())
     except RuntimeError:
-        # The program is ending, or has too many threads.
+        # The program is exiting, has too many threads or can't use them safely, so resolve synchronously.
         _running.pop(new._key, None)
         new._run()
     except BaseException:
-        # A signal's handler has raised this. Nobody may wait for a look-up that hasn't begun.
+        # A signal handler has raised this. Make sure that nobody waits for a lookup that never started.
         _running.pop(new._key, None)
         raise
     return new
@@ -158,9 +174,9 @@ def find_addresses(
     host: str, port: int, limit_s: float = math.inf, sleep: Callable[[float], object] | None = None
 ) -> list[tuple[str, int]]:
     """
-    Return the addresses of a host, after `limit_s` at most. See `Lookup.addresses` for the errors.
+    Resolve a host, blocking for at most `limit_s`. See `Lookup.addresses` for the errors.
 
-    :param sleep: None means `time.sleep`. Unlike a wait for a lock, it lets gevent's other greenlets run.
+    :param sleep: used for polling; None means `time.sleep`. Unlike waiting on a lock, it lets other greenlets run.
     """
     lookup, end, pause_s = begin_lookup(host, port), time.monotonic() + min(limit_s, _limit_s.get()), 0.0001
     while wait_s := lookup.wait_s(end - time.monotonic()):
@@ -171,7 +187,7 @@ def find_addresses(
 
 @contextlib.contextmanager
 def lookups_within(limit_s: float) -> Iterator[None]:
-    """Limit each `find_addresses` in this block, for example those that check a configuration."""
+    """Limit each `find_addresses` call in this block to `limit_s`, for example while validating a configuration."""
     token = _limit_s.set(limit_s)
     try:
         yield

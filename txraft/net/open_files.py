@@ -1,9 +1,9 @@
 """
-The limit of open files of this process. The server raises it at the start, and keeps connections from using all of it.
+Raises this process's limit on open files at startup, and prevents connections from exhausting it.
 
-Without a free descriptor, the server couldn't open its next log file, and would stop. The system gives each new file or
-connection the lowest free descriptor. So a port that refuses connections from some descriptor on leaves all higher ones
-free. Each port leaves some to what is more important.
+Without a free descriptor, the server couldn't open its next log file, and would stop. The OS assigns the lowest free
+descriptor to each new file or connection. So a port that refuses connections above some descriptor number leaves all
+higher ones free. Each kind of port leaves a reserve for the more important uses.
 """
 
 from __future__ import annotations
@@ -20,13 +20,20 @@ from twisted.protocols.policies import WrappingFactory
 from txraft.util.system import resource
 
 MAX_OPEN_FILES = 10240 if sys.platform == "darwin" else 1 << 16
-"""Not more, since a forked child may close each possible number. macOS may refuse more than its `OPEN_MAX`."""
+"""
+The limit that we ask for. It isn't higher because a forked child may have to close every possible descriptor, and macOS
+may refuse more than its `OPEN_MAX`.
+"""
 
 SELECT_FILES = 1024
 """Twisted's default reactor on macOS uses `select`, which can't watch higher descriptors."""
 
 MAX_SHARE = 64
-"""The most descriptors in a share. Strangers can have about as many connections to the port for other servers."""
+"""
+The maximum size of one share of reserved descriptors (see `Peers`).
+
+Non-members can hold about this many connections to the RPC port.
+"""
 
 _log = Logger()
 
@@ -44,7 +51,7 @@ def raise_open_files_limit() -> None:
 
 
 class Peers(IntEnum):
-    """What a port is for. The value says how many shares of the descriptors it leaves free."""
+    """Who connects to a port. The value is the number of shares of file descriptors that the port must leave free."""
 
     SERVERS = 1
     OPERATORS = 2
@@ -53,9 +60,9 @@ class Peers(IntEnum):
 
 class LimitedFactory(WrappingFactory):
     """
-    Wraps the factory of a port, and closes new connections while too few descriptors are free.
+    Wraps a port's protocol factory, and rejects new connections while too few file descriptors are free.
 
-    It doesn't wrap the connections, so they cost nothing more.
+    It doesn't wrap the protocols, so established connections have no overhead.
     """
 
     noisy = False
@@ -92,7 +99,7 @@ def open_files_limit() -> int:
 
 
 def limit_advice() -> str:
-    """Return how to raise `open_files_limit`, without a full stop."""
+    """Return advice on how to raise `open_files_limit`, as a sentence without its final full stop."""
     if _uses_select() and open_files_limit() == SELECT_FILES:
         return "Choose another reactor than select (`twistd --reactor=poll`)"
     return "Raise the limit (`ulimit -n`, or `LimitNOFILE=` in systemd)"
@@ -105,7 +112,7 @@ def _uses_select() -> bool:
 def would_accept(peers: Peers) -> bool:
     """Return whether the ports for these peers would accept a new connection now."""
     try:
-        # This stands for the connection, which has its descriptor before a port decides.
+        # This file simulates the new connection, which already has a descriptor when the port decides.
         with open(os.devnull, "rb", buffering=0):
             return _leaves_enough(peers)
     except OSError:

@@ -1,8 +1,8 @@
 """
 `PeerTransport` sends messages to the other servers of the cluster, and receives theirs.
 
-Two servers have two connections between them, and each server sends on the one that it dialled. So the handshake
-decides once who sends on a connection, and no message needs a sender.
+Each pair of servers has two connections, and each server sends on the one that it dialled. So the handshake identifies
+the sender once per connection, and messages need no sender field.
 
 - `dialling` has a `Peer` for each server that this one sends to.
 - `accepting` has the `Acceptor`, with a link for each connection that another server dialled.
@@ -48,9 +48,9 @@ also_has_names_of(__name__, "txraft.net.accepting", "txraft.net.dialling", "txra
 
 MIN_HANDSHAKE_S = 0.5
 """
-How long a server that dials waits for the handshake at least.
+The minimum handshake timeout for outgoing connections.
 
-Then a new attempt is better: a proxy may have accepted the connection while the peer was away.
+Retrying is better than waiting longer, because a proxy may have accepted the connection while the peer was down.
 """
 
 
@@ -94,7 +94,9 @@ class PeerTransport:
         self.exchanges = Exchanges(self._reactor, self._client_endpoint, self._registry)
 
     def watch_links(self, arriving: Callable[[str], None], port_closed: Callable[[str], None]) -> None:
-        """Report `Raft.arriving` and `Raft.port_closed`, with the peer's id. Call this before `start`."""
+        """
+        Set the callbacks for `Raft.arriving` and `Raft.port_closed`. Both get the peer's id. Call this before `start`.
+        """
         self._arriving, self._port_closed = arriving, port_closed
 
     def start(
@@ -136,10 +138,10 @@ class PeerTransport:
 
     def set_peers(self, peers: Sequence[Contact]) -> None:
         """
-        Keep a link to each of these servers. See `ITransport`.
+        Maintain a link to each of these servers. See `ITransport`.
 
-        A peer with a new address is dialled there. If this server has a new address, it repeats its handshakes, because
-        a joining peer knows that address only from them.
+        If a peer's address has changed, reconnect to the new address. If this server's address has changed, repeat all
+        handshakes, because they are a joining peer's only source for that address.
         """
         before = self._registry.own_address or self._registry.us.server_id
         self._registry.set_peers(peers)
@@ -165,7 +167,8 @@ class PeerTransport:
         before, self._registry.us = self._registry.us, attrs.evolve(self._registry.us, cluster_id=cluster_id)
         if before.cluster_id or self._acceptor is None:
             return
-        # Other servers take this one for empty, and it has accepted servers of any cluster.
+        # Repeat the handshakes: the other servers still believe that this one is empty, and while it was empty it
+        # accepted servers of any cluster.
         for link in self._acceptor.open_links():
             if link.hello is not None and link.hello.cluster_id != cluster_id:
                 link.close(HAS_JOINED)
@@ -226,7 +229,7 @@ class PeerTransport:
         return "not a peer" if peer is None else peer.status
 
     def diagnose_link(self, server_id: str) -> LinkDiagnosis:
-        """Return what `link_status` says, for programs."""
+        """Return the machine-readable equivalent of `link_status`."""
         peer = self._peers.get(server_id)
         return LinkDiagnosis(LinkState.REFUSED) if peer is None else peer.diagnosis
 
@@ -303,7 +306,11 @@ class PeerTransport:
         self._drop_stranger(server_id)
 
     def _check_port(self, server_id: str) -> None:
-        """Report a closed port, once the server's own connection has ended, too. A firewall may refuse only ours."""
+        """
+        Call `port_closed` if the peer refuses our connections and its connection to us has closed, too.
+
+        Both conditions are needed, because a firewall may reject only our direction.
+        """
         peer, acceptor = self._peers.get(server_id), self._acceptor
         if peer is not None and peer.is_refused and acceptor is not None and not acceptor.is_connected(server_id):
             self._port_closed(server_id)
@@ -315,9 +322,10 @@ class PeerTransport:
 
     def _dial_back(self, server_id: str) -> None:
         """
-        Connect at once to a server that has connected to this one.
+        Connect immediately to a server that has just connected to this one.
 
-        It is up, so there is no need to wait for the next retry. A stranger gets a link, too, as it expects answers.
+        That server is up, so there is no need to wait for the next retry. A non-member also gets a link, since it
+        expects replies.
         """
         peer = self._keep_link(server_id)
         peer.when_answered = lambda: None
@@ -325,9 +333,9 @@ class PeerTransport:
 
     def _drop_stranger(self, server_id: str) -> None:
         """
-        Close the link to a stranger that has disconnected.
+        Close our outgoing link to a non-member that has disconnected. Links to peers are left alone.
 
-        If this server is still connecting to the stranger, wait for the result: it may say why it refuses this server.
+        If we are still connecting to it, wait for the result first, which may explain why it refuses this server.
         """
         peer = self._peers.get(server_id)
         if peer is None or server_id in self._registry.peers:

@@ -18,13 +18,13 @@ REACHABLE = "reachable"
 """What `PeerTransport.probe` returns for a server that this one could work with."""
 
 LOOKUP_ATTEMPTS = 3
-"""How often a probe dials while the name server is silent. A dead first name server alone outlasts one attempt."""
+"""How many times a probe dials if DNS times out. A dead first name server alone takes longer than one attempt."""
 
 
 def probe(
     reactor: Any, endpoint: Callable[[], IStreamClientEndpoint], registry: Registry, server_id: str
 ) -> Deferred[str]:
-    """See `PeerTransport.probe`."""
+    """Check whether `server_id` answers at `endpoint` and would accept this server. See `PeerTransport.probe`."""
     verdict: Deferred[str] = Deferred()
 
     def attempt(number: int) -> None:
@@ -57,7 +57,8 @@ class ProbingLink(Link):
         # Judge the server as if it were a peer already.
         refusal = refusal_in(hello) or refusal_of(hello, self._registry.us, (self._server_id,), {})
         if hello.server_id == self._server_id == self._registry.us.server_id:
-            # A leader that moves has met itself, and every server refuses its own id.
+            # A leader that is changing its address has probed itself. Ignore the refusal, since every server refuses
+            # its own id.
             refusal = None
         self._found = refusal or wrong_server(hello, self._server_id) or REACHABLE
         self.close("the probe is complete")

@@ -1,9 +1,9 @@
 """
-Encrypts and decrypts the data of an established TLS connection, with few calls.
+A fast path for encrypting and decrypting data on an established TLS connection.
 
-For a short message, the layers of Python around OpenSSL cost three times as much as OpenSSL itself. They allocate a
-buffer for each call, and find out by exceptions that nothing is left. So `QuickConnection` calls the same functions of
-OpenSSL directly. Whenever one doesn't succeed, Twisted and pyOpenSSL go on from there.
+For a short message, the Python layers around OpenSSL cost three times as much as OpenSSL itself: they allocate a buffer
+for each call, and signal the end of the data with exceptions. So `QuickConnection` calls the same OpenSSL functions
+directly. Whenever such a call doesn't succeed, Twisted and pyOpenSSL take over.
 
 This module needs pyOpenSSL, so import it only where TLS is configured.
 """
@@ -27,11 +27,11 @@ _FUNCTIONS = ("BIO_get_mem_data", "BIO_read", "BIO_write", "SSL_read", "SSL_writ
 _ATTRIBUTES = ("_ssl", "_into_ssl", "_from_ssl", "_raise_ssl_error")
 
 _free_buffers: list[Any] = []
-"""OpenSSL writes into these. Each call takes one out, since another thread or a finalizer may interrupt it."""
+"""A pool of output buffers for OpenSSL. Each call borrows its own, since a thread or a finalizer may interrupt it."""
 
 
 def new_connection(context: SSL.Context) -> SSL.Connection:
-    """Return a connection without a socket. It is a `QuickConnection` if pyOpenSSL allows that."""
+    """Return an in-memory TLS connection: a `QuickConnection` if pyOpenSSL has the required internals."""
     if _ffi is not None and all(hasattr(_lib, name) for name in _FUNCTIONS):
         connection = QuickConnection(context, None)
         if all(hasattr(connection, name) for name in _ATTRIBUTES):
@@ -47,14 +47,14 @@ def _take_buffer() -> Any:
 
 
 class QuickConnection(SSL.Connection):
-    """A connection of pyOpenSSL with two more methods. Use these only after the handshake."""
+    """A pyOpenSSL connection with fast `encrypt` and `decrypt` methods, for use only after the handshake."""
 
     _held_error: SSL.Error | None = None
 
     def encrypt(self, data: bytes | bytearray | str) -> tuple[bytes, bytes]:
-        """Return what to send, and the rest of the data. If there is a rest, pass it to `send`."""
+        """Return the encrypted bytes, and any remainder of `data` that couldn't be encrypted. Pass that to `send`."""
         if not isinstance(data, bytes):
-            data = data.encode() if isinstance(data, str) else bytes(data)  # pyOpenSSL takes these, too.
+            data = data.encode() if isinstance(data, str) else bytes(data)  # pyOpenSSL accepts these types, too.
         buffer = _take_buffer()
         records = []
         done = 0
@@ -69,7 +69,7 @@ class QuickConnection(SSL.Connection):
         return b"".join(records), data[done:]
 
     def decrypt(self, received: bytes) -> tuple[bytes, bool]:
-        """Return the data of all complete records, and whether `recv` and `bio_read` would find nothing more."""
+        """Return the plaintext of all complete records, and whether nothing is left for `recv` and `bio_read`."""
         if _lib.BIO_write(self._into_ssl, received, len(received)) != len(received):
             raise MemoryError
         buffer = _take_buffer()
@@ -77,9 +77,9 @@ class QuickConnection(SSL.Connection):
         is_all = False
         while (size := _lib.SSL_read(self._ssl, buffer, _BUFFER_BYTES)) > 0:
             pieces.append(_ffi.unpack(buffer, size))
-            # OpenSSL takes only one record at a time, so it holds back no part of the next one.
+            # OpenSSL consumes only one record at a time, so it never buffers a part of the next record.
             if not _lib.BIO_get_mem_data(self._into_ssl, _ffi.NULL):
-                # It may have answered a key update.
+                # OpenSSL may have produced a reply to a key update, which must be sent.
                 is_all = not _lib.BIO_get_mem_data(self._from_ssl, _ffi.NULL)
                 break
         else:
@@ -88,7 +88,10 @@ class QuickConnection(SSL.Connection):
         return b"".join(pieces), is_all
 
     def _hold_error(self, result: int) -> None:
-        """Take OpenSSL's error now, since the next call on any connection would mistake it for its own."""
+        """
+        Save OpenSSL's pending error for `recv` to raise. If left queued, it would be blamed on any connection's next
+        call.
+        """
         try:
             with suppress(SSL.WantReadError):
                 self._raise_ssl_error(self._ssl, result)
@@ -101,5 +104,5 @@ class QuickConnection(SSL.Connection):
         return super().recv(bufsiz, flags)
 
     def bio_write(self, buf: Any) -> int:
-        """Accept no bytes, too. So Twisted can be told to go on with what `decrypt` has left."""
+        """Also accept empty input, so that Twisted can be prompted to process whatever `decrypt` has left."""
         return super().bio_write(buf) if buf else 0

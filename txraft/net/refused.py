@@ -17,11 +17,11 @@ _END = re.compile(r"[\s,]*(#.*|;\s*)?")
 
 def read_refused(text: str) -> frozenset[str]:
     """
-    Return the names in the file, in lower case.
+    Parse the text of `refused.txt`, and return its names in lower case.
 
-    Commas or white space are between them, and they may have quotes. `#` begins a comment.
+    Names are separated by commas or white space, and may be quoted. `#` starts a comment.
 
-    :raises ValueError: a line may have been meant in another way. Guessing could leave a stolen certificate valid.
+    :raises ValueError: a line is ambiguous. Guessing could leave a stolen certificate valid.
     """
     names = set()
     for number, line in enumerate(text.casefold().splitlines(), start=1):
@@ -45,7 +45,7 @@ def refused_name(names: Iterable[str], refused: frozenset[str]) -> str:
     for name in names:
         spellings = {name.casefold()}
         with suppress(ValueError):
-            # A server is also meant if the file has its host without the port.
+            # A host without a port also matches the servers on that host.
             host, port = parse_address(name, None)
             spellings |= {host.casefold(), format_address(host, port).casefold()}
         # Without quotes, `Ann Lee` is read as two names.

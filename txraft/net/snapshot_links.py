@@ -1,11 +1,11 @@
 """
 Sending and receiving snapshots between servers.
 
-Each snapshot has its own connection, so that no message waits behind it. After a lost connection, the sender dials
-again and continues where the receiver's file ends.
+Each snapshot has its own connection, so that it doesn't delay messages. After a lost connection, the sender reconnects
+and resumes where the receiver's file ends.
 
-The receiver tells how many bytes it has on disk, and the sender is at most `WINDOW_BYTES` ahead of that. This bounds
-the memory on both sides, and the sender adapts to the receiver's disk.
+The receiver reports how many bytes it has on disk, and the sender stays at most `WINDOW_BYTES` ahead of that. This
+bounds the memory on both sides, and adapts the sender to the speed of the receiver's disk.
 """
 
 from __future__ import annotations
@@ -41,13 +41,15 @@ CHUNK_BYTES = 1 << 18
 WINDOW_BYTES = 4 * CHUNK_BYTES
 
 MAX_PENDING_BYTES = 2 * WINDOW_BYTES
-"""The receiver closes the connection if more than this waits for its disk. No correct sender is that far ahead."""
+"""
+The receiver disconnects if more bytes than this are waiting to be written. A correct sender never gets that far ahead.
+"""
 
 PIECE_OVERHEAD_BYTES = 1024
-"""Counts for each piece that waits for the disk, so that tiny ones aren't free."""
+"""Added to the size of each chunk that is waiting to be written, so that a flood of tiny chunks also hits the limit."""
 
 MAX_FRAME_BYTES = 1 << 20
-"""Limit of a frame on a connection for a snapshot."""
+"""The maximum frame size on a snapshot connection."""
 
 STALL_S = 120.0
 """A transfer fails after this long without progress. The receiver's final verification must fit into it, too."""
@@ -62,7 +64,7 @@ _log = Logger()
 @implementer(ISnapshotTransfer)
 class SnapshotTransfer(Dialler["SendingLink"]):
     """
-    Sends one snapshot. See `ISnapshotTransfer`.
+    Sends one snapshot to another server, reconnecting and resuming after a lost connection. See `ISnapshotTransfer`.
 
     :param endpoint: returns the receiver's endpoint. Called for each attempt to connect.
     :param bandwidth: bytes per second; 0 for no limit.
@@ -113,7 +115,7 @@ class SnapshotTransfer(Dialler["SendingLink"]):
         self.fail(f"no progress for {STALL_S:g} s, after {self.offset} of {self.snapshot.size} bytes")
 
     def lost(self, reason: str) -> None:
-        """The connection is closed."""
+        """Handle a closed connection: reconnect, unless the transfer is over."""
         self._link = None
         if not self._is_stopped:
             self._down(reason)
@@ -125,14 +127,14 @@ class SnapshotTransfer(Dialler["SendingLink"]):
     # Answers of the receiver
 
     def reached(self, offset: int) -> None:
-        """The receiver has `offset` bytes on disk."""
+        """Record the receiver's report that it has `offset` bytes on disk. Progress resets the stall timeout."""
         if offset > self.offset:
             self._failures = 0
             self._stall.reset(STALL_S)
         self.offset = offset
 
     def ended(self, refusal: str) -> None:
-        """The receiver has the whole snapshot, or doesn't want it if there is a `refusal`."""
+        """Handle the receiver's final reply: it has the whole snapshot, or has rejected it if `refusal` isn't empty."""
         if refusal:
             self.fail(f"refused by the receiver: {quoted(refusal, MAX_SENTENCE)}")
         elif not self._is_stopped:
@@ -306,7 +308,7 @@ class SnapshotReception:
         if failure.check(TxraftError) is None:
             _log.failure("receiving a snapshot from {sender} failed", failure, sender=self._sender)
         reason = failure.getErrorMessage()
-        # The text of any other error is for our log only: it may name our paths and the room on our disk.
+        # Send only protocol errors to the peer. Other messages may reveal our paths and free disk space.
         self._send(SnapshotEnd(reason if failure.check(ProtocolError) else _NOT_STORED))
         self._close(reason)
 
@@ -315,7 +317,7 @@ class SnapshotReception:
             self._write(frame(encode_snapshot_frame(message)))
 
     def ended(self) -> None:
-        """The connection is closed. What has arrived is kept, so that the next connection can continue."""
+        """Handle the closed connection. The data received so far is kept, so that the next connection can resume."""
         self._is_over = True
         if self._partial is not None:
             self._partial.close()

@@ -1,4 +1,6 @@
-"""Additions to Twisted's TCP connections: socket options, writing without delay, bandwidth limits, short errors."""
+"""
+Additions to Twisted's TCP connections: socket options, immediate writes, bandwidth limits and concise error messages.
+"""
 
 from __future__ import annotations
 
@@ -43,17 +45,17 @@ from txraft.net.addresses import format_address
 from txraft.net.lookups import NameServerSilent, begin_lookup
 
 Arrange = Callable[[list[tuple[str, int]]], list[tuple[str, int]]]
-"""Gets the IP addresses and ports of a name, and returns them in the order to try."""
+"""A function that takes the (IP address, port) pairs of a host name, and returns them in the order to try."""
 
 MIN_WAIT_S = 0.001
-"""`Pace` ignores shorter waits, as the clock isn't more precise."""
+"""`Pace` ignores waits shorter than this, which are below the clock's precision."""
 
 READ_BYTES = 1 << 16
 LONG_READ_BYTES = 1 << 18
-"""With `allow_long_reads`, a connection reads this much if its last read had at least Twisted's `READ_BYTES`."""
+"""The larger read size that `allow_long_reads` uses after a read has returned at least Twisted's `READ_BYTES`."""
 
 TLS_HANDSHAKE = b"\x16"
-"""The first byte of a connection with TLS. No protocol of txraft begins with it."""
+"""The first byte of every TLS connection. None of txraft's plaintext protocols starts with it."""
 
 _PERSIST_TIMEOUT, _TCP_RXT_CONNDROPTIME = 0x40, 0x80  # From macOS's netinet/tcp.h. Python has no names for them.
 
@@ -66,24 +68,24 @@ _TLS_ERRORS = (
     ("wrong version", "The peer doesn't encrypt: set tls_dir in its raft.conf"),
     ("did not return a certificate", "Set tls_dir in the peer's raft.conf"),
 )
-"""A part of OpenSSL's text, and what to add to it."""
+"""Pairs of a substring of an OpenSSL error message and the explanation to append to that message."""
 
 
 def tune(transport: Any, silence_s: int = 10, may_pause: bool = False) -> None:
     """
-    Send small messages at once, and detect a dead peer. Other transports than TCP stay unchanged.
+    Set the TCP options that disable Nagle's algorithm and detect a dead peer. Non-TCP transports are left unchanged.
 
-    :param silence_s: close the connection if the peer's system has answered nothing for about so many seconds. The
-        system's own limits are 15 minutes while data is being sent, and 2 hours while nothing is.
-    :param may_pause: the peer's program may read nothing for longer than that. Then call `has_vanished` regularly, as
-        `silence_s` counts only while nothing is being sent.
+    :param silence_s: close the connection if the peer's OS hasn't responded for about this many seconds. The system
+        defaults are 15 minutes while data is being sent, and 2 hours while the connection is idle.
+    :param may_pause: True if the peer's program may stop reading for longer than that. `silence_s` then applies only to
+        an idle connection, so the caller must call `has_vanished` regularly.
     """
-    # The handle of an encrypted connection isn't the socket.
+    # The handle of a TLS transport isn't the socket.
     transport = _below_tls(transport)
     # macOS refuses all options once the peer has reset the connection. The next read reports that loss.
     with contextlib.suppress(OSError):
         if ITCPTransport.providedBy(transport):
-            # In this order, since Twisted would log a traceback for the second.
+            # Keep-alive first: on a reset socket it raises, whereas `setTcpNoDelay` would log a traceback.
             transport.setTcpKeepAlive(True)
             transport.setTcpNoDelay(True)
         if (handle := _tcp_socket(transport)) is not None:
@@ -92,7 +94,7 @@ def tune(transport: Any, silence_s: int = 10, may_pause: bool = False) -> None:
 
 
 def _timeouts(silence_s: int, may_pause: bool) -> dict[int, int]:
-    """Return the TCP options of this system for `tune`, with their values."""
+    """Return this platform's TCP keep-alive and timeout options for `tune`, mapped to their values."""
     pause_s = 0 if may_pause else silence_s
     named = {
         "TCP_KEEPALIVE" if sys.platform == "darwin" else "TCP_KEEPIDLE": silence_s // 2,
@@ -109,13 +111,13 @@ def _timeouts(silence_s: int, may_pause: bool) -> dict[int, int]:
 
 def allow_long_reads(transport: Any, is_cheap: Callable[[bytes], bool] | None = None) -> None:
     """
-    Read up to `LONG_READ_BYTES` at a time while much arrives.
+    Make a connection read up to `LONG_READ_BYTES` at a time while a lot of data is arriving.
 
-    Each read takes a turn of the reactor, and so ends a batch. A larger `bufferSize` would also delay back-pressure,
-    and each short message would pay for allocating it. So this replaces Twisted's `doRead`.
+    Each read takes a reactor turn, and so ends a batch. Raising Twisted's `bufferSize` would also delay back-pressure,
+    and each short message would pay for the larger allocation. So this replaces the transport's `doRead` instead.
 
-    :param is_cheap: sees the data before a long read. If it returns False, the read is short. It couldn't judge
-        encrypted data, so all reads of a connection with TLS stay short then.
+    :param is_cheap: inspects the pending data before a long read, and returns False to force a short read. It can't
+        inspect encrypted data, so if it is given, all reads on a TLS connection stay short.
     """
     connection: Any = _below_tls(transport) if is_cheap is None else transport
     size = READ_BYTES
@@ -137,19 +139,19 @@ def allow_long_reads(transport: Any, is_cheap: Callable[[bytes], bool] | None = 
         connection.protocol.dataReceived(data)
         return None
 
-    # An aborted connection has a `doRead` of its own already.
+    # An aborted connection already has its own `doRead`, which must stay.
     if isinstance(connection, Connection) and _tcp_socket(connection) is not None:
         vars(connection).setdefault("doRead", read)
 
 
 def without_log_prefix(transport: Any) -> None:
-    """Say that a connection's protocol never uses Twisted's old log. See `txraft.server.process.log_context`."""
+    """Mark a connection whose protocol never uses Twisted's legacy log. See `txraft.server.process.log_context`."""
     if isinstance(connection := _below_tls(transport), Connection):
         vars(connection)["txraft_has_no_log_prefix"] = True
 
 
 def others_ready(transport: Any) -> Sized:
-    """Return the live queue of the port's other connections that have data in this turn. See `txraft.net.crowds`."""
+    """Return the live queue of this port's other connections that are waiting to be read. See `txraft.net.crowds`."""
     ready: Sized = getattr(_below_tls(transport), "txraft_ready", ())
     return ready
 
@@ -163,16 +165,16 @@ def _tcp_socket(transport: Any) -> socket.socket | None:
 
 _TCP_INFO = struct.Struct("=2x2B52xI")
 """
-A part of Linux's `tcp_info`: how often data was repeated without an answer, how often the peer was asked for room
-without an answer, and the ms since its last answer.
+Three fields of Linux's `tcp_info`: the number of unanswered retransmissions, the number of unanswered window probes,
+and the milliseconds since the last ACK.
 """
 
 
 def has_vanished(transport: Any, silence_s: float) -> bool:
     """
-    Return whether the peer's system should have answered, but hasn't for `silence_s`.
+    Return whether the peer's OS has failed to acknowledge retransmissions or probes for `silence_s`.
 
-    It answers also for a program that reads nothing. On other systems than Linux, this returns False.
+    The OS acknowledges them even if the peer's program isn't reading. This always returns False except on Linux.
     """
     handle = _tcp_socket(_below_tls(transport))
     if handle is None or sys.platform != "linux":
@@ -180,12 +182,12 @@ def has_vanished(transport: Any, silence_s: float) -> bool:
     repeated, asked, silence_ms = _TCP_INFO.unpack(
         handle.getsockopt(socket.IPPROTO_TCP, socket.TCP_INFO, _TCP_INFO.size)
     )
-    # One message may just be on its way.
+    # A single unanswered packet may still be in flight.
     return bool(repeated + asked > 1 and silence_ms >= 1000 * silence_s)
 
 
 def certificate_of(transport: Any) -> Any:
-    """Return the other side's certificate, as `cryptography.x509.Certificate`, or None if it has shown none."""
+    """Return the peer's certificate as a `cryptography.x509.Certificate`, or None if it hasn't presented one."""
     if not ISSLTransport.providedBy(transport):
         return None
     certificate: Any = transport.getPeerCertificate()
@@ -206,7 +208,7 @@ def describe_address(address: IAddress | None) -> tuple[str, str]:
 def host_endpoint(
     reactor: Any, host: str, port: int, timeout_s: float, arrange: Arrange = list
 ) -> IStreamClientEndpoint:
-    """Return the endpoint for a host name or an IP address. It reports a refused connection at once."""
+    """Return a client endpoint for a host name or an IP address, which reports a refused connection without delay."""
     if isIPAddress(host):
         return TCP4ClientEndpoint(reactor, host, port, timeout=timeout_s)
     # Twisted reports a failure only when it would try the host's next address, which is after 300 ms by default.
@@ -222,12 +224,13 @@ def has_system_resolver(reactor: Any) -> bool:
 @attrs.frozen
 class NamedEndpoint:
     """
-    Twisted's `HostnameEndpoint`, but with the look-ups of `txraft.net.lookups`, which need no thread of the reactor.
+    Like Twisted's `HostnameEndpoint`, but resolves names with `txraft.net.lookups` instead of the reactor's thread
+    pool.
 
     An attempt that is cancelled while it waits for the name server fails with `NameServerSilent`.
 
-    :param timeout_s: how long TCP may take to connect to one address.
-    :param next_s: seconds until it also tries the next address.
+    :param timeout_s: the TCP connect timeout for each address.
+    :param next_s: the delay before the next address is tried in parallel.
     """
 
     _reactor: Any
@@ -265,12 +268,14 @@ class NamedEndpoint:
         except NameServerSilent:
             raise
         except (OSError, UnicodeError):
-            return []  # Twisted says that the name is unknown.
+            return []  # Twisted then reports that the name is unknown.
 
 
 @implementer(IReactorPluggableNameResolver)
 class _Resolved:
-    """A reactor whose resolver finds these addresses. `HostnameEndpoint` can't be given them in another way."""
+    """
+    A reactor proxy whose resolver returns fixed addresses. There is no other way to pass them to `HostnameEndpoint`.
+    """
 
     def __init__(self, reactor: Any, addresses: list[tuple[str, int]]) -> None:
         self._reactor, self._addresses = reactor, addresses
@@ -285,7 +290,7 @@ class _Resolved:
 
 
 def listen_now(endpoint: IStreamServerEndpoint, factory: Factory) -> IListeningPort:
-    """Open the port at once, as all endpoints of Twisted can, so that the caller can raise an error."""
+    """Listen synchronously, which all of Twisted's endpoints support, and return the port or raise the error."""
     outcome: list[Any] = []
     endpoint.listen(factory).addBoth(outcome.append)
     assert outcome, f"{endpoint} did not listen at once"
@@ -297,11 +302,11 @@ def listen_now(endpoint: IStreamServerEndpoint, factory: Factory) -> IListeningP
 
 def write_now(transport: Any, data: bytes) -> None:
     """
-    Write like `transport.write`, but pass the data to the socket at once if no earlier data is pending.
+    Write like `transport.write`, but pass the data to the socket immediately if no earlier data is pending.
 
-    Twisted's `write` waits until the reactor finds the socket writable. For a short message, that costs two more system
-    calls and one more turn of the reactor. Twisted still sends what the socket doesn't take now, and all data if the
-    transport isn't plain TCP.
+    Twisted's `write` waits until the reactor finds the socket writable. For a short message, that costs two extra
+    system calls and an extra reactor turn. Twisted still sends whatever the socket doesn't accept now, and all data if
+    the transport isn't plain TCP.
     """
     # These attributes aren't public. If Twisted removes `_tempDataLen`, every write goes the usual way.
     is_idle = isinstance(transport, Connection) and getattr(transport, "_tempDataLen", 1) == 0
@@ -317,9 +322,10 @@ def write_now(transport: Any, data: bytes) -> None:
 
 
 def disconnect(reactor: Any, transport: Any, why: BaseException, is_reading: bool) -> None:
-    """Do what a reactor does when `doRead` or `doWrite` has returned or raised `why`."""
+    """Disconnect a transport as a reactor would after its `doRead` or `doWrite` has returned or raised `why`."""
     reactor.removeReader(transport)
-    # Transports return shared instances of these two. A protocol that raises one would add to its traceback for good.
+    # Transports return shared instances of these two errors. Copy them, or their tracebacks would grow whenever a
+    # protocol raises them.
     reason = Failure(type(why)() if type(why) in (ConnectionDone, ConnectionLost) else why)
     if is_reading and type(why) is ConnectionDone and IHalfCloseableDescriptor.providedBy(transport):
         transport.readConnectionLost(reason)
@@ -329,9 +335,9 @@ def disconnect(reactor: Any, transport: Any, why: BaseException, is_reading: boo
 
 
 def why_not_connected(error: BaseException | None) -> str:
-    """Return the reason of a failed connection in a few words, such as `Connection refused`, without a full stop."""
+    """Return a short reason for a failed connection attempt, such as `Connection refused`, without a full stop."""
     if isinstance(error, ConnectError):
-        # A resolver's error numbers aren't those of the system, but it has a text.
+        # A resolver's error numbers aren't `errno` values, so use its message.
         if isinstance(error, UnknownHostError):
             return str(error.args[0] or error).rstrip(".")
         if error.osError in errno.errorcode:
@@ -346,14 +352,18 @@ def why_not_connected(error: BaseException | None) -> str:
 
 
 def why_lost(reason: Failure, transport: Any = None) -> str:
-    """Return why a connection has ended. `transport` is the connection's, if it may have ended before its handshake."""
+    """
+    Return a message that explains why a connection was lost, with advice for TLS errors.
+
+    Pass the `transport` if the connection may have ended before its TLS handshake was complete.
+    """
     details = getattr(reason.value, "args", ())
     if not details or not isinstance(details[0], list):
         encrypted: Any = transport if ISSLTransport.providedBy(transport) else None
         if encrypted is not None and encrypted.getHandle().get_peer_finished() is None:
             return f"the peer has closed the connection during the TLS handshake. {_NO_TLS}. {_GAVE_UP}"
         return reason.getErrorMessage()
-    # This is an error of TLS, a list of (library, function, text).
+    # This is a TLS error, which has a list of (library, function, text).
     text = ", ".join(str(each[-1]) for each in details[0])
     meaning = next((f". {meaning}" for part, meaning in _TLS_ERRORS if part in text), "")
     return f"the TLS handshake failed: {text}{meaning}"
@@ -373,7 +383,7 @@ class Pace:
         self._next = seconds()
 
     def piece(self, size: int) -> int:
-        """Return how many bytes to send at a time: `size`, but at most the bytes of one second."""
+        """Return how many bytes to send at a time: `size`, but at most one second's worth of the bandwidth."""
         return min(size, self._bandwidth) if self._bandwidth else size
 
     def wait_s(self) -> float:

@@ -1,8 +1,8 @@
 """
-TLS for a server: it encrypts connections, checks certificates, and warns before one expires.
+TLS for a server: encrypts connections, verifies certificates, and warns before its own certificate expires.
 
-`Tls` wraps what accepts connections, and what dials them. The handshake of TLS checks whether a certificate is valid.
-When a server says its id, `txraft.net.connections` checks whether the certificate is that server's.
+`Tls` wraps listening factories and client endpoints. The TLS handshake checks that a certificate is valid. Later, when
+a server states its id, `txraft.net.connections` checks that the certificate belongs to that server.
 
 This module needs pyOpenSSL and `cryptography`, so import it only where TLS is configured.
 """
@@ -46,23 +46,26 @@ from txraft.util.watched import Watched
 __all__ = ["Credentials", "Tls", "client_credentials", "client_endpoints", "read_credentials"]
 
 HANDSHAKE_S = 5.0
-"""Timeout of the handshake."""
+"""Timeout of the TLS handshake."""
 
 PLAIN_S = 2.0
-"""The same, if the other side may not encrypt yet. Such a server may wait for more data before it answers."""
+"""A shorter handshake timeout for dialling a server that may not use TLS yet, and so may wait instead of answering."""
 
 WARN_BEFORE = datetime.timedelta(days=30)
-"""A server warns this long before its certificate expires, or later for a short-lived one of another tool."""
+"""
+How early a server warns that its certificate will expire. It warns later for short-lived third-party certificates.
+"""
 
 _PACKET_BYTES = 1200
-"""A read of at least a full packet is probably a part of a long message."""
+"""A read of at least this size is a full packet, and so probably part of a long message."""
 
 MAX_WAITING = 64
 MAX_WAITING_CLIENTS = 1000
 """
-How many connections may wait that haven't shown yet whether they are encrypted, and how many during their handshake.
+The limits on pending connections: `MAX_WAITING` for the RPC port, and this one for client ports.
 
-Clients may connect in advance, or all at once when a server has started.
+A limit applies separately to connections that haven't sent their first byte and to those in their TLS handshake. The
+limit for clients is higher, since they may connect in advance, or all together when a server has started.
 """
 
 _WHY_INVALID = {
@@ -70,7 +73,7 @@ _WHY_INVALID = {
     10: "has expired: renew it with `raftctl certs`",
     26: "is a client's, but a server needs one of its own",
 }
-"""By OpenSSL's number of the error. All other errors mean that somebody else has made the certificate."""
+"""Explanations by OpenSSL's verification error code. Any other code is reported as an untrusted issuer."""
 
 
 _WHY_NO_CLIENT = (
@@ -80,7 +83,7 @@ _WHY_NO_CLIENT = (
     ("unsupported protocol", "it doesn't know TLS 1.3"),
     ("unknown ca", "it doesn't accept this server's certificate: give it the cluster's ca.pem"),
 )
-"""A part of OpenSSL's text, and what it means if the other side is a client or an operator."""
+"""Pairs of a substring of an OpenSSL error message and its explanation when the peer is a client or an operator."""
 
 
 _log = Logger()
@@ -88,7 +91,7 @@ _log = Logger()
 
 def client_endpoints(directory: str, reactor: Any) -> Callable[[IStreamClientEndpoint], IStreamClientEndpoint]:
     """
-    Return a function that makes a client's endpoint encrypt, with the files in `directory` as they are then.
+    Return a function that wraps a client's endpoint in TLS. Each call uses the current files in `directory`.
 
     :raises ValueError: a file can't be used. The message names it.
     """
@@ -98,21 +101,22 @@ def client_endpoints(directory: str, reactor: Any) -> Callable[[IStreamClientEnd
 
 
 class HandshakeFailed(SSL.Error):
-    """There was no handshake, or it showed a certificate that is refused. The text says why."""
+    """The TLS handshake timed out, or the peer's certificate was refused. The message says why."""
 
     def __init__(self, sentence: str) -> None:
-        # Twisted expects what OpenSSL gives: a list of (library, function, text).
+        # Twisted expects pyOpenSSL's format: a list of (library, function, text).
         super().__init__([("txraft", "", sentence)])
 
 
 @implementer(IOpenSSLClientConnectionCreator, IOpenSSLServerConnectionCreator)
 class Tls:
     """
-    Encrypts a server's connections.
+    Adds TLS to a server's incoming and outgoing connections.
 
-    :param reactor: the one that has the connections.
-    :param accept_plain: also accept connections without TLS, and dial servers without it if they don't understand it.
-    :ivar valid_until: when the server's certificate expires, or one that it depends on. None for a client.
+    :param reactor: the reactor that runs the connections.
+    :param accept_plain: also accept connections without TLS, and fall back to plaintext when dialling a server that
+        doesn't use TLS.
+    :ivar valid_until: the earliest expiry time in the server's certificate chain. None for a client.
     :ivar refused: the names in `refused.txt`.
     """
 
@@ -125,7 +129,9 @@ class Tls:
         self.use(credentials)
 
     def use(self, credentials: Credentials) -> None:
-        """Use these credentials for new connections. Existing ones stay open, unless their owner is refused now."""
+        """
+        Use these credentials for new connections. Existing ones stay open, unless `refused.txt` now lists their peer.
+        """
         self._certificate = credentials.certificate
         self.valid_until = credentials.valid_until
         before, self.refused = self.refused, credentials.refused
@@ -133,7 +139,7 @@ class Tls:
             _log.info("refused.txt locks out {names}", names=", ".join(sorted(self.refused)) or "nobody")
         self._context = credentials.context(self._check)
         self._password_context = credentials.context(self._check, needs_certificate=False)
-        # This one doesn't even ask for a certificate, since a browser would prompt its user for one.
+        # This context doesn't even request a client certificate, since a browser would prompt its user for one.
         self._one_way_context = credentials.context(self._check)
         self._one_way_context.set_verify(SSL.VERIFY_NONE)
         for connection in list(self.connections):
@@ -142,7 +148,9 @@ class Tls:
                 connection.abortConnection()
 
     def close_anonymous(self) -> None:
-        """Close the connections of clients without a certificate. Call this when they need no password any more."""
+        """
+        Close the connections of clients without a certificate. Call this when the cluster stops requiring passwords.
+        """
         for connection in list(self.connections):
             if connection.factory.takes_passwords and certificate_of(connection) is None:
                 connection.abortConnection()
@@ -151,9 +159,9 @@ class Tls:
         self, connection: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int
     ) -> bool:
         """
-        Fail with a sentence if a certificate is refused, or OpenSSL has found it invalid. This ends the handshake.
+        OpenSSL's verify callback: raise `HandshakeFailed` if a certificate is invalid or listed in `refused.txt`.
 
-        A handshake that began before `use` has the old context, but the new names count for it, too.
+        A handshake that started before `use` has the old context, but is still checked against the new list.
         """
         if not is_valid:
             whose = "its certificate" if depth == 0 else "the certificate of its authority"
@@ -167,11 +175,13 @@ class Tls:
         return True
 
     def warnings(self) -> list[str]:
-        """Return a sentence if this server's certificate expires soon, or has expired."""
+        """
+        Return a list with a warning if this server's certificate has expired or expires soon, or else an empty list.
+        """
         certificate, end = self._certificate, self.valid_until
         if certificate is None or end is None:
             return []
-        # Tools that renew by themselves do so after two thirds of the lifetime, which may be only a day.
+        # Tools that renew automatically do so after two thirds of the lifetime, which may be only a day.
         advice = how_to_renew(certificate, server_id_in(certificate))
         lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
         notice = WARN_BEFORE if is_by_raftctl(certificate) else min(WARN_BEFORE, lifetime / 4)
@@ -201,13 +211,13 @@ class Tls:
         silence_s: float = 0,
     ) -> IProtocolFactory:
         """
-        Do the same as `listener`, for a port of clients. `factory` gets each connection after its handshake.
+        Like `listener`, but for a client port. `factory` gets each connection only after its TLS handshake.
 
-        :param needs_login: while it returns True, clients need no certificate, because the port asks for a password.
-            None: they always need one.
-        :param is_mutual: False: no client is asked for a certificate.
-        :param silence_s: with `accept_plain`, a client that sends nothing for so long doesn't encrypt. It may wait for
-            the server's greeting. 0: clients always speak first.
+        :param needs_login: while it returns True, clients need no certificate, because the port asks for a password. If
+            it is None, they always need a certificate.
+        :param is_mutual: if False, clients aren't asked for a certificate.
+        :param silence_s: with `accept_plain`, treat a client that sends nothing for this long as unencrypted, since it
+            may be waiting for the server's greeting. 0 means that clients always speak first.
         """
         encrypted = _Encrypted(self, False, _AfterHandshake(factory, MAX_WAITING_CLIENTS, needs_login), self.reactor)
         encrypted.takes_passwords, encrypted.is_mutual = needs_login is not None, is_mutual
@@ -218,7 +228,7 @@ class Tls:
         )
 
     def listener(self, factory: IProtocolFactory) -> IProtocolFactory:
-        """Return a factory that accepts encrypted connections for `factory`, which bounds and logs handshakes."""
+        """Wrap `factory` so that it accepts TLS connections. `factory` itself must limit and log pending handshakes."""
         encrypted = _Encrypted(self, False, factory, self.reactor)
         return _EitherFactory(factory, encrypted, MAX_WAITING, self.reactor) if self.accept_plain else encrypted
 
@@ -228,14 +238,16 @@ class Tls:
         """
         Return an endpoint that connects with TLS.
 
-        :param when_refused: called when the other side has ended a connection before its handshake.
+        :param when_refused: called if the peer closes a connection before the TLS handshake is complete.
         """
         return _EncryptedEndpoint(endpoint, self, when_refused)
 
     def dialler(self, make_endpoint: Callable[[str], IStreamClientEndpoint]) -> Callable[[str], IStreamClientEndpoint]:
         """Return a function like `make_endpoint`, whose endpoints connect with TLS."""
         without_tls: set[str] = set()
-        """Addresses where the last handshake failed, if `accept_plain`. The next attempt goes without TLS."""
+        """
+        With `accept_plain`, the addresses whose last TLS handshake failed. Their next attempt is made without TLS.
+        """
 
         def refused(address: str) -> None:
             if self.accept_plain:
@@ -252,16 +264,17 @@ class Tls:
 
 class _EncryptedConnection(TLSMemoryBIOProtocol):
     """
-    A connection with TLS. Twisted's own class delays writes, but ours are combined already.
+    A TLS connection. Unlike Twisted's default class it doesn't buffer writes, since ours are already batched.
 
-    Data takes the short way of `txraft.net.records`. Twisted handles the handshake, alerts, errors and the end.
+    Application data takes the fast path in `txraft.net.records`. Twisted handles the handshake, alerts, errors and
+    shutdown.
     """
 
     factory: _Encrypted
     transport: Any
     _timeout: IDelayedCall | None = None
     _quick: QuickConnection | None = None
-    """None until the handshake is complete, and from the first write that Twisted has had to handle after that."""
+    """The fast path. None before the handshake is complete, and again once a later write has fallen back to Twisted."""
     _is_established = False
 
     def makeConnection(self, transport: Any) -> None:
@@ -276,7 +289,7 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
             write_now(self.transport, records)
             if not bytes:
                 return
-        # Twisted may keep this for later, and nothing must overtake it.
+        # Twisted may buffer this data, so disable the fast path, or later writes could overtake it.
         self._quick = None
         super().write(bytes)
 
@@ -291,7 +304,7 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
         else:
             super().dataReceived(bytes)
             self._note_handshake()
-        # On a thin line, one record can take longer than an election timeout.
+        # Report progress, because on a slow network one record can take longer than an election timeout.
         if len(bytes) >= _PACKET_BYTES and (on_bytes := getattr(self.wrappedProtocol, "on_bytes", None)):
             on_bytes()
 
@@ -318,17 +331,20 @@ class _EncryptedConnection(TLSMemoryBIOProtocol):
 @cache
 def _keep_declarations(*interfaces: Any) -> list[object]:
     """
-    Keep the declarations that Twisted makes for each connection over a transport with these interfaces.
+    Keep alive the zope.interface declarations that Twisted creates for each TLS connection over such a transport.
 
-    zope.interface reuses one only while it exists, and to make them anew takes half as long as a handshake.
+    zope.interface caches a declaration only while it is referenced, and recreating them takes half as long as a
+    handshake.
     """
     return [Provides(_EncryptedConnection, *each) for each in (*zip(interfaces), interfaces)]
 
 
 class _Encrypted(TLSMemoryBIOFactory):
     """
-    :ivar when_refused: called when the other side has ended a connection before its handshake.
-    :ivar takes_passwords: the handshake needs no certificate of the client.
+    Wraps a protocol factory so that its connections use TLS.
+
+    :ivar when_refused: called if the peer closes a connection before the TLS handshake is complete.
+    :ivar takes_passwords: whether clients may complete the handshake without a certificate.
     """
 
     protocol = _EncryptedConnection
@@ -369,9 +385,10 @@ class _EncryptedEndpoint:
 
 class _Entrance(WrappingFactory):
     """
-    Keeps connections away from the wrapped factory until they have shown something, and bounds their number.
+    Base class for factories that hold new connections back from the wrapped factory, and limit how many are waiting.
 
-    If there are too many, the oldest is closed. A real client soon gets in, so strangers can't keep it out.
+    A connection waits until its first byte has arrived or its handshake is complete. If too many are waiting, the
+    oldest is closed. A real client gets through quickly, so idle connections can't lock it out.
     """
 
     noisy = False
@@ -386,13 +403,13 @@ class _Entrance(WrappingFactory):
         self.close_waiting()
 
     def close_waiting(self) -> None:
-        """Close all connections that wait."""
+        """Abort all waiting connections."""
         for connection in list(self.waiting):
             connection.transport.abortConnection()
 
 
 class _Waiting(Protocol):
-    """A connection at the entrance."""
+    """The placeholder protocol for a connection that an `_Entrance` hasn't yet handed to the wrapped factory."""
 
     transport: Any
 
@@ -412,7 +429,9 @@ class _Waiting(Protocol):
         self._entrance.waiting.pop(self, None)
 
     def successor(self, factory: IProtocolFactory) -> Any:
-        """Return the protocol that takes this connection over, or None if the factory refuses it."""
+        """
+        Build and return the protocol that takes over this connection. If the factory refuses, abort and return None.
+        """
         self._entrance.waiting.pop(self, None)
         protocol = factory.buildProtocol(self._address)
         if protocol is None:
@@ -439,7 +458,7 @@ class _EitherFactory(_Entrance):
 
 
 class _FirstByte(_Waiting):
-    """A connection until its first byte has arrived, or it has been silent for too long."""
+    """A placeholder protocol that selects TLS or plaintext by the first byte, or plaintext after `silence_s`."""
 
     _entrance: _EitherFactory
     _timer: Any = None
@@ -450,7 +469,7 @@ class _FirstByte(_Waiting):
             self._timer = self._entrance.clock.callLater(self._entrance.silence_s, self._end_silence)
 
     def _end_silence(self) -> None:
-        # A reactor that has been busy must get the chance to read first.
+        # Wait one more turn, so that a reactor that has been busy can read pending data first.
         self._timer = self._entrance.clock.callLater(0, self.dataReceived, b"")
 
     def _stop_timer(self) -> None:
@@ -474,9 +493,9 @@ class _FirstByte(_Waiting):
 
 class _AfterHandshake(_Entrance):
     """
-    Passes connections on when their handshake is complete, so that the wrapped factory sees no strangers.
+    Hands connections to the wrapped factory only after their TLS handshake, so it never sees unverified clients.
 
-    Logs why a handshake has failed, once for each address.
+    Logs why a handshake has failed, once per address.
     """
 
     def __init__(self, factory: IProtocolFactory, max_waiting: int, needs_login: Callable[[], bool] | None) -> None:
@@ -490,7 +509,7 @@ class _AfterHandshake(_Entrance):
 
 @implementer(IHandshakeListener)
 class _Handshake(_Waiting):
-    """A connection during its handshake."""
+    """The placeholder protocol for a client connection during its TLS handshake."""
 
     _entrance: _AfterHandshake
 
@@ -509,7 +528,9 @@ class _Handshake(_Waiting):
         self._entrance.logger.log(f"from client {getattr(self._address, 'host', '')}", f"refused, as {why}")
 
     def handshakeCompleted(self) -> None:
-        """Called by Twisted. Data of the client follows."""
+        """
+        Called by Twisted before any application data. Check that the client is allowed, and hand the connection over.
+        """
         needs_login = self._entrance.needs_login
         if needs_login is not None and not needs_login() and certificate_of(self.transport) is None:
             self._log_refusal("it shows no certificate, and the cluster asks for no password: see `raftctl user`")
