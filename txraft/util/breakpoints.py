@@ -1,8 +1,8 @@
 """
-Keeps pdb away from the stdin of a process that runs a state machine.
+Prevents pdb from reading the stdin of a process that runs a state machine.
 
-There, pdb would wait for a terminal that nobody sees. At the end of the input it would raise `BdbQuit`, and so leave a
-command half applied.
+In such a process, pdb would wait for input on a terminal that nobody sees. At end of file it would raise `BdbQuit`,
+leaving a command half applied.
 """
 
 from __future__ import annotations
@@ -23,15 +23,17 @@ ADVICE = (
 )
 
 paused_s = 0.0
-"""How long this process has waited at prompts."""
+"""The total time that this process has spent at debugger prompts."""
 
 _has_advised = mmap.mmap(-1, 1)
-"""All forks share this byte, since each slow query has a new one."""
+"""Whether `ADVICE` has been printed. It is in memory shared by all forks, since each slow query runs in a new fork."""
 
 
 @contextlib.contextmanager
 def paused() -> Iterator[None]:
-    """Leave the time at a debugger's prompt out of `running_s` and the reactor's clock, so that nothing times out."""
+    """
+    Exclude the time in this block, a debugger prompt, from `running_s` and the reactor's clock, so nothing times out.
+    """
     global paused_s
     began = time.monotonic()
     try:
@@ -41,19 +43,19 @@ def paused() -> Iterator[None]:
 
 
 def running_s() -> float:
-    """Return `time.monotonic()`, without the pauses."""
+    """Return `time.monotonic()` minus the time spent at debugger prompts."""
     return time.monotonic() - paused_s
 
 
 def divert(handle: Callable[[FrameType], None]) -> None:
     """
-    Let `breakpoint()` and `pdb.set_trace()` call `handle` with their frame.
+    Patch pdb so that `breakpoint()` and `pdb.set_trace()` call `handle` with the caller's frame instead.
 
     A debugger with its own input, such as a socket or an IDE, works as before.
     """
     import pdb
 
-    # The method, since a module may have imported the function `set_trace` already.
+    # Patch the method, since a module may already have imported the function `set_trace`.
     kind: Any = pdb.Pdb
     original = kind.set_trace
 
@@ -67,7 +69,9 @@ def divert(handle: Callable[[FrameType], None]) -> None:
 
 
 def skip_in_child() -> None:
-    """Skip all breakpoints of this process, and say so once on stderr. This imports nothing, so a fork may call it."""
+    """
+    Make this process skip all breakpoints, with one notice on stderr. It imports nothing, so it is safe after a fork.
+    """
     sys.breakpointhook = lambda *_, **__: _advise()
     if hasattr(sys.modules.get("pdb"), "set_trace"):
         divert(lambda frame: _advise())
@@ -82,7 +86,7 @@ def _advise() -> None:
 
 
 class _PdbLoader(SourceFileLoader):
-    """Diverts Python's pdb if the user's code imports it."""
+    """An import hook that makes pdb skip breakpoints if the user's code imports it later."""
 
     def __init__(self) -> None:
         super().__init__("pdb", os.path.join(os.path.dirname(os.__file__), "pdb.py"))

@@ -1,4 +1,4 @@
-"""The clock of a server's timers, and a service that does something regularly."""
+"""Monotonic clocks for a server's timers, and a service that calls a function periodically."""
 
 from __future__ import annotations
 
@@ -16,12 +16,14 @@ from txraft.util.patches import SharedPatch, Undo, nothing_to_undo
 
 
 def until_multiple(clock: Any, interval_s: float) -> float:
-    """Return the seconds until the clock shows a multiple of `interval_s`. Such timers share their wake-ups."""
+    """
+    Return the seconds until the clock's next multiple of `interval_s`. Timers aligned this way share their wake-ups.
+    """
     return float(round(-clock.seconds() % interval_s, 6) or interval_s)
 
 
 class RepeatedCall(LoopingCall):
-    """A `LoopingCall` on this clock. Twisted's constructor would install the global reactor, also under asyncio."""
+    """A `LoopingCall` on a given clock. Twisted's constructor would install the global reactor, even under asyncio."""
 
     def __init__(self, clock: Any, work: Callable[[], object]) -> None:
         self.clock = clock
@@ -29,7 +31,11 @@ class RepeatedCall(LoopingCall):
 
 
 class Periodic(Service):
-    """Calls `work` every `interval_s`, and with `now` also at the start. Unlike `TimerService`, it stops at once."""
+    """
+    A service that calls `work` every `interval_s`, and also at startup if `now` is True.
+
+    Unlike Twisted's `TimerService`, it stops immediately.
+    """
 
     def __init__(self, clock: Any, interval_s: float, work: Callable[[], object], now: bool = False) -> None:
         self._loop = RepeatedCall(clock, work)
@@ -38,7 +44,7 @@ class Periodic(Service):
     def startService(self) -> None:
         super().startService()
         self._loop.start(self._interval_s, self._now)
-        self._loop.starttime = 0  # See `until_multiple`.
+        self._loop.starttime = 0  # Align the calls with other timers. See `until_multiple`.
 
     def stopService(self) -> None:
         super().stopService()
@@ -48,29 +54,30 @@ class Periodic(Service):
 
 def unstoppable_clock(reactor: Any) -> Callable[[], float]:
     """
-    Return a monotonic clock in seconds that goes on while the host is suspended or the process is at a breakpoint.
+    Return a monotonic clock in seconds that keeps running while the host is suspended or the process is at a
+    breakpoint.
 
-    The clock of the timers does neither. For an object that isn't a real reactor, this returns that object's clock.
+    The reactor's clock stops in both cases. If `reactor` isn't a real reactor, return its `seconds` method.
     """
     if not isinstance(reactor, ReactorBase):
         return cast(Callable[[], float], reactor.seconds)
-    # Only Linux has the first. On macOS the second counts a suspend, and so does `perf_counter` on Windows.
+    # Only Linux has CLOCK_BOOTTIME. CLOCK_MONOTONIC on macOS and `perf_counter` on Windows also include suspends.
     clock_id = getattr(time, "CLOCK_BOOTTIME", getattr(time, "CLOCK_MONOTONIC", None))
     return time.perf_counter if clock_id is None else partial(time.clock_gettime, clock_id)
 
 
 def use_monotonic_clock(reactor: Any, monotonic: Callable[[], float] = real_time.monotonic) -> Undo:
     """
-    Make the reactor's timers count on a clock that nobody can set. Return the function that undoes this.
+    Switch the reactor's timers to a monotonic clock. Return a function that undoes this.
 
-    Twisted's timers expire at a time of day. If that is set back by an hour, no timer fires for an hour: no heartbeat,
-    no election, no timeout.
+    Twisted's timers use the wall clock. If that is set back by an hour, no timer fires for an hour: no heartbeat, no
+    election, no timeout.
 
-    Afterwards, `reactor.seconds()` is still close to the time of day, but doesn't follow its steps. So other code that
-    runs in the same reactor notices nothing, and its pending timers fire when they would have fired. Objects that
-    aren't a real reactor stay unchanged, such as the clock of a simulation.
+    Afterwards, `reactor.seconds()` is still close to the wall clock, but doesn't follow its jumps. So other code in the
+    same reactor is unaffected, and its pending timers fire on schedule. An object that isn't a real reactor, such as a
+    simulated clock, is left unchanged.
 
-    :param monotonic: returns seconds, for tests.
+    :param monotonic: the clock to use, in seconds; for tests.
     """
     return _replace_seconds(reactor, monotonic) if isinstance(reactor, ReactorBase) else nothing_to_undo
 
@@ -101,6 +108,7 @@ def _replace_seconds(reactor: Any, monotonic: Callable[[], float]) -> Iterator[N
     if ahead_s <= 0:
         restore()
     else:
-        # The time of day was set back. The running turn has read our later time, and would fire the moved timers.
+        # The wall clock was set back. Restore in the next turn, because the current turn has already read our later
+        # time, and would fire the rescheduled timers too early.
         loop = getattr(reactor, "_asyncioEventloop", None)
         (loop.call_soon if loop else reactor.callFromThread)(restore)

@@ -1,5 +1,5 @@
 """
-Finds the functions under the decorators of a method.
+Finds the original function behind a method's decorators.
 
 Servers always call a method with all its decorators. But its exceptions, its source and its name in the log belong to
 the function that the user wrote.
@@ -14,11 +14,11 @@ from types import FunctionType, MethodType
 from typing import Any
 
 _MAX_LAYERS = 100
-"""Ends the search in an object that invents its attributes, such as a mock."""
+"""Bounds the unwrapping of an object that creates attributes on demand, such as a mock."""
 
 
 def layers_of(method: object) -> list[Any]:
-    """Return a method or another member of a class, and all that it wraps, from the outside in."""
+    """Return a class member followed by all the callables that it wraps, from the outermost to the innermost."""
     layers = [method]
     for layer in itertools.islice(layers, _MAX_LAYERS):
         # A lazy proxy may raise anything.
@@ -36,7 +36,7 @@ def _inside(layer: Any) -> list[Any]:
         return []
     if type(layer) is MethodType:
         return [layer.__self__ if layer.__func__ is type(layer.__self__).__call__ else layer.__func__]
-    # The last two are those of `property` and `functools.partial`.
+    # `fget` is for `property`, and `func` for `functools.partial`.
     for name in ("__wrapped__", "fget", "func"):
         if inspect.getattr_static(layer, name, None) is not None:
             return [getattr(layer, name)]
@@ -52,13 +52,13 @@ def functions_of(method: object) -> list[FunctionType]:
 
 
 def undecorated(method: object) -> FunctionType | None:
-    """Return the function that the user wrote, for a method or a function. None: it isn't written in Python."""
+    """Return the function that the user wrote, without its decorators, or None if it isn't written in Python."""
     found = [each for each in functions_of(method) if not hasattr(each, "__wrapped__")]
     return max(found, key=_is_of_class, default=None)
 
 
 def _is_of_class(function: FunctionType) -> bool:
-    """Return whether a function stands in the body of a class, unlike a wrapper or the product of a factory."""
+    """Return whether a function was defined directly in a class body, unlike a wrapper or a closure from a factory."""
     owner = function.__code__.co_qualname.rpartition(".")[0]
     return bool(owner) and not owner.endswith(">")
 

@@ -1,11 +1,14 @@
-"""The little that other packages need to know of `raftctl dev`, which lives in `txraft.dev`."""
+"""The few facts about `raftctl dev` that other packages need. The command itself is in `txraft.dev`."""
 
 is_on = False
 """
-`raftctl dev` sets this before the server imports the user's code. Read it as `development.is_on`, at the time of use.
+Whether this server was started by `raftctl dev`, which sets this before the user's code is imported.
 
-It isn't a key or a variable of the environment, so it can't reach production with a copied configuration.
+Read it as `development.is_on` at the time of use. It is deliberately not a key or an environment variable, so that it
+can't reach production through a copied configuration.
 """
 
 COPIES_DIR = ".reload"
-"""Beside the servers' directories. `--reload` keeps the code there that it may have to start again."""
+"""
+The directory, next to the servers' directories, where `--reload` keeps copies of code that it may have to run again.
+"""

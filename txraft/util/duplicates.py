@@ -1,4 +1,4 @@
-"""Finds a name that a JSON object has twice. Parsers keep the last value, and silently drop the other one."""
+"""Detects duplicate keys in JSON objects. Parsers keep the last value, and silently drop the others."""
 
 from __future__ import annotations
 
@@ -11,9 +11,9 @@ Path = list[str | int]
 
 class DuplicateName(ValueError):
     """
-    An object has two different values for one name.
+    A JSON object has two different values for the same key.
 
-    :ivar path: the names and indexes that lead to that name, which is the last item.
+    :ivar path: the keys and list indexes that lead to the duplicate key, which is the last item.
     """
 
     def __init__(self, path: Path) -> None:
@@ -24,19 +24,23 @@ class DuplicateName(ValueError):
 
 def require_unique_names(text: bytes, written: bytes) -> None:
     """
-    Check valid JSON. A name may be repeated with an equal value, since that loses nothing.
+    Check that no object in the valid JSON `text` has a duplicate key. Duplicates with equal values are allowed.
 
-    :param written: the JSON of the value that a parser has made of `text`.
-    :raises DuplicateName:
+    :param written: `text` after parsing and serializing it again. Comparing the two usually avoids a second parse.
+    :raises DuplicateName: a key has two different values.
     :raises RecursionError: the text is nested too deeply.
     """
-    # A dropped member takes its colon with it, and only the escape of a colon could make up for that.
+    # Dropping a duplicate reduces the number of colons, and only an escaped colon could make up for that.
     if text.count(b":") != written.count(b":") or b"\\u003a" in text or b"\\u003A" in text:
         _without_duplicates(json.loads(text, object_pairs_hook=tuple, parse_float=Decimal), [])
 
 
 def _without_duplicates(value: Any, path: Path) -> object:
-    """Return something that is equal for equal JSON. `value` has a tuple of pairs for each object."""
+    """
+    Return a comparable form of parsed JSON, and raise `DuplicateName` if a key has two different values.
+
+    In `value`, each JSON object is a tuple of (key, value) pairs.
+    """
     if type(value) is list:
         return [_without_duplicates(item, [*path, place]) for place, item in enumerate(value)]
     if type(value) is not tuple:

@@ -1,7 +1,8 @@
 """
-Lengths of time as people write them. A unit means the same in raft.conf, in a flag, and in the argument of a call.
+Parses durations such as `1h30m`. Each unit means the same in raft.conf, in command-line flags and in call arguments.
 
-Two places have their own grammar for these units: raft.conf takes only one amount, and `--before` takes English.
+Two places use these units with their own grammar: raft.conf accepts only a single amount, and `--before` accepts
+English phrases.
 """
 
 from __future__ import annotations
@@ -21,7 +22,7 @@ UNITS_MS = {
     )
     for unit in units.split()
 }
-"""The length of each unit."""
+"""The length of each unit, in milliseconds."""
 
 _AMOUNT = rf"(\d{{1,30}}(?:\.\d{{0,30}})?|\.\d{{1,30}})({'|'.join(UNITS_MS)})(?![a-z])"
 

@@ -1,4 +1,6 @@
-"""What Python still allows while the program ends. An embedded server may start or stop that late."""
+"""
+Checks whether threads and forks still work during interpreter shutdown. An embedded server may start or stop then.
+"""
 
 import _thread
 import os
@@ -6,7 +8,7 @@ import threading
 
 
 def refuses_threads() -> bool:
-    """Return whether Python refuses new threads and forks, as early releases of 3.12 do after the main thread's end."""
+    """Return whether Python refuses new threads and forks, as early 3.12 releases do once the main thread has ended."""
     try:
         if not threading.main_thread().is_alive():
             _thread.start_new_thread(int, ())

@@ -1,4 +1,4 @@
-"""Lets a package offer the names of its modules, and import each module only when a program uses it."""
+"""Lazy re-exports: lets a package expose the names of its modules, but import each module only on first use."""
 
 from __future__ import annotations
 
@@ -9,14 +9,15 @@ from collections.abc import Mapping
 
 def export_on_demand(package: str, homes: Mapping[str, str], as_if_imported: bool = True) -> None:
     """
-    Make these names and all submodules attributes of `package`. Type checkers need the imports, under `TYPE_CHECKING`.
+    Make the names in `homes`, and all submodules, lazily imported attributes of `package`.
 
-    A running server must not import, since its files may have been upgraded. So use this only for modules that a server
-    either loads at its start, or never uses.
+    Type checkers still need the imports, under `TYPE_CHECKING`. A running server must not import anything, since its
+    files may have been upgraded. So use this only for modules that a server either loads at startup, or never uses.
 
-    :param homes: for each module, its names, with spaces between them.
-    :param as_if_imported: whether `dir(package)` and a path such as `txraft.testing.world.cluster` load all of `homes`.
-        Tools such as freezegun call `dir` on every module, so pass False if that could bring in unwanted libraries.
+    :param homes: maps each module to the space-separated names that it provides.
+    :param as_if_imported: whether `dir(package)` and a submodule access such as `txraft.testing.world.cluster` load all
+        of `homes`. Tools such as freezegun call `dir` on every module, so pass False if that could import unwanted
+        libraries.
     """
     space = vars(sys.modules[package])
     home_of = {name: home for home, names in homes.items() for name in names.split()}

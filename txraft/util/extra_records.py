@@ -1,8 +1,8 @@
 """
-Extra records: those of `logging` that the program hasn't enabled, but that a server under `twistd` shows.
+The policy for "extra records": `logging` records that the program hasn't enabled, but that a `twistd` server shows.
 
-Making a record can raise an exception, as `extra={"name": ...}` does. So the treatment of extra records decides the
-outcome of a command, and may only change at an entry of the log.
+Creating a record can raise an exception, as `extra={"name": ...}` does. So the policy can affect the outcome of a
+command, and may change only at a log entry, where all servers change it together.
 """
 
 from contextvars import ContextVar
@@ -10,14 +10,18 @@ from enum import Enum, auto
 
 
 class ExtraRecords(Enum):
-    """How `txraft.util.log_levels` treats extra records. An embedded server makes none."""
+    """How `txraft.util.log_levels` treats `logging` records below the program's level. Embedded servers create none."""
 
     OFF = auto()
-    """They aren't made, as before release 0.6."""
+    """Extra records aren't created, as before release 0.6."""
     RAISING = auto()
-    """Their level counts as enabled, and their exceptions reach the caller, as in release 0.6."""
+    """
+    Extra records are created as in release 0.6: their level counts as enabled, and their exceptions reach the caller.
+    """
     GUARDED = auto()
-    """Only the user's are made. Their level counts as disabled, and their exceptions are only logged."""
+    """
+    Extra records are created only for the user's code. Their level counts as disabled, and exceptions are only logged.
+    """
 
 
 extra_records = ContextVar("extra_records", default=ExtraRecords.GUARDED)

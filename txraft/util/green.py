@@ -1,4 +1,6 @@
-"""What gevent or eventlet has replaced in the standard library. Nothing here imports, so it works at the exit, too."""
+"""
+Helpers for coping with the monkey-patching of gevent and eventlet. They import nothing, so they also work at exit.
+"""
 
 from __future__ import annotations
 
@@ -10,11 +12,11 @@ from types import ModuleType
 from typing import Any
 
 MIN_POLL_S, MAX_POLL_S = 0.001, 0.02
-"""How often a greenlet tries a lock that isn't gevent's. The pause grows with the time that it has waited."""
+"""The bounds of the interval at which a greenlet polls a native lock. The interval grows with the time waited."""
 
 
 def original(module: ModuleType, name: str) -> Any:
-    """Return something of the standard library as it was before gevent replaced it."""
+    """Return the attribute `name` of a standard library module as it was before gevent patched it."""
     monkey = sys.modules.get("gevent.monkey")
     if monkey is not None and monkey.is_object_patched(module.__name__, name):
         return monkey.get_original(module.__name__, name)
@@ -32,25 +34,31 @@ def is_partly_gevent() -> bool:
 
 
 def is_partly_eventlet() -> bool:
-    """Like `is_partly_gevent`."""
+    """Return whether eventlet has patched only some of sockets, threads and `sleep`. See `is_partly_gevent`."""
     patcher = sys.modules.get("eventlet.patcher")
     return patcher is not None and len({*map(patcher.is_monkey_patched, ("socket", "thread", "time"))}) > 1
 
 
 def current_task() -> tuple[int, int]:
-    """Return numbers for the running thread and its greenlet. After `patch_all(thread=False)`, a thread has several."""
+    """
+    Return the ids of the current thread and greenlet; the latter is 0 without gevent.
+
+    Both are needed, because after `patch_all(thread=False)` several greenlets share one thread id.
+    """
     if "gevent.monkey" not in sys.modules or (gevent := _gevent()) is None:
         return threading.get_ident(), 0
     return original(_thread, "get_ident")(), id(gevent.getcurrent())
 
 
 def is_in_hub() -> bool:
-    """Return whether gevent's event loop runs this. It runs the handler of a signal if all greenlets are waiting."""
+    """Return whether the caller runs in gevent's hub, as a signal handler does when all greenlets are waiting."""
     return (gevent := _gevent()) is not None and isinstance(gevent.getcurrent(), gevent.hub.Hub)
 
 
 def acquire(lock: threading.Lock, timeout_s: float) -> bool:
-    """Wait for a lock, and return whether it was acquired. Other greenlets run meanwhile, since one may release it."""
+    """
+    Acquire a lock within `timeout_s`, and return whether that succeeded. Other greenlets can run, and so release it.
+    """
     gevent = _gevent()
     # A thread without a hub has no other greenlets.
     if gevent is None or type(lock).__module__ != "_thread" or not _has_hub(gevent) or is_in_hub():
@@ -62,7 +70,7 @@ def acquire(lock: threading.Lock, timeout_s: float) -> bool:
 
 
 def _has_hub(gevent: Any) -> bool:
-    # The public function is only the fallback: it makes a hub, which leaves its files open when the thread ends.
+    # The public `get_hub` is only the fallback, since it creates a hub, which leaks its files when the thread ends.
     return getattr(gevent.hub, "_get_hub", gevent.get_hub)() is not None
 
 

@@ -1,4 +1,6 @@
-"""Counts durations for metrics. The histogram of `prometheus_client` takes a lock, and only one value at a time."""
+"""
+A cheap histogram of durations for metrics. That of `prometheus_client` takes a lock, and adds one value at a time.
+"""
 
 from __future__ import annotations
 
@@ -9,10 +11,10 @@ BOUNDS_S = (0.0001, 0.00025, 0.0005, 0.001, 0.0025, 0.005, 0.01, 0.025, 0.05, 0.
 
 class Histogram:
     """
-    Durations in buckets. Only one thread may add to it.
+    Counts durations in buckets. Only one thread may add to it.
 
-    :ivar counts: how many durations were at most each of `BOUNDS_S`, and above the one before. The last count is of
-        those above all bounds.
+    :ivar counts: the non-cumulative count for each bucket, whose inclusive upper bound is in `BOUNDS_S`. The last count
+        is for durations above all bounds.
     """
 
     __slots__ = ("counts", "sum_s")
@@ -22,7 +24,7 @@ class Histogram:
         self.sum_s = 0.0
 
     def add(self, seconds: float, count: int = 1) -> None:
-        """Count `count` things that took `seconds` each."""
+        """Record `count` events that took `seconds` each."""
         self.counts[bisect_left(BOUNDS_S, seconds)] += count
         self.sum_s += seconds * count
 

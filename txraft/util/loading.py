@@ -1,4 +1,4 @@
-"""Saves the work of Python's garbage collector on txraft's own modules, which stay until the process ends."""
+"""Avoids garbage collection work on txraft's own modules, whose objects live until the process exits."""
 
 from __future__ import annotations
 
@@ -10,7 +10,7 @@ from collections.abc import Iterator
 @contextlib.contextmanager
 def without_collections() -> Iterator[None]:
     """
-    Pause the collector during some imports. Otherwise it would visit each of their objects several times.
+    Pause the garbage collector during a block of imports. Otherwise it would visit each new object several times.
 
     Keep the user's code out of this block, since it may configure the collector itself.
     """
@@ -19,7 +19,8 @@ def without_collections() -> Iterator[None]:
     try:
         yield
     finally:
-        # This moves all objects to the oldest generation without a visit. What a program has frozen must stay frozen.
+        # This moves all objects to the oldest generation without visiting them. Skip it if the program has frozen
+        # objects, which must stay frozen.
         if not gc.get_freeze_count():
             gc.freeze()
             gc.unfreeze()
@@ -29,15 +30,16 @@ def without_collections() -> Iterator[None]:
 
 def keep_until_exit() -> int:
     """
-    Hide all of today's objects from later collections, such as the slow ones at the exit. Return their number.
+    Freeze all existing objects, so that later collections, such as the slow ones at exit, skip them. Return their
+    count.
 
-    Call this only in a process of txraft's own, and before it imports the user's code, which may rely on finalizers.
+    Call this only in txraft's own processes, and before importing the user's code, which may rely on finalizers.
     """
     gc.freeze()
     return gc.get_freeze_count()
 
 
 def release(count: int) -> None:
-    """Undo the `keep_until_exit` that has returned `count`, unless the user's code has frozen further objects."""
+    """Undo the `keep_until_exit` call that returned `count`, unless the user's code has frozen more objects since."""
     if gc.get_freeze_count() <= count:
         gc.unfreeze()

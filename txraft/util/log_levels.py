@@ -1,12 +1,13 @@
 """
-Makes the records of `log.info` for a program that hasn't set up `logging`, without changing what its commands do.
+Shows the `log.info` output of a program that hasn't configured `logging`, without changing what its commands do.
 
-`logging` has no hook for that. A lower level on the root logger would run the code under `isEnabledFor`, and a bad
-record raises before any handler or filter sees it. So this module patches `logging`, for the rest of the process's
-life. See `txraft.util.extra_records`.
+`logging` has no hook for that. Lowering the root logger's level would run code that is guarded by `isEnabledFor`, and a
+faulty record raises before any handler or filter sees it. So this module patches `logging`, for the rest of the
+process's life. The records that exist only because of this patch are called extra records; see
+`txraft.util.extra_records`.
 
-Such a record passes the program's filters, and goes only to `logging.lastResort`, the server's log. It never reaches
-`Logger.callHandlers`, where tools such as Sentry collect records.
+An extra record passes through the program's filters, and goes only to `logging.lastResort`, which is the server's log.
+It never reaches `Logger.callHandlers`, where tools such as Sentry collect records.
 """
 
 from __future__ import annotations
@@ -27,7 +28,9 @@ from txraft.util.extra_records import ExtraRecords, extra_records
 from txraft.util.tracebacks import traceback_of
 
 _ADOPTED = "_TXRAFT_ADOPTED_LOGGING"
-"""This variable of the environment tells a server's child processes that it runs under `twistd`."""
+"""
+The environment variable that tells a server's child processes that the server has patched `logging` under `twistd`.
+"""
 
 _effective_level, _is_enabled = logging.Logger.getEffectiveLevel, logging.Logger.isEnabledFor
 _basic_config = logging.basicConfig
@@ -37,14 +40,20 @@ _log = Logger()
 
 
 class _DefaultLevel(int):
-    """The level of the root logger, until the program sets one."""
+    """
+    An `int` subclass that marks the root logger's level as txraft's default, until the program sets a level itself.
+    """
 
     requested: int | None = None
-    """The lower level of a `basicConfig` that Python would have ignored."""
+    """
+    The lower level that the program requested in a `basicConfig` call that plain Python would have ignored, if any.
+    """
 
 
 class _ImplicitHandler(logging.StreamHandler):  # type: ignore[type-arg]
-    """The handler that `logging.info()` adds. It acts as `lastResort` until it gets another format or stream."""
+    """
+    The root handler that `logging.info()` adds implicitly. It acts like `lastResort` until its format or stream is set.
+    """
 
     def __init__(self) -> None:
         super().__init__()
@@ -56,7 +65,7 @@ class _ImplicitHandler(logging.StreamHandler):  # type: ignore[type-arg]
         return (self.formatter, self.stream) != self._initial
 
     def emit(self, record: logging.LogRecord) -> None:
-        # Without txraft, the program's format and stream would get no extra records.
+        # Keep extra records out of the program's own format and stream, which wouldn't get them without txraft.
         if self.is_customized and record.levelno >= _effective_level(logging.getLogger(record.name)):
             super().emit(record)
         elif logging.lastResort and not _has_own_handler(logging.getLogger(record.name)):
@@ -65,9 +74,10 @@ class _ImplicitHandler(logging.StreamHandler):  # type: ignore[type-arg]
 
 def enable_extra_records(is_users: Callable[[Any, FrameType], bool] = lambda logger, frame: True) -> None:
     """
-    Patch `logging`. Call this once, before the user's code is imported.
+    Patch `logging` to create extra records. Call this once, before the user's code is imported.
 
-    :param is_users: whether a call of this logger or adapter from this frame is the user's, and not a library's.
+    :param is_users: given a logger or adapter and the calling frame, returns whether the call comes from the user's
+        code rather than from a library.
     """
     global _is_users
     _is_users = is_users
@@ -83,7 +93,11 @@ def enable_extra_records(is_users: Callable[[Any, FrameType], bool] = lambda log
 
 
 def inherit_logging() -> None:
-    """In a child that replays entries, let records fail the same commands as in its server. It shows no records."""
+    """
+    In a child process that replays entries, patch `logging` as its server did, but discard the output.
+
+    A faulty log call must fail the same commands in both processes.
+    """
     if _ADOPTED in os.environ:
         logging.lastResort = logging.NullHandler()
         enable_extra_records()
@@ -108,7 +122,7 @@ def _configure(**settings: Any) -> None:
         _guard(logging.Logger, "debug", logging.DEBUG)
 
 
-# -- which records are extra
+# -- deciding which records are extra
 
 
 def _handlers_of(logger: logging.Logger | None) -> Iterator[logging.Handler]:
@@ -122,7 +136,7 @@ def _has_own_handler(logger: logging.Logger) -> bool:
 
 
 def _extra_level(logger: logging.Logger) -> int | None:
-    """Return the level at which a logger's extra records begin; None if it has none."""
+    """Return the lowest level at which a logger creates extra records, or None if it creates none."""
     level = _effective_level(logger)
     if type(level) is not _DefaultLevel:
         return None
@@ -130,7 +144,9 @@ def _extra_level(logger: logging.Logger) -> int | None:
 
 
 def _is_only_ours(logger: logging.Logger, level: object) -> bool:
-    """Return whether records of this level are extra, and the program hasn't asked for them in `basicConfig` either."""
+    """
+    Return whether records of this level are extra records that the program hasn't requested with `basicConfig` either.
+    """
     own = _effective_level(logger)
     is_default = type(own) is _DefaultLevel and own.requested is None
     return is_default and isinstance(level, int) and logging.INFO <= level < own and not _has_own_handler(logger)
@@ -148,7 +164,7 @@ def _is_enabled_for(self: logging.Logger, level: int) -> bool:
     return not self.disabled and level > self.manager.disable and level >= self.getEffectiveLevel()
 
 
-# -- making them
+# -- creating extra records
 
 
 def _guard(kind: type, name: str, level: int | None = None) -> None:
@@ -157,22 +173,24 @@ def _guard(kind: type, name: str, level: int | None = None) -> None:
 
 class _GuardedMethod:
     """
-    A method like `Logger.info` that also makes extra records. With `level` None, its first argument is the level.
+    A descriptor that replaces a method such as `Logger.info` with a version that also creates extra records.
 
-    A logger without extra records gets Python's own method, since a program's handler may count the stack's frames.
+    If `level` is None, the method's first argument is the level. A logger without extra records gets Python's original
+    method, since a program's handler may count stack frames.
     """
 
     def __init__(self, method: Callable[..., None], level: int | None) -> None:
         def call(logger: Any, /, *arguments: Any, **keywords: Any) -> None:
             wanted = level or (arguments[0] if arguments else keywords.get("level"))
-            # This raises what Python raises without txraft, as for a missing message.
+            # This raises whatever Python would raise without txraft, for example for a missing message.
             method(_for_raising(logger, wanted), *arguments, **keywords)
             if extra_records.get() is ExtraRecords.GUARDED and not logger.isEnabledFor(wanted):
                 with _dropping_errors(logger):
                     if (enabled := _for_guarded(logger, wanted)) is not None:
                         method(enabled, *arguments, **keywords)
 
-        # When `logging` looks for the line that has made a record, it skips the frames of its own file.
+        # Pose as part of `logging`'s own file, whose frames are skipped when it looks for the line that created a
+        # record.
         place = logging.addLevelName.__code__
         call.__code__ = call.__code__.replace(co_filename=place.co_filename, co_firstlineno=place.co_firstlineno)
         self._method, self._guarded = method, functools.wraps(method)(call)
@@ -190,9 +208,9 @@ def _base_of(logger: Any) -> Any:
 
 def _copy_of(logger: Any, **methods: Callable[[Any], object]) -> Any:
     """
-    Return a copy of a logger with other methods, for one call. The copy of an adapter leads to such a copy.
+    Return a temporary copy of a logger, with the given methods overridden. For an adapter, copy its logger as well.
 
-    An attribute that a subclass assigns during that call stays in the copy.
+    The copy serves a single call, so any attribute that a subclass assigns during that call is lost.
     """
     changed = {"logger": _copy_of(logger.logger, **methods)} if isinstance(logger, logging.LoggerAdapter) else methods
     copy = object.__new__(type(logger))
@@ -202,8 +220,10 @@ def _copy_of(logger: Any, **methods: Callable[[Any], object]) -> Any:
 
 def _for_raising(logger: Any, level: Any) -> Any:
     """
-    Return the logger to call. If RAISING, an extra record is made and filtered as in release 0.6, also for a library,
-    since either step may fail the command. Only then does it leave the usual way.
+    Return the logger to call: `logger` itself, or in RAISING mode a copy that handles an extra record specially.
+
+    That copy creates and filters the record as release 0.6 did, even for a library, since either step may fail the
+    command. Only afterwards does it divert the record to the server's log, or drop it if it is a library's.
     """
     is_raising = extra_records.get() is ExtraRecords.RAISING
     if not (is_raising and isinstance(logger, logging.Logger) and _is_only_ours(logger, level)):
@@ -219,7 +239,9 @@ def _for_raising(logger: Any, level: Any) -> Any:
 
 
 def _for_guarded(logger: Any, level: Any) -> Any:
-    """Return a copy of a logger or an adapter that makes the extra record of this level; None to make none."""
+    """
+    In GUARDED mode, return a copy of a logger or adapter that creates an extra record at `level`, or None to skip it.
+    """
     base, raising = _base_of(logger), copy_context()
     raising.run(extra_records.set, ExtraRecords.RAISING)
     if not raising.run(logger.isEnabledFor, level):
@@ -232,7 +254,7 @@ def _for_guarded(logger: Any, level: Any) -> Any:
 
 
 def _show(logger: logging.Logger, record: logging.LogRecord) -> None:
-    """Do what Python's own `callHandlers` does. This logger has only handlers that lead to the server's log."""
+    """Pass a record to the logger's handlers, like the original `callHandlers`. They all write to the server's log."""
     for handler in [*_handlers_of(logger)] or filter(None, [logging.lastResort]):
         if record.levelno >= handler.level:
             handler.handle(record)
@@ -250,7 +272,7 @@ def _dropping_errors(logger: Any) -> Iterator[None]:
 
 
 def _report(name: str, error: BaseException) -> None:
-    """Warn of a dropped record, once for each logger and class of exception."""
+    """Warn that a record was dropped because it raised `error`, once per logger and exception class."""
     if (name, type(error)) not in _reported:
         _reported.add((name, type(error)))
         _log.warn(

@@ -1,9 +1,9 @@
 """
-Ends a child process at once when its parent dies, even by `kill -9`.
+Terminates a child process immediately when its parent dies, even by `kill -9`.
 
-Three kinds of children follow other rules. A fork of a running server starts no thread, and checks its parent with each
-sign of life. A server of `raftctl dev` first gets time for a clean stop. The watchdog of `raftctl lock` must outlive
-its parent, to end the command.
+Three kinds of children don't use this. A fork of a running server starts no thread, and checks its parent whenever it
+reports progress. A `raftctl dev` server first gets time for a clean shutdown. The watchdog of `raftctl lock` must
+outlive its parent, in order to terminate the command.
 """
 
 import contextlib
@@ -22,12 +22,12 @@ def die_with_parent(parent: int) -> None:
 
     Start the child from a thread that outlives it, because Linux kills the child as soon as that thread ends.
 
-    :param parent: the parent's process id, as the parent has told it. It may have died already.
+    :param parent: the parent's process id, as passed down by the parent, which may have died already.
     """
     with contextlib.suppress(ImportError, AttributeError, OSError):
         import ctypes
 
-        # Only Linux has this. Unlike a thread, it works while a function in C holds the interpreter.
+        # Only Linux has this. Unlike the polling thread, it also works while C code holds the GIL.
         ctypes.CDLL(None).prctl(_PR_SET_PDEATHSIG, ctypes.c_ulong(signal.SIGKILL))
 
     def watch() -> None:

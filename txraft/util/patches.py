@@ -1,4 +1,4 @@
-"""Changes of the whole interpreter that must be undone, since a program may go on after its servers have stopped."""
+"""Interpreter-wide patches that can be undone, since a program may keep running after its servers have stopped."""
 
 from __future__ import annotations
 
@@ -12,10 +12,11 @@ Undo = Callable[[], None]
 
 class SharedPatch:
     """
-    Decorates a generator that installs a patch, yields, and removes it. Several servers can then share that patch.
+    A decorator that turns a generator into a reference-counted patch, which several servers can share.
 
-    A call returns a function that releases the patch, and that does nothing the second time. The first call with these
-    arguments installs the patch, and the last release removes it. So servers may stop in any order.
+    The generator installs the patch, yields, and removes it. Calling the decorated object returns an idempotent
+    function that releases the patch. The first call with given arguments installs the patch, and the last release
+    removes it, so servers may stop in any order.
     """
 
     def __init__(self, patch: Callable[..., Iterator[None]]) -> None:
@@ -41,12 +42,14 @@ class SharedPatch:
 
 
 def nothing_to_undo() -> None:
-    """The `Undo` of a patch that isn't installed."""
+    """Do nothing. This serves as the `Undo` function for a patch that wasn't installed."""
 
 
 @contextlib.contextmanager
 def without_warnings() -> Iterator[None]:
-    """Ignore all warnings in a block. If two threads use `catch_warnings`, the filter of one may stay for ever."""
+    """
+    Ignore all warnings in a block. `catch_warnings` isn't thread-safe, and could leave its filter installed forever.
+    """
     filters: list[object] = vars(warnings)["filters"]
     filters.insert(0, rule := ("ignore", None, Warning, None, 0))
     try:

@@ -1,7 +1,7 @@
 """
-Whether a caller still waits for its answer, so that long work for it can end early.
+Tracks whether a caller is still waiting for its reply, so that long-running work for it can be abandoned.
 
-The worker asks, and the caller needn't tell. So a request that is answered quickly costs nothing more.
+The worker polls, instead of being notified by the caller. So a request that is answered quickly has no overhead.
 """
 
 from __future__ import annotations
@@ -16,14 +16,23 @@ T = TypeVar("T")
 class Presence(Enum):
     WAITING = "waiting"
     BEHIND = "behind"
-    """The caller waits, but must first read earlier replies. Its query gets `POSTPONED`, and its port repeats it."""
+    """
+    The caller is waiting, but hasn't read its earlier replies yet. Its query gets `POSTPONED`, and the port retries it.
+    """
     HALF_CLOSED = "half closed"
-    """An HTTP client has closed its side. Most have left then, but some do that right after their request."""
+    """
+    An HTTP client has closed its sending side. Usually it has left, but some clients do this right after their request.
+    """
     GONE = "gone"
 
 
 def presence_of(waiter: object) -> Presence:
-    """Ask the waiter of a pending request. It may have a method `txraft_presence`, or be a cancelled Deferred."""
+    """
+    Return whether the caller of a pending request is still waiting.
+
+    A Deferred that has already fired or been cancelled is `GONE`. Otherwise the result is that of the waiter's
+    `txraft_presence` method, or `WAITING` if it has none.
+    """
     if getattr(waiter, "called", False) is True:
         return Presence.GONE
     ask: Callable[[], Presence] | None = getattr(waiter, "txraft_presence", None)
@@ -31,6 +40,6 @@ def presence_of(waiter: object) -> Presence:
 
 
 def with_presence(deferred: T, ask: Callable[[], Presence] | None) -> T:
-    """Return a Deferred, for which `presence_of` calls `ask` from now on."""
+    """Attach `ask` to `deferred` as the function that `presence_of` calls, and return `deferred`."""
     vars(deferred)["txraft_presence"] = ask
     return deferred

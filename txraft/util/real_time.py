@@ -1,8 +1,8 @@
 """
-The clock and the classes of dates, as they are without freezegun. A program's tests may run txraft under `freeze_time`.
+The real clock and date classes, unaffected by freezegun. A program's tests may run txraft under `freeze_time`.
 
-freezegun replaces `time.monotonic`, `date` and `datetime` in the globals of all modules, so these names wrap them. They
-are also real if this module is first imported while the time is frozen.
+freezegun replaces `time.monotonic`, `date` and `datetime` in the globals of all modules, so this module hides them in
+wrappers. That also works if it is first imported while time is frozen.
 """
 
 import datetime

@@ -1,4 +1,4 @@
-"""Whether a port turns new connections away. The cluster's verdict shows that."""
+"""Tracks whether a port has recently refused connections, for the cluster's health verdict."""
 
 from __future__ import annotations
 
@@ -6,21 +6,26 @@ import math
 from time import monotonic
 
 REMEMBERED_S = 30.0
-"""How long a refusal counts. Clients come and go at a limit, and an alert must not begin anew each time."""
+"""How long a refusal counts as recent. Clients come and go at a limit, and the alert must not flap."""
 
 
 class Refusals:
-    """The refusals at one limit. A port that is full, but has refused nobody, is in order."""
+    """
+    Tracks recent refusals at one connection limit. A port that is full, but hasn't refused anyone, counts as healthy.
+    """
 
     def __init__(self) -> None:
         self._until = -math.inf
 
     def record(self) -> None:
-        """A connection was refused."""
+        """Record that a connection was just refused."""
         self._until = monotonic() + REMEMBERED_S
 
     def go_on(self, is_full: bool) -> bool:
-        """Return whether there was a refusal lately, or the port has been full since one. Call this often."""
+        """
+        Return whether there was a recent refusal, or the port has stayed full since one. The caller must poll this
+        often.
+        """
         is_recent = monotonic() < self._until
         if is_recent and is_full:
             self.record()

@@ -1,9 +1,11 @@
-"""Whether this thread applies an entry that the server had before its start. Only what is logged may depend on that."""
+"""
+A thread-local flag that is set while replaying entries from before the server's start. Only logging may depend on it.
+"""
 
 import threading
 
 MARK = "(replay) "
-"""Begins each message of a replay in a log of text."""
+"""The prefix for log messages that are emitted during a replay, in the text log format."""
 
 
 class _Replay(threading.local):

@@ -1,8 +1,8 @@
 """
-Tells the exception of a signal's handler from a client's own errors.
+Distinguishes an exception raised by a signal handler from a client's own I/O errors.
 
-A handler runs in the middle of any code of the main thread. Programs use that for a time limit, and raise
-`TimeoutError`. That is an `OSError`, so a client would take it for a lost connection, and go on.
+A handler can run in the middle of any code on the main thread. Programs use that for time limits, and raise
+`TimeoutError`. That is an `OSError`, so a client would mistake it for a lost connection, and carry on.
 
 Python doesn't mark a handler's frame, and a handler may look like any function. So we recognize our own errors instead.
 """
@@ -17,15 +17,17 @@ from typing import TypeVar
 T = TypeVar("T")
 
 _CALLED = frozenset({"txraft", "inspect", "socket", "ssl", "gevent", "eventlet", "unittest"})
-"""The packages whose code a client calls, and whose errors it expects. A program's test may inject one by a mock."""
+"""
+The packages that a client calls, and whose errors it expects. `unittest` is for tests that inject errors with a mock.
+"""
 
 
 def raise_if_from_handler(error: BaseException, used: object = None) -> None:
     """
-    Raise a caught exception again if it has passed through code that the client didn't call.
+    Re-raise a caught exception if it seems to come from a signal handler, that is, from code the client didn't call.
 
-    :param used: the socket or thread that has failed. A handler can't know it, so a function that has it is the
-        program's patch of its method. An error of the network may also pass through that patch's helpers.
+    :param used: the socket or thread that failed. A handler can't know this object, so a frame that refers to it must
+        be the program's patch of one of its methods. A network error may also pass through that patch's helpers.
     """
     frames = [frame for frame, _ in walk_tb(error.__traceback__)]
     are_patches = [
@@ -39,16 +41,17 @@ def raise_if_from_handler(error: BaseException, used: object = None) -> None:
 
 
 def _has(frame: FrameType, used: object) -> bool:
-    """Return whether an object is one of a function's variables, or among its `*args`."""
+    """Return whether the object `used` is one of the frame's local variables, or among its `*args`."""
     values = [*frame.f_locals.values()]
     return any(each is used for value in values for each in (value if type(value) is tuple else [value]))
 
 
 def result_or(default: T, step: Callable[[], T]) -> T:
     """
-    Return the result of a step that runs the program's own code, or `default` if it fails.
+    Return the result of `step`, which runs the program's own code, or `default` if it fails.
 
-    The step's own error comes again when it is repeated. Any other exception is a handler's, and is raised.
+    A failed step is repeated, because its own errors recur. An exception that doesn't recur must have come from a
+    signal handler, and is re-raised.
     """
     errors: dict[type, Exception] = {}
     while True:

@@ -1,4 +1,4 @@
-"""Work for many clients, spread over reactor turns so that no heartbeat waits for all of it."""
+"""Spreads work for many clients over several reactor turns, so that it doesn't delay heartbeats."""
 
 from __future__ import annotations
 
@@ -6,11 +6,11 @@ from collections.abc import Iterator
 from typing import Any
 
 SLICE_S = 0.004
-"""About how long one kind of work for many clients takes in one turn. A tick comes every 10 ms by default."""
+"""The approximate time budget per reactor turn for each kind of bulk work. By default, Raft ticks every 10 ms."""
 
 
 def in_slices(clock: Any, steps: Iterator[object]) -> None:
-    """Exhaust `steps`: for one slice now, and the rest in later turns. Anything may happen between two steps."""
+    """Run the iterator `steps` to its end, for up to `SLICE_S` per reactor turn. Other events may run between steps."""
     deadline = clock.seconds() + SLICE_S
     for _ in steps:
         if clock.seconds() >= deadline:

@@ -1,4 +1,4 @@
-"""Lets a write that meets a full disk take the space of files that are only nice to have."""
+"""Retries a write on a full disk after deleting expendable files, such as the history."""
 
 from __future__ import annotations
 
@@ -9,14 +9,18 @@ from typing import Any, TypeVar
 T = TypeVar("T")
 
 FULL = (errno.ENOSPC, errno.EDQUOT)
-"""The errors that deleting files can cure."""
+"""The `errno` values that mean a full disk or quota, which deleting files can fix."""
 
 givers: dict[str, Callable[[str], bool]] = {}
-"""By directory: a function that gets this directory, deletes some files on its disk, and returns whether it had any."""
+"""
+Callbacks that free disk space, by directory.
+
+Each is called with its directory, deletes some expendable files on that disk, and returns whether it found any.
+"""
 
 
 def with_space(directory: str, write: Callable[..., T], *arguments: Any) -> T:
-    """Return `write(*arguments)`. Repeat it while the disk is full and files give way."""
+    """Return `write(*arguments)`. If the disk is full, delete expendable files and retry, until none are left."""
     while give_way := givers.get(directory):
         try:
             return write(*arguments)

@@ -1,4 +1,4 @@
-"""The standard streams of a process."""
+"""Ensures that stdin, stdout and stderr are open."""
 
 from __future__ import annotations
 

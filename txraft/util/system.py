@@ -1,7 +1,7 @@
 """
-What Windows lacks. Clients and tests run there, and they import most modules of a server.
+Guards for Unix-only modules. Clients and tests also run on Windows, and they import most of the server's modules.
 
-So import `fcntl`, `pwd` and `resource` from here, and use them only inside of functions. On Windows, they are None.
+So import `fcntl`, `pwd` and `resource` from here, and use them only inside functions. On Windows, they are None.
 """
 
 IS_WINDOWS = False
@@ -15,5 +15,5 @@ except ImportError:
 
 
 def needs_wsl(what: str) -> str:
-    """Return the sentence that refuses something on Windows."""
+    """Return the error message which says that `what` can't run on native Windows."""
     return f"{what} can't run on Windows itself; run it in WSL, the Windows Subsystem for Linux"

@@ -1,4 +1,4 @@
-"""Text as people write it: files as editors save them, and numbers with their nouns."""
+"""Text helpers: decoding files saved by editors, and formatting counts with a plural noun."""
 
 from __future__ import annotations
 

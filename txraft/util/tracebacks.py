@@ -1,4 +1,4 @@
-"""Tracebacks for the log, like Python's. An exception's text is one short line, since a client may choose it."""
+"""Formats tracebacks for the log. Each exception message is cut to one short line, since a client may control it."""
 
 from __future__ import annotations
 
@@ -15,7 +15,7 @@ _CONTEXT = "During handling of the above exception, another exception occurred:"
 
 
 def one_line(text: str, limit: int = MAX_TEXT) -> str:
-    """Return the beginning of a text that may come from a client, so that it can't forge a line of the log."""
+    """Truncate untrusted text to `limit` characters and escape unprintable ones, so that it can't forge log lines."""
     start = "".join(each if each.isprintable() else ascii(each)[1:-1] for each in text[:limit])
     return (start + "..." if len(text) > limit else start).removesuffix(": ")
 
@@ -24,7 +24,7 @@ def traceback_of(error: BaseException, text_of: Callable[[BaseException], str] =
     """
     Return the traceback of a caught exception, with source lines and causes, and without the values of variables.
 
-    :param limit: the most characters of each exception's text.
+    :param limit: the maximum length of each exception's message.
     """
     seen: set[int] = set()
 

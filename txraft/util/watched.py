@@ -11,7 +11,7 @@ T = TypeVar("T")
 
 
 def stamp(paths: Iterable[str]) -> list[object]:
-    """Return a value that changes if one of the files does, or if a symbolic link leads to another file."""
+    """Return a value that changes whenever one of the files changes, or a symbolic link points to a different file."""
     stamps: list[object] = []
     for path in paths:
         try:
@@ -25,10 +25,11 @@ def stamp(paths: Iterable[str]) -> list[object]:
 
 class Watched(Generic[T]):
     """
-    What `read` makes of some files. It raises `ValueError` if they can't be used.
+    A value that is loaded from files, and reloaded when they change.
 
     :param paths: returns the paths of the files.
-    :raises ValueError: they can't be used now.
+    :param read: loads the value, and raises `ValueError` if the files can't be used.
+    :raises ValueError: the initial load fails.
     """
 
     def __init__(self, paths: Callable[[], Iterable[str]], read: Callable[[], T]) -> None:
@@ -39,7 +40,10 @@ class Watched(Generic[T]):
         self._value = read()
 
     def current(self) -> T:
-        """Return the value of the newest files that could be used. While they are being copied, they may not fit."""
+        """
+        Return the value, reloading it if the files have changed. Keep the old value if they are unusable, as in
+        mid-copy.
+        """
         with suppress(OSError, ValueError):
             now = stamp(self._paths())
             if now != self._stamp:
