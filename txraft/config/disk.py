@@ -1,4 +1,6 @@
-"""Makes the log store for a configuration. The server uses it, and so do commands for the data of a stopped server."""
+"""
+Creates the log store for a configuration, both for the server and for commands that work on a stopped server's data.
+"""
 
 from __future__ import annotations
 
@@ -29,12 +31,12 @@ def make_store(
     guard: DirectoryGuard | None = None,
 ) -> LogStore:
     """
-    Return the store in `data_dir`. It isn't open yet.
+    Return the log store for `data_dir`, without opening it.
 
     :param machine: the id of the configured state machine, see `txraft.core.machine_id`.
-    :param files: None for those of this process's user.
-    :param history: takes the old files. None: they are deleted.
-    :param needs: what a server reads of the log. None: all entries, as a tool needs them.
+    :param files: the file system; None to access files as this process's user.
+    :param history: receives the files that the store no longer needs. If it is None, they are deleted.
+    :param needs: which part of the log a server must load at startup. None loads all entries, as tools require.
     :param guard: see `LogStore`.
     """
     files = files or FileSystem()
@@ -65,20 +67,22 @@ def paths_of(config: Config) -> Paths:
 
 
 def stored_ids(config: Config) -> tuple[str, str]:
-    """Return the ids of the server and of the state machine that the data is of; empty if unknown. It only reads."""
+    """
+    Return the server id and the state machine id that are recorded in the state file; empty if unknown. Read-only.
+    """
     files = ReadOnlyFiles()
     try:
         found = StateFile(files, Syncs(files, enabled=False), config.core_map_file).look()
     except StorageError:
-        return "", ""  # Such as for another user than the server's. `raftctl verify` checks the data.
+        return "", ""  # For example, if we aren't the server's user. `raftctl verify` checks the data.
     return ("", "") if found is None else (found[0].server_id, found[0].machine)
 
 
 def require_own_data(config: Config, machine: str) -> None:
     """
-    Check that a server with this state machine could use the data. This changes nothing, and the server may be running.
+    Check that the stored data belongs to this state machine. This is read-only, so the server may be running.
 
-    :raises ConfigError: the data is of another state machine.
+    :raises ConfigError: the data belongs to a different state machine.
     """
     _, stored = stored_ids(config)
     if is_other_machine(stored, machine):

@@ -1,9 +1,9 @@
 """
-The settings of an embedded server, for the tools.
+Records the settings of an embedded server, so that the command-line tools can find them.
 
 A program names its state machine in code, and may pass all its settings as arguments. So at each start, an embedded
-server writes what it runs with to `embedded.conf` in its data directory. That is a valid file for `--config`, and it
-names the state machine for a raft.conf that doesn't.
+server writes its effective settings to `embedded.conf` in its data directory. That file is valid for `--config`, and it
+also supplies the state machine for a raft.conf that doesn't name one.
 """
 
 from __future__ import annotations
@@ -22,7 +22,7 @@ FILE = "embedded.conf"
 
 
 def as_overrides(settings: Mapping[str, object]) -> list[str]:
-    """Return keyword arguments as `key=value`. None removes a key, or turns a port off."""
+    """Convert keyword arguments to `key=value` overrides. None removes a key, or turns a port off."""
     return [f"{name}={_text(name, value)}" for name, value in settings.items()]
 
 
@@ -34,15 +34,17 @@ def _text(name: str, value: object) -> str:
     if isinstance(value, list | tuple):
         return ",".join(map(str, value))
     if isinstance(value, set) and value:
-        # Each process has another order, and a plugin's key with another text is a deployment.
+        # Sort the set, since its order differs between processes, and a change in a plugin key's text is a deployment.
         return f"{{{', '.join(sorted(map(repr, value)))}}}"
     return "yes" if value is True else str(value)
 
 
 def reference_to(machine: object) -> str:
-    """Return the value of `state_machine` for a class or a plugin. Empty if no tool could import it."""
+    """
+    Return the `module:attribute` reference to a class or a plugin, or an empty string if tools couldn't import it.
+    """
     module = machine.__module__
-    # To import a script may run the whole program.
+    # Importing a script might run the whole program.
     if module in ("__main__", "__mp_main__") or module not in sys.modules:
         return ""
     return next((f"{module}:{name}" for name, value in vars(sys.modules[module]).items() if value is machine), "")
@@ -50,11 +52,11 @@ def reference_to(machine: object) -> str:
 
 def write_settings(config: Config, reference: str, service_keys: Collection[str]) -> None:
     """
-    Write `FILE`, unless it is up to date.
+    Write the server's settings to `embedded.conf` in its data directory, unless the file is up to date.
 
     :param reference: see `reference_to`.
-    :param service_keys: the keys whose values must stay off the disk.
-    :raises OSError: it can't be written.
+    :param service_keys: the keys whose values must not be written to disk.
+    :raises OSError: the file can't be written.
     """
     path = os.path.join(config.data_dir, FILE)
     text = "".join(f"{line}\n" for line in _lines(config, reference, service_keys))
@@ -78,7 +80,11 @@ def _lines(config: Config, reference: str, service_keys: Collection[str]) -> Ite
 
 
 def machine_overrides(path: str | None, overrides: Sequence[str] = ()) -> list[str]:
-    """Return `state_machine=...` of the embedded server that uses a configuration, unless that names a machine."""
+    """
+    If a configuration names no state machine, return the `state_machine=...` override from its `embedded.conf`.
+
+    Return an empty list if it names one, if it is invalid, or if there is no such setting.
+    """
     try:
         config = load_config(path, overrides, lambda wanted: None)
     except ExceptionGroup:

@@ -1,7 +1,7 @@
 """
-The keys of raft.conf. The attributes of `Config` are the one table of them, with kinds, defaults and explanations.
+The keys of raft.conf. The attributes of `Config` define them all, with their value types, defaults and descriptions.
 
-`txraft.config.reading` parses a file by this table, and `txraft.config.reference` explains it for `--list-keys`.
+`txraft.config.reading` parses a file using this table, and `txraft.config.reference` prints it for `--list-keys`.
 """
 
 from __future__ import annotations
@@ -52,17 +52,20 @@ class Config:
     file: str
     """Path of raft.conf, as the caller gave it. Empty if there is no file."""
     machine_options: dict[str, str]
-    """The state machine's own keys, which start with its name and `_`. They are as they were written."""
+    """The raw text of the state machine's own settings, whose keys start with its name and `_`."""
     machine_keys: Mapping[str, Key] = attrs.field(factory=dict, repr=False)
-    """The keys that the state machine's plugin declares. They are checked. A plugin without any checks its own."""
+    """
+    The keys that the state machine's plugin declares, which txraft validates. Without any, the plugin validates its
+    own.
+    """
     places: dict[str, str] = attrs.field(repr=False)
     """Where each key was set, as `file:line`, `TXRAFT_KEY` or `--set key`. Keys at their default are missing."""
     texts: dict[str, str] = attrs.field(factory=dict, repr=False)
-    """The values of these keys, as they were written."""
+    """The raw text of each key that was set."""
     warnings: tuple[str, ...] = ()
-    """Sentences about settings that work, but probably not as the user wanted."""
+    """Warnings about settings that work, but probably not as the user intended."""
     path_warnings: tuple[str, ...] = ()
-    """Those of `warnings` that say that files are elsewhere than a path suggests."""
+    """The subset of `warnings` about files that aren't where a configured path suggests."""
 
     interface: str = key(
         ADDRESS,
@@ -549,11 +552,13 @@ class Config:
 
     @property
     def cluster_id(self) -> str:
-        """A digest of `cluster_name` and `founders`, or empty. The cluster gets its real id from its entry 1."""
+        """
+        A provisional id: the digest of `cluster_name` and `founders`, or empty. The real id comes from log entry 1.
+        """
         return cluster_id_of(self.cluster_name, self.founders) if self.founders else ""
 
     def located(self, error: ConfigError) -> ConfigError:
-        """Return an error of the state machine's plugin with the line of the first key that its message names."""
+        """Return a plugin's error with a location added: where the first key that its message mentions was set."""
         named = [word for word in re.findall(r"\w+", error.problem) if word in self.places]
         blamed = named[0] if named else "state_machine"
         return ConfigError(error.problem, error.where or self.places.get(blamed, self.file))
@@ -563,7 +568,7 @@ KEYS: dict[str, Key] = keys_of(Config)
 """All keys by name, in the order of raft.conf."""
 
 REPLAY_HINT = "# Only a plugin needs this for quick restarts. Set it once `restore` is tested.\n#max_replay_time=3s\n"
-"""A comment for the files that txraft writes."""
+"""The commented-out `max_replay_time` setting that txraft adds to the configuration files that it generates."""
 
 
 def cluster_id_of(cluster_name: str, servers: Iterable[str]) -> str:

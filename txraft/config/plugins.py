@@ -1,4 +1,4 @@
-"""The plugin of the state machine that `state_machine` in raft.conf names."""
+"""Finds, loads and validates the state machine plugin that `state_machine` in raft.conf names."""
 
 from __future__ import annotations
 
@@ -45,14 +45,16 @@ from txraft.user_code.libraries import locate
 @implementer(IStateMachinePlugin)
 @attrs.frozen
 class NamedMachine:
-    """Gives a name to the typed machine `module:Class`. Only a server that runs it imports it."""
+    """
+    A plugin that registers the typed class `module:Class` under a short name, and imports the class only when needed.
+    """
 
     name: str
     description: str
     reference: str
 
     def load(self) -> IStateMachinePlugin:
-        """Return the plugin of the class."""
+        """Import the class, and return its plugin."""
         return _import_state_machine(self.reference)
 
     def build(self, options: dict[str, str]) -> IStateMachine:
@@ -63,7 +65,9 @@ class NamedMachine:
 
 
 def installed_state_machines(directories: Sequence[str] = ()) -> list[IStateMachinePlugin]:
-    """Return all plugins, also those below the current directory and these ones, sorted by name."""
+    """
+    Return all plugins, sorted by name, including those in `twisted/plugins` of the current directory and `directories`.
+    """
     return _sorted([*_found_by_twisted(directories), *filter(IStateMachinePlugin.providedBy, _plugin_files()[0])])
 
 
@@ -88,8 +92,9 @@ def find_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStateMa
 
     :param wanted: the name of an installed plugin, or `package.module:attribute`. Such a module needs no installation
         if it is in the current directory.
-    :param directories: where else to look, in this order. Each joins `sys.path` only while the machine is missing,
-        since it could change what the machine imports. `raftctl` passes none, because it may run as root.
+    :param directories: further places to look, in order. Each is added to `sys.path` only if the state machine hasn't
+        been found yet, since that could change what the machine imports. `raftctl` passes none, because it may run as
+        root.
     :raises ConfigError: no plugin has this name, or several have it, or the module can't be imported.
     """
     if ":" in wanted:
@@ -100,7 +105,7 @@ def find_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStateMa
     else:
         installed = installed_state_machines()
         matching = [plugin for plugin in installed if plugin.name == wanted]
-    # A user's plugin may have had the name before txraft took it.
+    # Prefer the user's plugin, which may have used this name before txraft did.
     matching = [plugin for plugin in matching if not isinstance(plugin, NamedMachine)] or matching
     if len(matching) > 1:
         origins = " and ".join(_origin(plugin) for plugin in matching)
@@ -114,10 +119,10 @@ def find_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStateMa
 
 def plugin_of(machine: object, name: str) -> IStateMachinePlugin:
     """
-    Return the plugin of a class, or `machine` itself if it is a plugin.
+    Return the plugin for a typed class, or `machine` itself if it is already a plugin.
 
-    :param name: what a message calls it.
-    :raises ConfigError: it is neither, or the class can't be served.
+    :param name: how error messages refer to `machine`.
+    :raises ConfigError: `machine` is neither, or the class can't be served.
     """
     if isinstance(typing.get_origin(machine) or machine, type):
         from txraft.typed.model.machine import is_machine
@@ -135,7 +140,9 @@ def plugin_of(machine: object, name: str) -> IStateMachinePlugin:
 
 
 def is_typed_state(first_chunk: bytes) -> bool:
-    """Return whether a snapshot is that of a typed machine, which a program may name in its code."""
+    """
+    Return whether a snapshot with this first chunk comes from a typed class, which a program may name only in its code.
+    """
     from txraft.typed.replica.chunks import is_typed_snapshot
 
     return is_typed_snapshot(first_chunk)
@@ -171,9 +178,12 @@ def declared_keys(plugin: IStateMachinePlugin) -> Mapping[str, Key] | None:
 
 def check_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> None:
     """
-    Refuse a wrong `service_keys`. An older plugin may use the name otherwise, so it must resemble a list of its keys.
+    Validate the plugin's `service_keys` attribute.
 
-    :raises ConfigError: it is one string, or has a name that can't be a key of this plugin.
+    An older plugin may use that attribute name for something else, so it is checked only if it resembles a list of
+    keys.
+
+    :raises ConfigError: it is a single string, or contains a name that can't be a key of this plugin.
     """
     listed, prefix = service_keys_attribute(plugin), plain_key(f"{plugin.name}_")
     names = listed if isinstance(listed, Set | list | tuple) else [listed] if isinstance(listed, str) else []
@@ -198,7 +208,7 @@ def check_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, str]) 
 
 
 def _meant(name: str, known: Iterable[str], prefix: str) -> str:
-    """Return the key of `known` that `name` may be a misspelling of, even with another prefix or none; else empty."""
+    """Return the key in `known` of which `name` may be a misspelling, even with a wrong or missing prefix; else ""."""
     endings = {each.removeprefix(prefix): each for each in known}
     for ending in (name.removeprefix(prefix), name.partition("_")[2]):
         if similar := difflib.get_close_matches(ending, endings, n=1, cutoff=0.75):
@@ -207,7 +217,9 @@ def _meant(name: str, known: Iterable[str], prefix: str) -> str:
 
 
 def doubts_on_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> Iterator[str]:
-    """Yield a warning if `service_keys` is ignored, or may have a typo that only declared keys could prove."""
+    """
+    Yield warnings if `service_keys` is ignored, or seems to have a typo that can't be confirmed without declared keys.
+    """
     listed, prefix = service_keys_of(plugin), plain_key(f"{plugin.name}_")
     if not listed and service_keys_attribute(plugin):
         yield (
@@ -225,9 +237,10 @@ def doubts_on_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, st
 
 def counted_values(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str]:
     """
-    Return the values of the plugin's keys whose change is a deployment. Equal numbers are spelt alike.
+    Return the plugin's settings that count as part of its code, so that changing one is a deployment.
 
-    A declared key is left out while it has its default, which is a part of the plugin's source.
+    Numbers are normalized, so that equal values have equal text. A declared key is omitted while it has its default,
+    which is already part of the plugin's source.
     """
     declared, values = declared_keys(plugin) or {}, {}
     for name, text in _counted_texts(plugin, options).items():
@@ -239,13 +252,13 @@ def counted_values(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> d
 
 
 def counted_variables(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str | None]:
-    """Return the variables of the environment that `counted_values` has expanded. None: the variable isn't set."""
+    """Return the environment variables that `counted_values` expands, with their values; None for an unset variable."""
     texts = _counted_texts(plugin, options).values() if declared_keys(plugin) else ()
     return {name: os.environ.get(name) for text in texts for name in variables_in(text)}
 
 
 def _counted_texts(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str]:
-    """Return the text of each key that is set or has a default, without the service's keys and the addresses."""
+    """Return the text of each plugin key that is set or has a default, except for service keys, ports and addresses."""
     declared = declared_keys(plugin) or {}
     texts = {name: key.default for name, key in declared.items() if key.default is not None} | {**options}
     addresses = [f"{plugin.name}_port", f"{plugin.name}_interface"]
@@ -254,20 +267,22 @@ def _counted_texts(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> d
 
 
 def _meaning(key: Key, text: str) -> str:
-    """Return the value of a declared key as text. Only a number's `repr` is known to be the same in each process."""
+    """
+    Return the normalized text of a declared key. Only numbers are parsed, since other `repr`s may vary by process.
+    """
     try:
         value = key.kind.parse(text := expand(unwrap(text, key.kind)))
     except Exception:
-        # Nothing has checked a default, and a plugin's own kind may raise anything.
+        # Defaults haven't been validated, and a plugin's own value type may raise anything.
         return text
     return repr(value) if type(value) in (bool, int, float) else text
 
 
 def command_from_text(plugin: IStateMachinePlugin, options: dict[str, str], text: str) -> bytes:
     """
-    Return the command that an operator has typed for the plugin's state machine.
+    Convert the text that an operator has typed into a command for the plugin's state machine.
 
-    :raises CommandRefused: the plugin takes no text, or not this one.
+    :raises CommandRefused: the plugin doesn't accept commands as text, or rejects this text.
     """
     if not ITextPlugin.providedBy(plugin):
         raise CommandRefused(
@@ -294,9 +309,10 @@ def _instantiate(plugin_class: type) -> str:
 
 def _plugin_files() -> tuple[list[Any], list[str]]:
     """
-    Import the files in `twisted/plugins`. Return the values that they define, and why some files can't be imported.
+    Import every file in `twisted/plugins`. Return the values that they define, and an error message per broken file.
 
-    Twisted skips a file with a hyphen in its name, and its `dropin.cache` misses changes in what a file imports.
+    This bypasses Twisted's discovery, which skips files with a hyphen in their name, and whose `dropin.cache` misses
+    changes in the modules that a file imports.
     """
     values: list[Any] = []
     broken = []
@@ -313,7 +329,11 @@ def _plugin_files() -> tuple[list[Any], list[str]]:
 
 
 def _explain_plugin_files(wanted: str) -> None:
-    """:raises ConfigError: a plugin's file shows why there is no plugin of this name."""
+    """
+    Look in the plugin files for the reason why no plugin is named `wanted`. Return normally if none is found.
+
+    :raises ConfigError: a class with that name isn't registered correctly, or a file can't be imported.
+    """
     values, broken = _plugin_files()
     for value in values:
         kind = value if isinstance(value, type) else type(value)
@@ -333,7 +353,8 @@ def _import_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStat
     searched = [*dict.fromkeys([os.getcwd(), *directories])]
     for directory in searched:
         _import_from(directory)
-        # Python takes any directory for a package without an origin, such as `bank` in `--config bank/raft.conf`.
+        # Python treats any directory as a namespace package, without an origin, such as `bank` in
+        # `--config bank/raft.conf`.
         if getattr(locate(module), "origin", None):
             break
     try:
@@ -346,7 +367,9 @@ def _import_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStat
 
 
 def _why_a_file(error: Exception, module: str, attribute: str) -> str:
-    """Return what to write instead of a file's name. Empty if that isn't the mistake."""
+    """
+    If the import failed because `module` is a file path, return advice on what to write instead. Otherwise return "".
+    """
     is_missing = isinstance(error, ModuleNotFoundError) and f"{module}.".startswith(f"{error.name}.")
     if not (module.endswith(".py") or "/" in module) or not (is_missing or module.startswith(".")):
         return ""

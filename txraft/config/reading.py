@@ -1,7 +1,7 @@
 """
-Makes a `Config` from raft.conf, the environment and `--set`: the value of each key, and the rules between keys.
+Builds a `Config` from raft.conf, the environment and `--set`, and validates each key and the rules between keys.
 
-`txraft.config.sources` finds the settings, and `txraft.config_values` reads their values.
+`txraft.config.sources` collects the settings, and `txraft.config_values` parses their values.
 """
 
 from __future__ import annotations
@@ -36,12 +36,14 @@ from txraft.net.addresses import (
 from txraft.util.text import decode
 
 ENVELOPE_BYTES = 4096
-"""A message may be longer than the commands in it by this much."""
+"""The most overhead that a message between servers adds to the commands in it."""
 
 MAX_FILE_BYTES = 1 << 20
 
 _RELATIVE_TO_DATA_DIR = ("log_file", "core_map_file", "snapshot_dir", "manhole_host_key")
-"""All other paths start at the directory of the file."""
+"""
+The keys whose paths are relative to `data_dir`. All other paths are relative to the configuration file's directory.
+"""
 
 _PORTS = (
     ("rpc_port", "rpc_bind_ip"),
@@ -50,7 +52,7 @@ _PORTS = (
     ("manhole_port", "manhole_bind_ip"),
     ("manhole_ssh_port", "manhole_ssh_bind_ip"),
 )
-"""The keys of each port on which a server listens, and of its IP address. The state machine's ports aren't here."""
+"""The (port key, bind address key) pairs of the ports on which a server listens, without the state machine's ports."""
 
 _SAME_PORT = "{0} and {1} are the same port on the same address; change one of them"
 
@@ -60,10 +62,10 @@ _MachineKeys = Callable[[str], Mapping[str, Key] | None]
 @attrs.frozen
 class Rule:
     """
-    A rule between keys.
+    A constraint between configuration keys, which is satisfied if `holds` returns True.
 
-    An error has the line of the first of `keys` that is set. Its message is `problem`, in which `{0}` and `{1}` stand
-    for the keys with their values.
+    A violation is reported at the line of the first of `keys` that is set. The message is `problem`, in which `{0}` and
+    `{1}` are replaced by `key=value`.
     """
 
     keys: tuple[str, ...]
@@ -72,7 +74,7 @@ class Rule:
 
 
 def _can_both_listen(one: tuple[str, str], other: tuple[str, str], config: Config) -> bool:
-    """Return False if both are on the same port of the same address."""
+    """Return False if two (port key, bind address key) pairs are configured with the same port on the same address."""
     (port, host), (other_port, other_host) = (
         (getattr(config, port_key), getattr(config, host_key)) for port_key, host_key in (one, other)
     )
@@ -85,9 +87,9 @@ def _is_same_port(host: str, port: int, other_host: str, other_port: int | None)
 
 def check_client_port(config: Config, key: str, host: str, port: int) -> None:
     """
-    Check that the port for clients, which `key` has, isn't another port of this server, too.
+    Check that the client port, which is set by `key`, doesn't conflict with another port of this server.
 
-    :raises ConfigError: it is.
+    :raises ConfigError: the ports conflict.
     """
     for port_key, host_key in _PORTS:
         if _is_same_port(host, port, getattr(config, host_key), getattr(config, port_key)):
@@ -95,19 +97,19 @@ def check_client_port(config: Config, key: str, host: str, port: int) -> None:
 
 
 def _knows_operators(config: Config) -> bool:
-    """Return True if clients of the admin port need a token or a certificate."""
+    """Return True if the admin port authenticates its clients, by a token or a certificate."""
     return config.admin_token_file is not None or (config.tls_dir is not None and not config.accept_no_tls)
 
 
 def _may_be_directory(path: str) -> bool:
-    """Return False if there is a file at `path`, or at one of its parents."""
+    """Return whether `path` is or could become a directory: False if it, or one of its parents, is a regular file."""
     while not os.path.lexists(path):
         path = os.path.dirname(path)
     return os.path.isdir(path)
 
 
 def _is_log_segment(path: str, log_file: str) -> bool:
-    """Return True if the log may need a file of this name. See `txraft.storage`."""
+    """Return True if `path` has a name that is reserved for the segment files of `log_file`. See `txraft.storage`."""
     return re.fullmatch(re.escape(log_file) + r"\.(\d{16}|next\.tmp)", path) is not None
 
 
@@ -119,7 +121,10 @@ def _own_files(key: str, path: str) -> set[str]:
 
 
 def _are_apart(key: str, other: str, config: Config) -> bool:
-    """Return False if the server needs one name for both keys, or a directory where the other key has a file."""
+    """
+    Return False if the paths of two keys collide: they need the same name, or one needs the other's file as a
+    directory.
+    """
     files, others = (_own_files(name, getattr(config, name)) for name in (key, other))
     if other == "log_file":
         return not any(_is_log_segment(path, config.log_file) for path in files)
@@ -133,7 +138,7 @@ def _are_apart(key: str, other: str, config: Config) -> bool:
 
 
 def _below(key: str, other: str, margin: int, why: str) -> Rule:
-    """Return the rule that `key` is at least `margin` less than `other`. `why` ends the message."""
+    """Return the rule that `key` is at least `margin` less than `other`. `why` is appended to the error message."""
     words = {0: "not be more than", 1: "be less than"}.get(margin, f"be at least {show_size(margin)} less than")
     problem = f"{{0}} must {words} {{1}}{why}"
     return Rule((key, other), lambda config: getattr(config, key) + margin <= getattr(config, other), problem)
@@ -209,13 +214,14 @@ def load_config(
     machine_keys: _MachineKeys = lambda value: None,
 ) -> Config:
     """
-    Read and check the file at `path`, and the variables of the environment. Nothing is created.
+    Read and validate the configuration file at `path` and the environment variables. Nothing is created on disk.
 
     :param path: None if there is no file. Then relative paths start at the current directory, and a server on a
         loopback address is a cluster of one, unless `servers` is set or removed.
-    :param overrides: `key=value` from the command line. They replace all other values. `key=` removes a key.
+    :param overrides: `key=value` from the command line. They take precedence over all other sources. `key=` removes a
+        key.
     :param machine_name: returns the state machine's name for the value of `state_machine`, or raises `ConfigError`. If
-        it returns None, the state machine isn't needed, and unknown keys may be its own.
+        it returns None, the state machine isn't needed, and unknown keys are tolerated since they may belong to it.
     :param environ: None for the environment of this process.
     :param machine_keys: returns the keys that the plugin declares for the value of `state_machine`, or None.
     :raises ExceptionGroup: of one `ConfigError` for each problem.
@@ -252,7 +258,9 @@ def _read(path: str) -> bytes:
 
 
 _read_once = functools.cache(_read)
-"""For a pipe, as in `--config <(envsubst < raft.conf)`. A server loads its configuration several times."""
+"""
+A cached `_read` for pipes, as in `--config <(envsubst < raft.conf)`, since a server loads its configuration repeatedly.
+"""
 
 
 def parse_config(
@@ -263,7 +271,7 @@ def parse_config(
     environ: Mapping[str, str] | None = None,
     machine_keys: _MachineKeys = lambda value: None,
 ) -> Config:
-    """Do the same as `load_config`, for a file at `path` that contains `text`, and for these variables."""
+    """Like `load_config`, but with the file's contents given as `text`. If `environ` is None, no variables are used."""
     reading = _Reading(path)
     problems = reading.problems
     reading.add(from_file(text, path, problems))
@@ -298,7 +306,9 @@ def parse_config(
 
 
 class _Reading:
-    """The settings that were found so far, and what is wrong with them. `path` is empty if there is no file."""
+    """
+    Collects the settings, errors and warnings while a configuration is parsed. `path` is empty if there is no file.
+    """
 
     def __init__(self, path: str, found: Mapping[str, Setting] | None = None) -> None:
         self.path = path
@@ -315,7 +325,7 @@ class _Reading:
         return {name: setting.value for name, setting in self.found.items() if setting.value is not None}
 
     def where(self, *keys: str) -> str:
-        """Return the place of the first of `keys` that is set, or the path of the file if none is."""
+        """Return where the first of `keys` was set, such as `file:line`, or the file's path if none of them is set."""
         return next((self.found[key].where for key in keys if key in self.found), self.path)
 
     def refuse(self, problem: str, *keys: str) -> None:
@@ -340,9 +350,9 @@ class _Reading:
 
     def machine_options(self, machine_name: Callable[[str], str | None], machine_keys: _MachineKeys) -> dict[str, str]:
         """
-        Return the state machine's own settings, and refuse other unknown keys.
+        Return the state machine's own settings, and report an error for any other unknown key.
 
-        If the state machine itself isn't known, that is the only problem: then any key could be one of its own.
+        If the state machine itself is unknown, report only that, since any key might belong to it.
         """
         wanted = self._value("state_machine")
         try:
@@ -357,7 +367,7 @@ class _Reading:
         for name, setting in list(self.found.items()):
             if name in KEYS:
                 if prefix == "api_" and name.startswith(prefix) and setting.value is not None:
-                    # A plugin of this name had such keys before txraft did.
+                    # A plugin named "api" may have used these keys before txraft did.
                     options[name] = setting.value
                 continue
             if not name.startswith(plain_name(prefix)):
@@ -388,7 +398,8 @@ class _Reading:
         if not self.found[name].is_variable:
             self.refuse(_unknown_key(name, self.machine_keys, machine, machine_name), name)
         elif name.startswith(f"{KEYS['state_machine'].default}_"):
-            # One image or manifest may serve every state machine. The user has chosen another one than the default.
+            # Ignore the default machine's variables when a different machine is chosen, since one image or manifest may
+            # serve all state machines.
             del self.found[name]
         elif similar == ["servers"]:
             self._like_servers.append(self.found.pop(name))
@@ -401,9 +412,10 @@ class _Reading:
 
     def judge_variables_like_servers(self, core_map_file: str | None) -> None:
         """
-        Ignore a variable such as TXRAFT_SERVER, which clients use for their own purposes.
+        Report variables that resemble TXRAFT_SERVERS, such as TXRAFT_SERVER, which clients use for their own purposes.
 
-        Refuse it where it may be a typo of TXRAFT_SERVERS that matters: the server could begin a cluster of one.
+        Normally this only warns that the variable is ignored. It is an error if a typo would matter: on a first start
+        without `servers`, the server could bootstrap a cluster of one.
         """
         for variable in self._like_servers:
             if "servers" in self.found or _has_started(core_map_file):
@@ -417,7 +429,9 @@ class _Reading:
                 self.problems.append(ConfigError(problem, variable.where))
 
     def warn_of_data_left_behind(self, values: Mapping[str, Any], file_alone: _Reading) -> None:
-        """Warn if TXRAFT_DATA_DIR names a directory without data, and the server would have data without it."""
+        """
+        Warn if TXRAFT_DATA_DIR points to a directory without data, while the directory that it overrides has data.
+        """
         setting = self.found.get("data_dir")
         if (
             setting is None
@@ -450,7 +464,9 @@ class _Reading:
         return values
 
     def _value(self, name: str) -> Any:
-        """Return the value of a key, or its default. None means that it isn't set, or that it is refused."""
+        """
+        Return the parsed value of a key, or its default. Return None if it isn't set, or after recording it as invalid.
+        """
         text = self.texts.get(name, KEYS[name].default)
         try:
             return None if text is None else KEYS[name].parse(name, text)
@@ -460,7 +476,12 @@ class _Reading:
             return None
 
     def _path(self, name: str, directory: str) -> str | None:
-        """Return an absolute path. Earlier releases took quotes, `~` and comments as a part of the name."""
+        """
+        Return the absolute path for the key `name`, resolved against `directory`.
+
+        Earlier releases treated quotes, `~` and comments as part of the path. If there is data at that literal path,
+        keep using it, with a warning.
+        """
         text = self.texts.get(name)
         literal = os.path.normpath(os.path.join(directory, text or ""))
         if not text or not _holds_data(literal):
@@ -478,7 +499,7 @@ class _Reading:
         return literal
 
     def resolve_addresses(self, values: dict[str, Any]) -> None:
-        """Make addresses canonical, and find out this server's id."""
+        """Canonicalize the addresses in `values`, derive this server's id, and validate the list of servers."""
 
         def attempt(key: str, function: Callable[[], Any]) -> Any:
             try:
@@ -501,7 +522,7 @@ class _Reading:
         if not self.path and "servers" not in self.found and is_loopback(host):
             values["servers"] = (values["server_id"],)
         if not self.problems:
-            # A server that has started before ignores the list, so it may name anybody.
+            # A server that has started before ignores the list, so the list needn't contain it.
             is_first_start = not _has_started(values["core_map_file"])
             self._check_servers(values["servers"], values["server_id"], is_first_start, values["auto_join"])
             self._check_own_name(values["rpc_bind_ip"], values["servers"], is_first_start)
@@ -509,7 +530,7 @@ class _Reading:
                 self.warn(f"{host} has only an IPv6 address; change 0.0.0.0 to :: in each key", "rpc_bind_ip")
 
     def _check_servers(self, servers: Sequence[str], server_id: str, is_first_start: bool, auto_join: bool) -> None:
-        # Of two names of one server, only one would ever answer.
+        # If one server were listed under two names, only one of them would ever answer.
         addresses = [re.sub(r"^localhost:", "127.0.0.1:", server) for server in servers]
         repeated = sorted({address for address in addresses if addresses.count(address) > 1})
         if repeated:
@@ -537,12 +558,12 @@ class _Reading:
 
 
 def _has_started(core_map_file: str | None) -> bool:
-    """Return True if a server has run with this state file. None: its path was refused."""
+    """Return True if the state file exists, so a server has run here before. The path is None if it was invalid."""
     return core_map_file is not None and os.path.exists(core_map_file)
 
 
 def _holds_data(path: str) -> bool:
-    """Return True for a file, a directory that isn't empty, and the name of a log."""
+    """Return True if `path` is a file, a non-empty directory, or the base name of existing log segments."""
     with suppress(OSError, ValueError):
         return bool(os.listdir(path))
     return os.path.isfile(path) or ("\0" not in path and bool(glob.glob(f"{glob.escape(path)}.{'[0-9]' * 16}")))

@@ -1,4 +1,6 @@
-"""Writes a raft.conf that explains every key, which `twistd raftcore --list-keys` and this module print."""
+"""
+Generates a raft.conf that documents every key. `twistd raftcore --list-keys` prints it, as does running this module.
+"""
 
 from __future__ import annotations
 

@@ -28,7 +28,9 @@ def summary(config: Config, machine: str) -> str:
 
 
 def ports(config: Config, clients: tuple[str, int] | None) -> str:
-    """Return one line that says where the server listens. `clients` is None if the state machine doesn't say."""
+    """
+    Return one line that lists the server's listening addresses. `clients` is the client port's, or None if unknown.
+    """
     places = {
         "clients": clients or (None, None),
         "calls over HTTP": (config.rpc_bind_ip, config.api_port),
@@ -43,7 +45,7 @@ def ports(config: Config, clients: tuple[str, int] | None) -> str:
 
 
 def origins(config: Config, service_keys: Collection[str] = ()) -> list[str]:
-    """Return a line for each key that is set, with the value as it was understood, and with its source."""
+    """Return a line for each key that is set, showing its parsed value and where it was set. Secrets are masked."""
     settings = {name: f"{name}={_understood(config, name, service_keys)}" for name in config.places}
     width = min(60, max(map(len, settings.values()), default=0))
     return [f"{setting:{width}}  # {config.places[name]}" for name, setting in settings.items()]
@@ -63,7 +65,7 @@ def _understood(config: Config, name: str, service_keys: Collection[str]) -> str
 
 
 def warnings(config: Config) -> list[str]:
-    """Return a sentence for each setting that works, but probably not as the user wanted."""
+    """Return a warning for each setting that works, but probably not as the user intended."""
     known = {**KEYS, **config.machine_keys}
     by_key = {name: known[name].doubt(name, text) for name, text in config.texts.items() if name in known}
     if "log_file" in config.places and config.log_file.startswith(("/var/log/", "/dev/std")):

@@ -1,7 +1,7 @@
 """
-Where settings come from: the lines of raft.conf, the environment, and `--set`. A later source replaces an earlier one.
+Collects settings from raft.conf, the environment and `--set`. A later source overrides an earlier one.
 
-This module finds keys and their texts. `txraft.config_values` says what a text means.
+This module only splits them into keys and raw text. `txraft.config_values` parses the text.
 """
 
 from __future__ import annotations
@@ -18,7 +18,7 @@ from txraft.errors import ConfigError
 PREFIX = "TXRAFT_"
 FILE_VARIABLE = "TXRAFT_CONFIG"
 TOKEN_VARIABLE = "TXRAFT_TOKEN"
-"""`raftctl lock` sets it for its command, which may be a server or raftctl."""
+"""Not a setting: `raftctl lock` sets this variable for the command that it runs, which may be a server or raftctl."""
 DEFAULT_FILE = "raft.conf"
 
 _NO_KEY = re.compile(
@@ -36,9 +36,9 @@ _SECTION = re.compile(r"\[[\w .-]+\]\s*([#;].*)?")
 @attrs.frozen
 class Setting:
     """
-    One `key=value`.
+    One unparsed `key=value` setting, with its source.
 
-    :ivar value: as it was written, but without a `# comment`. None removes the key.
+    :ivar value: the raw text, without any `# comment`. None removes the key.
     :ivar where: `file:line`, the name of an environment variable, or `--set key`.
     """
 
@@ -48,7 +48,7 @@ class Setting:
 
     @property
     def is_variable(self) -> bool:
-        """Whether it is from the environment."""
+        """Whether the setting comes from an environment variable."""
         return self.where == PREFIX + self.name.upper()
 
 
@@ -68,7 +68,7 @@ def from_file(text: str, file: str, problems: list[ConfigError]) -> list[Setting
         if not _SECTION.fullmatch(line):
             settings += _setting(line, where, problems)
         elif section:
-            # They may be alternatives, such as [production] and [test].
+            # Several sections may be meant as alternatives, such as [production] and [test].
             problems.append(ConfigError(f"{line} is a second section, after {section}; remove both lines", where))
         else:
             section = line
@@ -82,7 +82,8 @@ def from_environment(environ: Mapping[str, str]) -> list[Setting]:
         for name, value in sorted(environ.items())
         # Kubernetes sets TXRAFT_KV_PORT=tcp://... for a service txraft-kv.
         if name.startswith(PREFIX) and not _NO_KEY.fullmatch(name) and not value.startswith("tcp://")
-        # Templates leave variables empty that aren't needed. But the default data_dir would be an empty store.
+        # Skip empty variables, which templates leave behind. But keep an empty data_dir, since falling back to the
+        # default would start an empty store.
         if value.strip() or name == f"{PREFIX}DATA_DIR"
     ]
 
@@ -103,7 +104,9 @@ def from_overrides(overrides: Iterable[str], problems: list[ConfigError], warnin
 
 
 def key_in(line: str) -> str:
-    """Return the part of a setting that a message may show, even if its `=` is missing. The rest may be a secret."""
+    """
+    Return the key of a setting line, even if its `=` is missing. Messages show only this, as the rest may be a secret.
+    """
     return re.split(r"""[\s=]|(?<=.)[:"']""", line.strip(), maxsplit=1)[0][:80]
 
 
@@ -122,7 +125,7 @@ def _setting(line: str, where: str, problems: list[ConfigError]) -> list[Setting
 
 
 def _without_comment(value: str) -> str:
-    """A comment begins at a `#` after a space or a closing quote."""
+    """Strip a trailing comment, which starts at a `#` that follows white space or a closing quote."""
     quoted = re.match(r"""\s*("[^"]*"|'[^']*')""", value)
     start = quoted.end() if quoted else 0
     comment = re.search(r"^#|\s#" if quoted else r"\s#", value[start:])
