@@ -1,4 +1,4 @@
-"""How the cluster is, as one server sees it: the verdict, each server's state, and whether this one is ready."""
+"""The cluster's health as one server sees it: the verdict, each server's state, and whether this server is ready."""
 
 from __future__ import annotations
 
@@ -24,13 +24,13 @@ from txraft.node.report_kinds import ReportKind
 from txraft.seams import LinkDiagnosis, LinkState
 
 _KIND = NoticeKind(ReportKind.HEALTH, repeat_s=math.inf, decode=reports.decode, encode=reports.encode)
-"""A report needs no repetition, since each sample of `Monitor` is news."""
+"""The notice type for health reports. They are never resent, since `Monitor` sends a new one with each sample."""
 
 MANY_LEADERS = 6
-"""So many leaders within a minute are a problem. A rolling restart has fewer."""
+"""This many elections within a minute are reported as a problem. A rolling restart causes fewer."""
 
 MAX_GOALS = 600
-"""A follower that is behind remembers so many of the leader's reports. One arrives each second."""
+"""How many of the leader's applied indexes a lagging follower remembers to measure its lag. One arrives each second."""
 
 _WHY_DOWN = {
     LinkState.CONNECTED: "no answer to the leader",
@@ -44,15 +44,15 @@ _WHY_DOWN = {
 @attrs.frozen
 class ServerHealth:
     """
-    One member of the cluster. A fact is None if neither that server nor the leader has reported it lately.
+    The health of one cluster member. A field is None if neither that server nor the leader has reported it recently.
 
     :ivar role: "leader", or as in `MemberStatus`.
-    :ivar state: "up"; "warning": a problem is about it; "out": it runs, but can't serve; "down".
+    :ivar state: "up"; "warning" if a problem concerns it; "out" if it is running, but can't serve; or "down".
     :ivar why_down: such as "connection refused"; empty unless it is down.
-    :ivar lag: how many of the leader's entries it lacks.
+    :ivar lag: how many entries it is behind the leader.
     :ivar machine_version: as in `MemberStatus`, like `fingerprint`, `has_active_code`, `code_failed` and
         `changed_keys`.
-    :ivar distribution: the installed package that has this code, such as "shop 1.4.0"; empty if none is known.
+    :ivar distribution: the installed package that contains its code, such as "shop 1.4.0"; empty if none is known.
     """
 
     server_id: str
@@ -82,7 +82,7 @@ class ClusterHealth:
     """
     The verdict and the members, as the server `server_id` sees them.
 
-    :ivar replicas: the result of their last comparison, as in `ComparisonStatus`.
+    :ivar replicas: the result of the last comparison of replicas, as in `ComparisonStatus`.
     """
 
     server_id: str
@@ -97,17 +97,19 @@ class ClusterHealth:
 
 class Health:
     """
-    Keeps the reports of one server and its peers. It has no timer: `Monitor` looks regularly, and sends `own`.
+    Collects the health reports of this server and its peers, and evaluates them.
+
+    It has no timer of its own: `Monitor` calls `look` periodically, and sends `own` to the peers.
 
     :ivar own: this server's report, as of the last `look`.
-    :ivar leaders: the leader's report then; None if there was none.
+    :ivar leaders: the leader's report, as of the last `look`; None if there was none.
     :ivar load: `writes_per_s` and `latency_s` for this server's report.
     """
 
     def __init__(
         self, node: RaftNode, seconds: Callable[[], float], warnings: Callable[[], Iterable[str]] = tuple
     ) -> None:
-        """:param warnings: returns sentences about this server's certificate, or its ports without encryption."""
+        """:param warnings: returns the current warnings about this server's certificate or its unencrypted ports."""
         self.node = node
         self.notices = node.inspector.notices(_KIND)
         self.own = ServerReport()
@@ -118,20 +120,27 @@ class Health:
         self._began = self._looked = seconds()
         self._last_reports: dict[str, ServerReport] = {}
         self._known: dict[str, ServerReport] = {}
-        """The reports that the last look has judged."""
+        """The reports, by server id, on which the last `look` based its verdict."""
         self._grace = _Grace()
         self._down_since: dict[str, float] = {}
         self._elections: deque[tuple[int, float]] = deque(maxlen=MANY_LEADERS)
-        """The last terms with a leader, and when this server noticed each."""
+        """The most recent terms that had a leader, each with the time at which this server noticed it."""
         self._lag = Lag()
         self._paused_at = 0.0
-        """When this server was last seen pausing for a comparison. Its lag counts from then."""
+        """
+        When this server was last seen pausing for a comparison of replicas. Its lag is measured from then at the
+        earliest.
+        """
         self._has_caught_up = False
         self._calm: object = None
-        """The node's glance at the last look, if all was well then, and no peer has reported anything else since."""
+        """
+        The result of `inspector.glance()` at the last `look`, for `stays_calm`.
+
+        None unless the cluster was healthy then, and no peer has reported a problem since.
+        """
 
     def receive(self, sender: str, payload: bytes) -> None:
-        """Take a peer's report."""
+        """Decode and store a health report from a peer."""
         raft, report = self.node.raft, reports.decode(payload)
         if raft is None or report is None or sender not in raft.membership.members:
             return
@@ -142,7 +151,7 @@ class Health:
             self.notices.keep(sender, report)
 
     def look(self) -> ClusterHealth:
-        """Return how the cluster is now. Cheap. Works in every phase."""
+        """Evaluate and return the cluster's current health. This is cheap, and works in every phase of the node."""
         (status, reasons), now = self.node.inspector.inspect(), self._seconds()
         own_id = status.server_id
         linked = {member.server_id for member in status.members if member.link == "connected"}
@@ -163,7 +172,7 @@ class Health:
         )
 
     def public_verdict(self) -> Verdict:
-        """Return the verdict of the last look, without the texts that may contain users' data."""
+        """Return the verdict of the last `look`, without the texts that may contain users' data."""
         return self._judge({server_id: reports.public(report) for server_id, report in self._known.items()})
 
     def _judge(self, known: Mapping[str, ServerReport]) -> Verdict:
@@ -172,24 +181,31 @@ class Health:
         return judge(node.settings.server_id, membership, known, node.inspector.outlook)
 
     def regular_indexes(self) -> dict[str, int]:
-        """Return the last entry of each server's newest regular snapshot, as far as the last look has shown it."""
+        """Return the index of each server's newest regular snapshot, as of the last `look`, by server id."""
         return {name: each.regular_index for name, each in self._known.items() if each.regular_index is not None}
 
     def may_be_absent(self, server_id: str) -> bool:
-        """Return whether a server has announced its stop, or hasn't reported since this server started."""
+        """
+        Return whether a peer's absence is expected: it announced its shutdown, or hasn't reported since we started.
+        """
         last = self._last_reports.get(server_id)
         is_refused = self.node.inspector.link(server_id).state is LinkState.REFUSED
         return not is_refused and server_id != self.node.settings.server_id and (last is None or last.is_stopping)
 
     def stays_calm(self) -> bool:
-        """Return whether all was well at the last look, and a glance finds no change. That stands in for a look."""
+        """
+        Return whether the cluster was healthy at the last `look` and a quick check finds no change, so no look is
+        needed.
+        """
         if self._calm is None or self._calm != self.node.inspector.glance():
             return False
         self._looked = self._seconds()
         return True
 
     def ready(self) -> str:
-        """Return why this server can't serve clients; empty if it can. Anybody may ask, so it has no users' data."""
+        """
+        Return why this server can't serve clients, or "" if it is ready. The text is public, so it omits users' data.
+        """
         health = self.look()
         for problem in self.public_verdict().problems if health.verdict.problems else ():
             is_down = problem.code == reason_codes.VOTERS_DOWN
@@ -237,7 +253,7 @@ class Health:
             clients=count_clients() if count_clients else None,
             findings=self._grace.lasting(reasons, now - self._looked),
             down=down,
-            # A new leader doesn't know what a silent member has.
+            # A new leader doesn't know the match index of a member that hasn't responded.
             lags={each.server_id: each.lag for each in status.members if each.lag is not None and each.match_index},
             writes_per_s=self.load[0],
             latency_s=self.load[1],
@@ -248,8 +264,8 @@ class Health:
         raft = self.node.live_raft()
         if raft is None:
             return {}
-        # A leader can't use a voter without a link. A follower's own links tell only until a new leader has had the
-        # time to notice who is silent.
+        # For a leader, a voter without a link is down. A follower goes by its own links only until a new leader has had
+        # time to notice which voters are silent.
         notice_s = 2 * raft.liveness.longest_timeout_s()
         by_link = status.leader_id in (None, status.server_id) or now - self._elections[-1][1] < notice_s
         silent = silent_voters(raft) if status.leader_id is not None else ()
@@ -275,7 +291,10 @@ class Health:
         return Absence(why, for_s)
 
     def _slow_reasons(self, status: NodeStatus, down: Mapping[str, Absence], now: float) -> Iterator[Reason]:
-        """Yield what blocks nothing now, but shows over time."""
+        """
+        Yield the problems that matter only if they persist: broken links, learners that are down, lag, frequent
+        elections.
+        """
         for member in status.members:
             if member.link in LINKED or member.server_id in down:
                 continue
@@ -340,10 +359,10 @@ class Health:
 
 class _Grace:
     """
-    Finds the reasons that have lasted for their `grace_s`.
+    Debounces reasons: reports each one only after it has lasted for its `grace_s`.
 
-    Time with a reason counts for it, and time without counts against it. So a slow disk is found although it finishes
-    each write, and a busy server isn't blamed for a few waits.
+    A reason's timer runs up while the reason is present, and down while it is absent. So a slow disk is detected
+    although every write eventually completes, but a busy server isn't blamed for a few waits.
     """
 
     def __init__(self) -> None:
@@ -352,11 +371,13 @@ class _Grace:
 
     @property
     def is_counting(self) -> bool:
-        """Whether any reason has been there lately."""
+        """Whether any reason's timer is above zero, because that reason was present recently."""
         return bool(self._lasted_s)
 
     def lasting(self, reasons: Iterable[Reason], passed_s: float) -> tuple[Reason, ...]:
-        """Return what counts of the reasons that are there now, `passed_s` after the last call."""
+        """
+        Advance the timers by `passed_s`, given the reasons that are present now, and return the reasons to report.
+        """
         reasons = list(reasons)
         at_once = [reason for reason in reasons if not reason.grace_s]
         waiting = {(reason.code, reason.server_id): reason for reason in reasons if reason.grace_s}

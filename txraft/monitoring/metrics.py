@@ -1,8 +1,8 @@
 """
-The metrics of one server, for Prometheus. docs/metrics.md lists them, and `alerts.yml` has rules for them.
+The Prometheus metrics of one server. docs/metrics.md lists them, and `alerts.yml` has alerting rules for them.
 
-They are computed when somebody asks, from the status and from `Meters`. The registry is this server's own, so that a
-program can run several servers, and have metrics of its own.
+They are computed at each scrape, from the status and from `Meters`. Each server has its own registry, so that a program
+can run several servers and also have its own metrics.
 """
 
 from __future__ import annotations
@@ -54,7 +54,7 @@ class Metrics:
         return generate_latest(self.registry)
 
     def collect(self) -> Iterator[Metric]:
-        """Called by `prometheus_client`."""
+        """Yield all metrics. `prometheus_client` calls this at each scrape."""
         node = self._health.node
         status = node.status()
         yield from self._of_verdict(status)
@@ -98,7 +98,10 @@ class Metrics:
         yield _gauge("ready", "1 if this server can serve clients.", not self._health.ready())
 
     def _of_machine(self, machine: Any, of_plugin: Mapping[str, float]) -> Iterator[Metric]:
-        """Yield the plugin's metrics, and those of the machine's `metrics`. Their mistakes spare the other metrics."""
+        """
+        Yield the plugin's metrics and those from the machine's `metrics` method. An error there doesn't affect the
+        others.
+        """
         has_metrics = callable(getattr(machine, "metrics", None))
         if not has_metrics and not of_plugin:
             return
@@ -115,7 +118,11 @@ class Metrics:
 
 
 def _named(owner: str, values: Mapping[str, float]) -> Iterator[Metric]:
-    """:raises ValueError: a name can't be that of a metric, or a value isn't a number."""
+    """
+    Yield a metric `txraft_<owner>_<name>` for each value: a counter if the name ends in `_total`, or else a gauge.
+
+    :raises ValueError: a name isn't a valid metric name, or a value isn't a number.
+    """
     families = Counter(name.removesuffix("_total") for name in values)
     for name, value in values.items():
         if not _NAME.fullmatch(name) or families[name.removesuffix("_total")] > 1:

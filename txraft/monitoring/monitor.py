@@ -1,4 +1,4 @@
-"""The service that watches a server: it sends reports, logs changes of the verdict, and remembers the last minutes."""
+"""The monitoring service: it sends health reports, logs changes of the verdict, and keeps a few minutes of history."""
 
 from __future__ import annotations
 
@@ -27,23 +27,25 @@ KEPT_SAMPLES = 300
 KEPT_EVENTS = 100
 
 BUSY_SAMPLES = 10
-"""`Meters.busy_share` covers this many samples."""
+"""The number of one-second samples over which `Meters.busy_share` is averaged."""
 
 SETTLE_S = 0.5
-"""A verdict is logged when the logged one has been wrong for this long. An election is usually over sooner."""
+"""
+A changed verdict is logged only after it has differed from the logged one for this long. Most elections are shorter.
+"""
 
 START_S = 5.0
-"""After its start, a server has this long to find its peers before it logs a bad verdict."""
+"""The grace period after startup, in which a server can find its peers before it logs an unhealthy verdict."""
 
 
 @attrs.frozen
 class Sample:
     """
-    One second of the cluster, as the leader reported it. Without a report, the values are None.
+    The cluster's load during one second, as the leader reported it. Without a report, the values are None.
 
     :ivar time_s: seconds since 1970.
-    :ivar latency_s: the mean time of the writes; None if there were none.
-    :ivar lag: how many entries the slowest member lacked, apart from voters that are down.
+    :ivar latency_s: the mean write latency; None if there were no writes.
+    :ivar lag: how many entries the slowest member was behind, ignoring voters that are down.
     """
 
     time_s: float
@@ -55,7 +57,7 @@ class Sample:
 @attrs.frozen
 class Event:
     """
-    Something that this server has noticed.
+    A cluster event that this server has observed, such as an election.
 
     :ivar time_s: seconds since 1970.
     :ivar kind: "election", "members", "code", "snapshot", "start", or the state of a new verdict.
@@ -80,7 +82,9 @@ class History:
 
 
 class Monitor(Periodic):
-    """Looks at the cluster's health and fills `history`: four times a second, or once while all stays well."""
+    """
+    A service that checks the cluster's health and fills `history`: four times a second, or once a second while healthy.
+    """
 
     _log = Logger()
 
@@ -96,17 +100,17 @@ class Monitor(Periodic):
         self._announced_term = 0
         self._regular_indexes: dict[str, int] = {}
         self._announced_code = "", False
-        """The active fingerprint at the last look, and whether this server had other code."""
+        """The active fingerprint at the last check, and whether this server was running different code then."""
         self._logged: object = None
         self._outdated_since: float | None = None
         self._has_failed = False
         self._has_warned = False
         """Whether a warning was logged since the cluster was last healthy."""
         self._excused_until: float | None = None
-        """When the problems that were logged without a warning have lasted too long."""
+        """Until when the current problems count as routine, so that they are logged as info instead of as a warning."""
 
     def startService(self) -> None:
-        """Take reports of peers, and begin to look."""
+        """Start receiving the peers' reports, and start the periodic health checks."""
         super().startService()
         node = self._health.node
         node.on_report = self._health.receive
@@ -114,11 +118,11 @@ class Monitor(Periodic):
         self._began = self._clock.seconds()
         self._sampled = self._began, 0, 0.0
         self._busy = deque([(self._began, node.inspector.busy_s())], maxlen=BUSY_SAMPLES)
-        """The time of each of the last samples, and for how long the state machine had run by then."""
+        """For each recent sample, its time and the state machine's total busy time up to then."""
         self._record_event("start", f"{node.settings.server_id} started.")
 
     def stopService(self) -> None:
-        """Tell the peers that this server stops on purpose."""
+        """Tell the peers that this server is shutting down deliberately, and stop the checks."""
         if self.running:
             self._health.notices.send(attrs.evolve(self._health.own, is_stopping=True))
         super().stopService()
@@ -131,7 +135,7 @@ class Monitor(Periodic):
         try:
             self._look()
         except Exception:
-            # A program's own check may raise. The loop would end, and with it all reports.
+            # A program's own check may raise. That would stop the loop, and with it all reports.
             if not self._has_failed:
                 self._log.failure("cannot look at the cluster's health")
             self._has_failed = True
@@ -175,7 +179,10 @@ class Monitor(Periodic):
         self._busy.append((now, busy_s))
 
     def _send(self) -> None:
-        """Send this server's report with each sample, and at once if it has news."""
+        """
+        Send this server's report to the peers if there is a new sample, or if its term, leader or problems have
+        changed.
+        """
         own = self._health.own
         news = own.term, own.leader_id, [*own.down], [finding.code for finding in own.findings]
         self._health.notices.tell(own, (self._sampled, news))
@@ -194,7 +201,7 @@ class Monitor(Periodic):
         self._history.public_events.append(Event(now, kind, public or sentence))
 
     def _changes(self, health: ClusterHealth) -> Iterator[tuple[str, str]]:
-        """Yield the kind and the sentence of each event since the last look."""
+        """Yield the kind and the message of each event since the last check."""
         own = self._health.own
         if own.leader_id is not None and own.term > self._announced_term:
             self._announced_term = own.term
@@ -222,13 +229,13 @@ class Monitor(Periodic):
                 yield "snapshot", f"{server_id} has a new snapshot, up to entry {index:,}."
 
     def _switch(self, health: ClusterHealth) -> Iterator[tuple[str, str]]:
-        """Yield an event if other code has become active. The switches in a replayed log are no news."""
+        """Yield an event if different code has become active. Switches that occur during a replay are ignored."""
         active, (before, had_other) = health.machine.fingerprint, self._announced_code
         if not active or self._health.node.inspector.is_replaying:
             return
         has_other = any(each.server_id == health.server_id and each.has_active_code is False for each in health.servers)
         self._announced_code = active, has_other
-        # The fingerprint stays if only a library or a file of data has changed.
+        # The fingerprint stays the same if only a library or a data file has changed.
         if active != before or (had_other and not has_other):
             names = ", ".join(sorted({each.distribution for each in health.servers if each.has_active_code} - {""}))
             code = f"{active} ({names})" if names else active
@@ -255,11 +262,14 @@ class Monitor(Periodic):
             self._record_event(verdict.state, text, _in_full(self._health.public_verdict()))
 
     def _level_of(self, verdict: Verdict, is_first: bool, now: float) -> Any:
-        """Return the level of a line, and remember it. A start or a restart gives no warning unless it takes long."""
+        """
+        Return the log level for a verdict, and update the warning state. Starts and restarts warn only if they take
+        long.
+        """
         had_warned, until = self._has_warned, self._excused_until
         self._has_warned, self._excused_until = False, None
         if verdict.state == HEALTHY:
-            # The recovery must reach each reader of the warning.
+            # Log the recovery at the same level, so that everyone who saw the warning also sees it.
             return LogLevel.warn if had_warned else LogLevel.info
         is_in_time = not had_warned and (until is None or now < until)
         if is_in_time and self._is_routine(verdict, expects_election=is_first or until is not None):
@@ -271,7 +281,7 @@ class Monitor(Periodic):
         return LogLevel.error if is_outage else LogLevel.warn
 
     def _is_routine(self, verdict: Verdict, expects_election: bool) -> bool:
-        """Return whether starts and clean stops explain all problems."""
+        """Return whether all of the verdict's problems are explained by servers starting or shutting down cleanly."""
         problems = [(each, meaning_of(each.code)) for each in verdict.problems]
         absent = [server_id for each, meaning in problems if meaning.is_absence for server_id in each.server_ids]
         others = {each.code for each, meaning in problems if not (meaning.is_absence or meaning.is_passing)}

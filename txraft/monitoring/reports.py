@@ -1,10 +1,11 @@
 """
-What a server tells its peers about itself, so that each of them can show the whole cluster.
+The health report that each server sends to its peers, so that any server can show the whole cluster.
 
-A report travels as JSON in a `Report` message, on the links that Raft uses. So it needs no access to other admin ports.
-A reader ignores fields that it doesn't know. A later release may add fields, with defaults.
+A report travels as JSON in a `Report` message, on Raft's links, so it needs no access to the other admin ports. Readers
+ignore unknown fields. A later release may add fields, with defaults.
 
-Texts travel whole, since each server shows them to operators. Further fields say which parts may contain users' data.
+Texts are sent unredacted, since each server shows them to operators. Separate fields mark the parts that may contain
+users' data.
 """
 
 from __future__ import annotations
@@ -26,12 +27,13 @@ def _sendable(text: str) -> str:
 
 
 def _sendable_reasons(reasons: Iterable[Reason]) -> tuple[Reason, ...]:
-    # Without `grace_s`, which is over. The verdict merges equal reasons of several servers.
+    # `grace_s` is dropped, since it has already elapsed. That lets the verdict merge equal reasons from several
+    # servers.
     return tuple(map(_sendable_reason, reasons))
 
 
 def _sendable_reason(reason: Reason) -> Reason:
-    # The cut may go through the private part.
+    # Truncating the sentence may cut through its private part.
     sentence = _sendable(reason.sentence)
     private = sentence[private_span(reason.sentence, reason.private)]
     return Reason(reason.code, sentence, reason.server_id, reason.is_out, private=private)
@@ -40,11 +42,11 @@ def _sendable_reason(reason: Reason) -> Reason:
 @attrs.frozen
 class Absence:
     """
-    Why a voter counts as down, such as "connection refused", and for how long the reporting server has known it.
+    Why a voter counts as down, such as "connection refused", and for how long the reporting server has known this.
 
-    :ivar detail: the cause, if the voter has stopped by itself, is refused, or has a disk that hangs. Then a restart
-        is no remedy.
-    :ivar private: `detail`, if that may contain users' data; else empty.
+    :ivar detail: the cause, if the voter has stopped by itself, is being refused, or has a hanging disk. In those
+        cases, a restart won't help.
+    :ivar private: a copy of `detail` if it may contain users' data; else empty.
     """
 
     why: str = attrs.field(converter=_sendable)
@@ -56,18 +58,20 @@ class Absence:
 @attrs.frozen(kw_only=True)
 class ServerReport:
     """
-    One moment of one server.
+    One server's health report, describing its state at one moment.
 
-    :ivar regular_index: like `snapshot_index`, but without timed snapshots. None: a release before 0.11.
-    :ivar clients: how many are connected; None if the service for clients doesn't say.
-    :ivar findings: the reasons that have lasted long enough to count. Their `grace_s` isn't sent.
-    :ivar down: voters that the leader doesn't hear. Without a leader, those that this server has no link to.
-    :ivar lags: of a leader: how many entries each member lacks.
+    :ivar regular_index: like `snapshot_index`, but ignoring timed snapshots. None if the sender runs a release before
+        0.11.
+    :ivar clients: the number of connected clients; None if the client service doesn't report it.
+    :ivar findings: the reasons that have outlasted their grace period. Their `grace_s` isn't sent.
+    :ivar down: the voters that the leader doesn't hear from. Without a leader, those to which this server has no link.
+    :ivar lags: from a leader, how many entries each member is behind.
     :ivar writes_per_s: proposals that this server answered in the last second. A leader answers all of the cluster's.
-    :ivar latency_s: the mean time of these proposals; None if there were none.
-    :ivar failure: why the server stops by itself. Only its last report has that, and nothing else.
+    :ivar latency_s: the mean latency of these proposals; None if there were none.
+    :ivar failure: the error because of which the server is stopping. It is set only in a final report with no other
+        data.
     :ivar is_failure_public: whether `failure` is known to contain no users' data.
-    :ivar is_stopping: the server was told to stop, so its absence will be no surprise.
+    :ivar is_stopping: the server was told to stop, so its absence is expected.
     :ivar distribution: see `ServerHealth`.
     """
 
@@ -90,13 +94,13 @@ class ServerReport:
 
 
 class _Marks(msgspec.Struct):
-    """Releases 0.3 and 0.4 lack this field of a report, and don't say what is private."""
+    """Decodes only the report's `marks_private` field. Releases 0.3 and 0.4 omit it, and don't mark private text."""
 
     marks_private: bool = False
 
 
 def public(report: ServerReport) -> ServerReport:
-    """Return a report for a verdict that has no users' data."""
+    """Return a copy of a report in which the texts that may contain users' data are redacted."""
     findings = tuple(attrs.evolve(each, sentence=hide(each.sentence, each.private)) for each in report.findings)
     down = {name: attrs.evolve(each, detail=hide(each.detail, each.private)) for name, each in report.down.items()}
     return attrs.evolve(report, findings=findings, down=down)
@@ -111,7 +115,7 @@ def encode(report: ServerReport) -> bytes:
 
 
 def decode(payload: bytes) -> ServerReport | None:
-    """Return the report in a message, or None if it can't be read. That is no reason to close a link of Raft."""
+    """Parse a `Report` payload. Return None if it is invalid, since a bad report shouldn't close a Raft link."""
     if len(payload) > MAX_REPORT_BYTES:
         return None
     try:

@@ -1,8 +1,8 @@
 """
-The timers of a typed machine that fail. Only the leader tells.
+Reports the failing timers of a typed class. Only the leader reports them.
 
-It alone asks `wake_at` and the `@on_leader` methods all the time, so it alone knows at once when they work again. The
-servers stay ready: all of them have the same state, and commands still work.
+Only the leader calls `wake_at` and the `@on_leader` methods continually, so only it notices immediately when they work
+again. The servers stay ready, since they all have the same state and commands still work.
 """
 
 from __future__ import annotations
@@ -15,14 +15,16 @@ from txraft.node.reason import Reason
 
 
 def failing_timers(node: RaftNode) -> dict[str, str]:
-    """Return a sentence for each method that fails, by a name such as `Cinema.wake_at`."""
+    """
+    Return an error message for each failing timer method, by a name such as `Cinema.wake_at`. Empty on a follower.
+    """
     raft = node.live_raft()
-    # A leader that holds the time may have other code than the active one.
+    # A leader that has paused the timers may be running code other than the active code.
     if raft is None or not isinstance(raft.role, Leader) or raft.holds.time:
         return {}
     return extras_of(node.machine).failing_timers(raft.elapsed_ms)
 
 
 def timer_reasons(node: RaftNode) -> list[Reason]:
-    """See `RaftNode.checks`."""
+    """Return a health `Reason` for each failing timer. This is one of `RaftNode.checks`."""
     return [Reason(reason_codes.TIMER_FAILED, sentence) for sentence in failing_timers(node).values()]

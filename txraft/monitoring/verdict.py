@@ -1,7 +1,7 @@
 """
-The one verdict on a cluster: healthy, degraded or unavailable. It is a pure function of the servers' reports.
+Computes the cluster's verdict (healthy, degraded or unavailable) as a pure function of the servers' reports.
 
-- Unavailable: as far as this server can tell, the cluster takes no writes.
+- Unavailable: as far as this server can tell, the cluster can't accept writes.
 - Degraded: the cluster works, but something is wrong on at least one server.
 """
 
@@ -27,13 +27,13 @@ _CHECK_DISK = "It runs, but waits for a write. Check its disk."
 @attrs.frozen
 class Problem:
     """
-    One reason of a verdict.
+    One problem that contributes to a verdict.
 
     :ivar code: its kind, see `Reason`.
-    :ivar sentence: what is wrong. It names the server, unless all servers say the same.
-    :ivar advice: what to do; empty if the sentence says it, or if there is nothing to do.
-    :ivar server_ids: the servers that it is about.
-    :ivar is_out: these servers can't serve.
+    :ivar sentence: what is wrong. It names the server, unless all servers report the same.
+    :ivar advice: what to do; empty if the sentence already says so, or if there is nothing to do.
+    :ivar server_ids: the affected servers.
+    :ivar is_out: whether the problem prevents these servers from serving.
     """
 
     code: str
@@ -46,7 +46,7 @@ class Problem:
 @attrs.frozen
 class Verdict:
     """
-    How a cluster is.
+    The overall health of a cluster.
 
     :ivar state: "healthy", "degraded" or "unavailable".
     :ivar summary: one line with the state, the worst problem and the outlook.
@@ -71,18 +71,18 @@ def leader_in(own_id: str, reports: Mapping[str, ServerReport]) -> str | None:
 
 
 def voters_down(own_id: str, reports: Mapping[str, ServerReport]) -> dict[str, Absence]:
-    """Return the voters that are down, as the leader sees it, or else the server that knows best."""
+    """Return the voters that are down according to the leader's report, or else that of the best-informed server."""
     leader_id = leader_in(own_id, reports)
     witnesses = [reports[server_id] for server_id in (leader_id or own_id, own_id, *reports) if server_id in reports]
     witness = next(report for report in witnesses if report.leader_id == leader_id)
-    # The witness may have restarted since.
+    # Use the longest downtime that any server reports, since the witness may have restarted in the meantime.
     down = {
         server_id: attrs.evolve(
             absence, for_s=max(each.down.get(server_id, absence).for_s for each in reports.values())
         )
         for server_id, absence in sorted(witness.down.items())
     }
-    # A server answers the leader only after its write, but its reports need no disk.
+    # A server with a hanging disk can't answer the leader, which needs a write first, but it can still send reports.
     for server_id in down.keys() & reports.keys():
         if any(map(_is_hanging_disk, reports[server_id].findings)):
             down[server_id] = Absence("its disk hangs", down[server_id].for_s, _CHECK_DISK)
@@ -100,10 +100,10 @@ def judge(
     in_deployment: Callable[[int], tuple[int, list[str]]] = lambda spare: (spare, []),
 ) -> Verdict:
     """
-    Return the verdict.
+    Compute the cluster's verdict from the membership and the servers' health reports.
 
-    :param reports: this server's, and the fresh ones of other members, by server id.
-    :param in_deployment: see `Reporter.outlook`.
+    :param reports: this server's report and the recent reports of other members, by server id.
+    :param in_deployment: adjusts the number of survivable failures during a deployment. See `Reporter.outlook`.
     """
     if own_id not in membership.members:
         alone = tuple(_problems(own_id, {own_id: reports[own_id]}, {}))
@@ -120,7 +120,7 @@ def judge(
     spare = spare_voters(membership, {*down, *out})
     if not has_majority:
         return _verdict(UNAVAILABLE, tuple(problems), outlook(spare), spare)
-    # The cause of an outage comes first, and then a difference between replicas, because it can't heal by itself.
+    # List the cause of an outage first, and then a difference between replicas, because that can't heal by itself.
     cause = leader_id or own_id
     problems.sort(key=lambda each: (not (each.is_out and cause in each.server_ids), each.code != reason_codes.DIVERGED))
     if leader_id is None:
@@ -173,15 +173,17 @@ def _down(membership: Membership, down: Mapping[str, Absence]) -> Problem:
 
 
 def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[str, Absence]) -> Iterator[Problem]:
-    """Yield the findings of all servers, those that stop a server first. What several servers say comes once."""
+    """
+    Yield the findings of all servers as problems, those that take a server out of service first, and merge duplicates.
+    """
     said: dict[Reason, list[str]] = {}
     for sender, report in sorted(reports.items()):
         for finding in report.findings:
             is_known = meaning_of(finding.code).follows_from_down and finding.server_id in down
             if not is_known and (sender == own_id or not meaning_of(finding.code).is_only_own):
-                # Each release marks the private part in its own way.
+                # Ignore `private` when merging, since each release marks the private part differently.
                 said.setdefault(attrs.evolve(finding, private=""), []).append(sender)
-    # A server's own word about itself is more exact than the leader's.
+    # A server's report about itself is more precise than the leader's report about it.
     own_word = {(each.code, sender) for each, senders in said.items() if not each.server_id for sender in senders}
     stopped = {sender for each, senders in said.items() if each.is_out and not each.server_id for sender in senders}
     for finding, senders in sorted(said.items(), key=lambda item: not item[0].is_out):
@@ -198,7 +200,7 @@ def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[st
 
 
 def rough(seconds: float) -> str:
-    """Return a duration in its largest unit: "6 min"."""
+    """Format a duration coarsely, in a single unit, such as "6 min"."""
     for unit, length in (("d", 86_400), ("h", 3600), ("min", 60)):
         if seconds >= 2 * length:
             return f"{int(seconds // length)} {unit}"
