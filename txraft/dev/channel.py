@@ -1,8 +1,8 @@
 """
-How `raftctl dev` and its servers talk, and how they copy the code for a later start.
+The protocol between `raftctl dev` and its servers, and a helper that saves a copy of the code for a later start.
 
-The server's messages are marked lines in its output, so they keep their order with its log. The mark is random, since
-the program may print a client's text. Each answer is a line of JSON on the server's input.
+A server sends messages as marked lines on its stdout, so they stay in order with its log. The marker is random, since
+the program may print text from a client. Each reply is a line of JSON on the server's stdin.
 """
 
 from __future__ import annotations
@@ -22,36 +22,38 @@ _POLL_MS = 100
 
 
 class Message(enum.StrEnum):
-    """What a server tells `raftctl dev`."""
+    """The kinds of message that a server sends to `raftctl dev`."""
 
-    FILE = enum.auto()  # The path and the digest of a file that the code depends on. With None, it no longer does.
-    SLOW = enum.auto()  # The stack of an import that takes long.
+    FILE = enum.auto()  # The path and hash of a file that the code depends on. A hash of None retracts the file.
+    SLOW = enum.auto()  # The current stack of a slow import.
     REFUSED = enum.auto()  # Why the code can't serve.
-    LOADED = enum.auto()  # The code's identity, its version, and what a deployment would need. See `Step`.
-    CARRIED = enum.auto()  # The fields of `Carried`. The answer is the next `Step`.
-    PAUSE = enum.auto()  # A breakpoint. The answer is True for a prompt, False for advice, and None for neither.
-    SHOW = enum.auto()  # A text of the debugger.
-    READ = enum.auto()  # The answer is a line of the user's, or empty at the end of the input.
+    LOADED = enum.auto()  # The code's identity, its version, and what deploying it requires. The reply is a `Step`.
+    CARRIED = enum.auto()  # The fields of `Carried`. The reply is the next `Step`.
+    PAUSE = enum.auto()  # A breakpoint was hit. Reply: True to open a prompt, False to print advice, None to skip.
+    SHOW = enum.auto()  # Output from the debugger.
+    READ = enum.auto()  # Requests a line of input from the user. The reply is empty at end of file.
     RESUME = enum.auto()  # The prompt has closed.
 
 
 class Step(enum.StrEnum):
-    """What a process that has loaded the code does next. The answer is a list that begins with the step."""
+    """
+    What `raftctl dev` tells a process to do after it has loaded the code. It is sent as a list: `[step, *arguments]`.
+    """
 
     SERVE = enum.auto()
     DRY_RUN = enum.auto()  # Find out which data the class would drop.
-    CARRY_OVER = enum.auto()  # Give the stopped servers' data to the class. The names of the agreed losses follow.
-    UNDO = enum.auto()  # Give it back to the old class. The fields of the failed class's `Carried` follow.
+    CARRY_OVER = enum.auto()  # Convert the stopped servers' data. Arguments: the losses that the user accepted.
+    UNDO = enum.auto()  # Convert the data back to the old class. Arguments: the failed class's `Carried` fields.
 
 
 class Carried(NamedTuple):
     """
-    The result of an attempt to carry the data over to a new class.
+    The result of an attempt to convert the stored data for an edited class.
 
     :ivar losses: how much data the class drops, by names such as `Bank.notes`.
-    :ivar last_index: the last entry of the new snapshot; 0 if the data is unchanged.
+    :ivar last_index: the last index of the new snapshot; 0 if the data wasn't changed.
     :ivar backup: the path of a file with the old data.
-    :ivar notes: sentences for the user.
+    :ivar notes: messages to show to the user.
     """
 
     losses: dict[str, str]
@@ -61,7 +63,9 @@ class Carried(NamedTuple):
 
 
 class Channel:
-    """The server's end. It takes stdin away from the user's code."""
+    """
+    The server's end of the channel to `raftctl dev`. It takes over stdin, and gives the user's code /dev/null instead.
+    """
 
     def __init__(self, mark: str) -> None:
         self._mark = mark.encode()
@@ -79,7 +83,9 @@ class Channel:
                 data = data[os.write(self._output, data) :]
 
     def ask(self, kind: Message, *values: object, gives_up: Callable[[], bool] = bool) -> Any:
-        """Send a message, and block for its answer. Return None if `raftctl dev` has ended, or `gives_up` says so."""
+        """
+        Send a message, and block until the reply. Return None if `raftctl dev` has exited or `gives_up` returns True.
+        """
         self.tell(kind, *values)
         poll, line = select.poll(), b""
         poll.register(self._input, select.POLLIN)
@@ -93,13 +99,17 @@ class Channel:
 
 
 def write_files(directory: str, files: dict[str, bytes], secrets: Collection[str]) -> None:
-    """Write a copy of the user's code, from which servers can start again. The keys are relative paths."""
+    """
+    Write a copy of the user's code to `directory`, from which servers can be restarted.
+
+    `files` maps relative paths to their contents. Those in `secrets` are readable only by their owner.
+    """
     for name, data in files.items():
-        # An incomplete copy has another identity, and never starts.
+        # Errors can be ignored: an incomplete copy has a different identity, so it is never started.
         with contextlib.suppress(OSError):
-            # The files may have secrets.
+            # The files may contain secrets.
             pathlib.Path(directory).mkdir(0o700, parents=True, exist_ok=True)
             (path := pathlib.Path(directory, name)).parent.mkdir(parents=True, exist_ok=True)
             path.write_bytes(data)
-            # `copy-code` knows a secret by its mode.
+            # `copy-code` recognizes a secret by its file mode.
             path.chmod(0o600 if name in secrets else 0o644)

@@ -1,4 +1,4 @@
-"""The processes of `raftctl dev`: their start, their output, and their stop."""
+"""Starts and stops the server processes of `raftctl dev`, and relays their output."""
 
 from __future__ import annotations
 
@@ -30,14 +30,16 @@ from txraft.errors import TxraftError
 POLL_S = 0.1
 LEADER_TIMEOUT_S = 30.0
 SLOW_START_S = 10.0
-"""After this time, the user is told what the start waits for."""
+"""If startup takes longer than this, tell the user what it is waiting for."""
 REFUSAL_S = 2.0
-"""Changed code is refused if all servers say so for this long. At first, they haven't heard from each other."""
+"""
+How long all servers must keep refusing changed code before we give up. At first, they haven't heard from each other.
+"""
 SLOW_STOP_S = 5.0
-"""After this time, a second Ctrl-C kills the servers. An earlier one is more likely a habit."""
+"""A second Ctrl-C kills the servers only after shutdown has taken this long. An earlier one is probably just habit."""
 STOP_TIMEOUT_S = 300.0
 KILL_S = 1.0
-"""How long a process that only loads code may take to exit. It has opened no data."""
+"""How long a process that has only loaded code gets to exit before it is killed. It hasn't opened any data."""
 
 _CANNOT_RUN = "stopping, because the cluster cannot run; see the servers' log lines above"
 
@@ -73,12 +75,12 @@ class Server:
 
     @property
     def log_path(self) -> str:
-        """Where all its log lines go."""
+        """The path of the file that receives this server's full log."""
         return os.path.join(os.path.dirname(self.config_path), server_logs.FILE)
 
 
 def why_taken(port: int) -> str:
-    """Return why a port can't be opened; empty if it is free."""
+    """Return the error text if `port` can't be bound on 127.0.0.1, or an empty string if it is free."""
     try:
         socket.create_server(("127.0.0.1", port)).close()
     except OSError as error:
@@ -87,7 +89,7 @@ def why_taken(port: int) -> str:
 
 
 def afresh_advice(directory: str) -> str:
-    """Return how to get rid of a cluster's data."""
+    """Return advice on how to delete the development cluster's data in `directory` and start over."""
     return f"to start afresh, and lose this cluster's data: rm -r {shlex.quote(directory)}"
 
 
@@ -95,12 +97,13 @@ class ServerProcess(ProcessProtocol):
     """
     The twistd process of one server. `ended` fires when the process has exited.
 
-    :param when_told: gets the messages that need the terminal.
-    :ivar mark: begins each `Message` in its output.
+    :param when_told: called with the messages that need the terminal.
+    :ivar mark: the random marker that precedes each `Message` in the process's output.
     :ivar has_begun: whether it may have opened its data. With --reload, it first loads the code, and waits for `begin`.
-    :ivar files: see `Message` for this, and for `refusal`, `code`, `version`, `need` and `carried`.
-    :ivar has_failed: whether it has exited with an error, and not by a signal.
-    :ivar is_paused: whether its debugger has a prompt.
+    :ivar files: what the process has reported in `Message.FILE`. `refusal`, `code`, `version`, `need` and `carried`
+        come from the other messages.
+    :ivar has_failed: whether it has exited with an error status, as opposed to being killed by a signal.
+    :ivar is_paused: whether it is waiting at a debugger prompt.
     """
 
     transport: Any
@@ -133,19 +136,19 @@ class ServerProcess(ProcessProtocol):
         self.answer([Step.SERVE])
 
     def answer(self, value: object) -> None:
-        """Answer its last message."""
+        """Send the reply to the process's last message."""
         if self.is_running and not self._is_terminated:
             self.transport.write(json.dumps(value).encode() + b"\n")
 
     def terminate(self) -> None:
-        """Ask it to stop, once. That also ends its prompt."""
+        """Ask the process to stop, at most once. This also closes its debugger prompt."""
         if self.is_running and not self._is_terminated:
             self._is_terminated = True
             self.signal("TERM")
             self.transport.closeStdin()
 
     def signal(self, name: str) -> None:
-        """Send a signal, unless it has exited."""
+        """Send a signal to the process, unless it has exited."""
         if self.is_running:
             with contextlib.suppress(ProcessExitedAlready):
                 self.transport.signalProcess(name)
@@ -198,15 +201,16 @@ class ServerProcess(ProcessProtocol):
 
 class DevCluster:
     """
-    Runs `servers` from `start` to `stop`. `say` prints a line, and `advice` is what it prints when all is ready.
+    Runs the development cluster's `servers` from `start` to `stop`.
 
-    `exit_status` is 0 only if a leader was elected, and no server ended by itself.
+    `say` prints a line, and `advice` is printed when the cluster is ready. `exit_status` is 0 only if a leader was
+    elected and no server exited on its own.
 
-    :param afresh: how to get rid of the data of an earlier run; empty if there is none.
+    :param afresh: advice on how to delete the data of an earlier run; empty if there is no such data.
     :param settings: `key=value` for all servers.
     :param is_verbose: show all log lines of the servers.
-    :param terminal: for questions, and for the debugger of a single server.
-    :param port_advice: what to print if the start fails because a port is in use.
+    :param terminal: for questions to the user, and for the debugger of a single server.
+    :param port_advice: what to print if startup fails because a port is in use.
     """
 
     def __init__(
@@ -239,11 +243,11 @@ class DevCluster:
         self._directory = os.path.dirname(os.path.dirname(servers[0].log_path))
         self._log_files = os.path.join(self._directory, "*", server_logs.FILE)
         self._processes = [*map(self._new_process, servers)]
-        # Also those that only load code.
+        # All running child processes, including those that are only loading code.
         self._spawned: list[ServerProcess] = []
 
     def start(self) -> Deferred[None]:
-        """Start all servers. Print the table as soon as all of them know a leader, and can serve."""
+        """Start all servers, and print the table of servers as soon as all of them know a leader and can serve."""
         self._say(f"Starting the servers. Their full logs are in {self._log_files}.")
         return Deferred.fromCoroutine(self._run()).addErrback(self._failed)
 
@@ -269,7 +273,7 @@ class DevCluster:
         return self._afresh
 
     async def _pause(self, seconds: float = POLL_S) -> None:
-        """:raises CancelledError: the cluster stops."""
+        """Sleep for `seconds`, and then raise `CancelledError` if the cluster is stopping."""
         await deferLater(self._reactor, seconds)
         if self._is_stopping:
             raise CancelledError
@@ -278,7 +282,11 @@ class DevCluster:
         return ServerProcess(server, self._logs, self._server_ended, self._told)
 
     def _spawn(self, process: ServerProcess, order: dict[str, Any] | None = None) -> None:
-        """:param order: see `txraft.dev.server`. None starts the server at once."""
+        """
+        Start a server's child process.
+
+        :param order: the reload options, see `txraft.dev.server`. With None, the process starts serving immediately.
+        """
         # A variable such as TXRAFT_DATA_DIR would give all servers the same value.
         environment = {name: value for name, value in os.environ.items() if not name.startswith(PREFIX)}
         command = [sys.executable, "-u", "-c", _TWISTD, process.mark, json.dumps(order), *self._arguments(process)]
@@ -287,7 +295,7 @@ class DevCluster:
         self._spawned = [each for each in (*self._spawned, process) if each.is_running]
 
     def _discard(self, processes: Sequence[ServerProcess]) -> None:
-        """End those that only load code, whatever their import does."""
+        """Terminate those processes that are only loading code, and kill them if their import is stuck."""
         for process in processes:
             if not process.has_begun:
                 process.terminate()
@@ -316,9 +324,11 @@ class DevCluster:
 
     async def _until_serving(self, gives_up: Callable[[], bool] = bool) -> list[Answer]:
         """
-        Return the servers' statuses as soon as all can serve, however long they replay; none if `gives_up` says so.
+        Poll until all servers can serve, however long their replay takes, and return their statuses.
 
-        :raises NotServing: they never will.
+        Return an empty list as soon as `gives_up` returns True.
+
+        :raises NotServing: a server has exited, the code is refused, or no leader is elected in time.
         """
         busy_at = accepted_at = self._reactor.seconds()
         goal_index, tell_at = 0, busy_at + SLOW_START_S
@@ -339,7 +349,7 @@ class DevCluster:
                 if all(_serves(each, goal_index) for each in answers) and self._has_version(answers):
                     return answers
             elif any(not each or _problem(each, reason_codes.RESTORING) for each in answers):
-                # A server answers nothing while it reads its log, or applies a slow command.
+                # A server doesn't respond while it is reading its log or applying a slow command.
                 busy_at = now
             elif now >= busy_at + LEADER_TIMEOUT_S:
                 raise NotServing(f"no leader was elected within {LEADER_TIMEOUT_S:.0f} s; see {self._log_files}")
@@ -350,7 +360,10 @@ class DevCluster:
         return []
 
     def _has_version(self, answers: Sequence[Answer]) -> bool:
-        """Return whether the version of the loaded class is active, or its migration has failed."""
+        """
+        Return whether the loaded class's version is active on all servers, or its migration has failed. True for a
+        plugin.
+        """
         version = self._processes[0].version
         actives = (each["machine"]["version"].partition(",")[0] for each in answers)
         return not version or {*actives} == {str(version)} or bool(failed_migration(answers))
@@ -361,7 +374,7 @@ class DevCluster:
         self._say(f"raftctl: still waiting for the servers. {next(reasons, f'See {self._log_files}.')}")
 
     async def _ask(self, process: ServerProcess) -> Answer:
-        """Return the server's status, or nothing if it doesn't answer."""
+        """Return the server's status, or an empty dict if it doesn't respond."""
         try:
             return await self._asker.ask(f"127.0.0.1:{process.server.http_port}", "GET", "/v1/status", timeout_s=1.0)
         except TxraftError:
@@ -393,14 +406,17 @@ class DevCluster:
             Deferred.fromCoroutine(self._leave())
 
     async def _leave(self) -> None:
-        """Exit after the last own server. The user may have started others again, as in a rolling upgrade."""
+        """
+        Exit because our last child server has ended. Name any servers that the user has restarted, as in a rolling
+        upgrade.
+        """
         if names := [process.server.name for process in self._processes if await self._ask(process)]:
             self._give_up(f"exiting, because its own servers have ended. Still running: {', '.join(names)}")
         else:
             self._give_up(_CANNOT_RUN, self._afresh)
 
     def interrupt(self) -> None:
-        """Handle Ctrl-C."""
+        """Handle Ctrl-C: start a clean shutdown, or kill the servers if the shutdown is already taking long."""
         if self._may_kill:
             self._kill()
         elif not self._is_stopping:
@@ -408,7 +424,9 @@ class DevCluster:
             self._reactor.stop()
 
     def _give_up(self, *lines: str) -> None:
-        """Stop. The lines come after those of the servers, where the user looks."""
+        """
+        Shut down with exit status 1. `lines` are printed last, after the servers' output, where the user will see them.
+        """
         self._last_words = [f"raftctl: {line}" for line in lines if line]
         self.exit_status = 1
         if not self._is_stopping:
@@ -416,7 +434,7 @@ class DevCluster:
             self._reactor.stop()
 
     def stop(self) -> Deferred[None]:
-        """Stop every server, and give it the time for its snapshot. Fires when all have exited."""
+        """Stop all servers, allowing time for their final snapshots. The Deferred fires when all have exited."""
         self._is_stopping = True
         if not self._has_leader:
             self.exit_status = 1
@@ -450,7 +468,9 @@ class DevCluster:
 
 
 def _serves(status: Answer, goal_index: int) -> bool:
-    """Return whether the server with this status has applied the log up to an entry, and isn't on standby."""
+    """
+    Return whether a server's status shows that it has applied `goal_index`, isn't a standby and isn't unconfirmed.
+    """
     is_active = all(member["has_active_code"] is not False for member in status["members"])
     return (
         is_active
@@ -460,12 +480,12 @@ def _serves(status: Answer, goal_index: int) -> bool:
 
 
 def failed_migration(answers: Sequence[Answer]) -> str:
-    """Return why the servers with these statuses go on with an old class; empty if no migration has failed."""
+    """Return the message about a failed migration in these servers' statuses, or an empty string if there is none."""
     return next(filter(None, (_problem(each, reason_codes.MIGRATION_FAILED) for each in answers)), "")
 
 
 def _refusal_in(answers: Sequence[Answer]) -> str:
-    """Return why the servers with these statuses refuse changed code; empty unless all of them do."""
+    """Return the reason for refusing changed code if every status in `answers` reports one, or else an empty string."""
     sentences = [
         _problem(status, reason_codes.PAST_UNCONFIRMED, reason_codes.NO_COMMON_CODE) if status else ""
         for status in answers
@@ -474,6 +494,6 @@ def _refusal_in(answers: Sequence[Answer]) -> str:
 
 
 def _problem(status: Answer, *codes: str) -> str:
-    """Return the sentence of a problem of this server itself that has one of these codes, or an empty one."""
+    """Return the message of the first problem with one of `codes` that concerns the reporting server itself, or ""."""
     own = (each for each in status["verdict"]["problems"] if status["server_id"] in each["server_ids"])
     return next((each["sentence"] for each in own if each["code"] in codes), "")

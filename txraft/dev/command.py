@@ -41,7 +41,7 @@ from txraft.util.clock import use_monotonic_clock
 LAST_PORT = 65535
 BASE_PORT, API_PORT = 8877, 8080
 OPERATOR = "operator"
-"""Name of the certificate for clients and operators."""
+"""The name in the certificate that `raftctl dev --tls` creates for clients and operators."""
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -97,7 +97,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 def run(options: argparse.Namespace) -> int:
     """Run a cluster until Ctrl-C. Return the exit status: 1 if a server ended by itself, or no leader was elected."""
-    # Scripts that rotate logs send it. The servers handle it themselves.
+    # Log rotation scripts send this signal. The servers handle it themselves.
     signal.signal(signal.SIGUSR1, signal.SIG_IGN)
     signal.signal(signal.SIGHUP, signal.SIG_IGN)
     from twisted.internet import reactor
@@ -137,7 +137,11 @@ def run(options: argparse.Namespace) -> int:
 
 
 def _port_advice(plugin: IStateMachinePlugin) -> str:
-    """Return which key a user's plugin must read its port from. Raise `ConfigError` if it would refuse that key."""
+    """
+    Return advice for port conflicts, naming the key from which a user's plugin must read its port; "" if built in.
+
+    :raises ConfigError: the plugin declares its keys, but not that one.
+    """
     if type(plugin).__module__.startswith("txraft."):
         return ""
     key, keys = f"{plugin.name}_port", declared_keys(plugin)
@@ -148,7 +152,7 @@ def _port_advice(plugin: IStateMachinePlugin) -> str:
 
 
 def _admin_token(server: Server, settings: Sequence[str]) -> str:
-    """Return the token that `--set admin_token_file=…` makes the servers ask for; empty if there is none."""
+    """Return the admin token that the servers require because of `--set admin_token_file=…`; empty if there is none."""
     try:
         path = load_config(server.config_path, settings, lambda value: None, {}).admin_token_file
         return read_token(path).decode() if path else ""
@@ -159,9 +163,9 @@ def _admin_token(server: Server, settings: Sequence[str]) -> str:
 
 def find_checked(machine: str) -> IStateMachinePlugin:
     """
-    Return the plugin of a state machine.
+    Find the plugin for a state machine, and check that a typed class is deterministic.
 
-    :raises ConfigError: there is none, or a command reads the clock, random numbers or the environment.
+    :raises ConfigError: there is no such plugin, or a command reads the clock, random numbers or the environment.
     """
     # A plugin that starts Twisted's log when it is imported would turn this command's output into log lines.
     vars(globalLogBeginner)["beginLoggingTo"] = lambda *_, **__: None
@@ -235,7 +239,7 @@ def how_to_call(
 
 
 def how_to_call_over_http(plugin: TypedPlugin, servers: Sequence[Server], tls_dir: str | None) -> list[str]:
-    """Return a text that shows the servers' `api_port`, or nothing if it is off."""
+    """Return a list with one text that shows how to call the class over HTTP, or an empty list if `api_port` is off."""
     if not servers[0].api_port:
         return []
     url = f"127.0.0.1:{servers[0].api_port}"
@@ -249,7 +253,7 @@ def how_to_call_over_http(plugin: TypedPlugin, servers: Sequence[Server], tls_di
 
 
 def handle_ctrl_c(reactor: Any, handle: Callable[[], None]) -> None:
-    """Replace the handler that a running reactor has installed. If SIGINT is ignored, it stays so."""
+    """Replace the running reactor's SIGINT handler with `handle`. If SIGINT is ignored, leave it that way."""
     if signal.getsignal(signal.SIGINT) != signal.SIG_IGN:
         signal.signal(signal.SIGINT, lambda *_: reactor.callFromThread(handle))
 
@@ -260,7 +264,7 @@ def stop_with_terminal(reactor: Any) -> None:
         return
 
     def hang_up(_number: int, _frame: object) -> None:
-        # A closed terminal isn't one any more.
+        # Once the terminal has been closed, stdin is no longer a TTY.
         if not sys.stdin.isatty():
             reactor.callFromThread(reactor.stop)
 
@@ -290,10 +294,10 @@ def plan_servers(directory: str, count: int, base_port: int) -> list[Server]:
 
 def with_api_ports(servers: Sequence[Server], settings: Sequence[str]) -> list[Server]:
     """
-    Give each server a free `api_port`. Other programs like 8080, too, so it may differ from run to run.
+    Return the servers with a free `api_port` each. Port 8080 is popular, so the ports may differ from run to run.
 
-    :param settings: `key=value`. With `api_port`, that port is the first, and must be free.
-    :raises ValueError: it isn't, or there aren't enough ports.
+    :param settings: `key=value`. If `api_port` is among them, the first server gets that port.
+    :raises ValueError: that port is in use, or there aren't enough free ports.
     """
     base_port = servers[0].client_port
     first = API_PORT if base_port == BASE_PORT else min(base_port + 300, LAST_PORT - 1000)
@@ -344,7 +348,12 @@ def config_text(
 
 
 def _defining_lines(text: str) -> list[str]:
-    """Return the lines of a raft.conf that identify a cluster. Comments differ between releases, and offer one key."""
+    """
+    Return the lines of a raft.conf that identify its cluster.
+
+    Comments are skipped because they differ between releases, and `max_replay_time` because a comment invites setting
+    it.
+    """
     lines = filter(None, map(str.strip, text.splitlines()[1:]))
     return [line for line in lines if not line.startswith(("#", "max_replay_time"))]
 
@@ -355,9 +364,9 @@ def write_configurations(
     """
     Write each server's raft.conf and certificate, and a certificate for clients if they need one.
 
-    A raft.conf from an earlier run of the same cluster stays.
+    A raft.conf from an earlier run of the same cluster is left unchanged.
 
-    :raises ValueError: `directory` holds another cluster. Nothing was written.
+    :raises ValueError: `directory` holds a different cluster. Nothing was written.
     """
     names = sorted(os.listdir(directory)) if os.path.isdir(directory) else []
     found = {os.path.join(directory, name, "raft.conf") for name in names}
@@ -375,7 +384,7 @@ def write_configurations(
             "undo that, and use --set instead"
         )
     if not os.path.exists(directory):
-        # The directory gets private keys.
+        # The directory will contain private keys, so keep it out of git.
         os.makedirs(directory)
         pathlib.Path(directory, ".gitignore").write_text("*\n", "utf-8")
     if encrypts:

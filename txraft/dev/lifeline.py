@@ -1,4 +1,6 @@
-"""Ends a process when its parent dies, even by `kill -9`. Only the parent holds the writing end of a pipe to it."""
+"""
+Terminates a process when its parent dies, even by `kill -9`. It watches a pipe whose write end only the parent holds.
+"""
 
 import os
 import signal
@@ -9,11 +11,11 @@ _POLL_S = 0.05
 
 def end_with_parent(pipe: int, grace_s: float) -> None:
     """
-    Begin a process group, and end it when `pipe` closes. Call this before any thread starts or any file is opened.
+    Start a new process group, and terminate it when `pipe` closes. Call this before starting threads or opening files.
 
-    This process then gets SIGTERM. Once it has exited, or after `grace_s`, the whole group gets SIGKILL. A forked child
-    watches the pipe, since a thread couldn't run while a function in C holds the interpreter. If this process exits
-    first, the parent must close the pipe, which ends only that child.
+    When the pipe closes, this process gets SIGTERM. Once it has exited, or after `grace_s`, the whole group gets
+    SIGKILL. A forked child watches the pipe, since a thread can't run while C code holds the GIL. If this process exits
+    first, the parent must close the pipe, which then ends only the watching child.
     """
     os.setpgrp()
     watched = os.getpid()
@@ -21,7 +23,7 @@ def end_with_parent(pipe: int, grace_s: float) -> None:
         os.close(pipe)
         return
     try:
-        # The parent waits for the end of the standard streams.
+        # Close the standard streams, since the parent waits for them to reach end of file.
         os.closerange(0, 3)
         os.read(pipe, 1)
         if os.getppid() == watched:

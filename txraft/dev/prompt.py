@@ -22,7 +22,7 @@ from txraft.user_code.ownership import is_framework, is_platform_frame, module_o
 from txraft.util import breakpoints
 
 _PIECE = 256
-"""So many characters fit into one atomic write to a pipe, however JSON escapes them."""
+"""The most characters per message that still fit into one atomic pipe write after JSON escaping."""
 
 
 class _Console(io.TextIOBase):
@@ -50,7 +50,7 @@ class _Console(io.TextIOBase):
 
 
 class Prompt(pdb.Pdb):
-    """A pdb that raises nothing into the user's method, and doesn't step beyond that method's end."""
+    """A pdb that never raises an exception into the user's method, and doesn't step beyond the end of that method."""
 
     def __init__(self, channel: Channel, wants_stop: Callable[[], bool], advise: Callable[[FrameType], None]) -> None:
         console = _Console(channel, wants_stop)

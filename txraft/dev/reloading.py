@@ -1,12 +1,12 @@
 """
 `raftctl dev --reload`: deploy the code after each save.
 
-A reload is an ordinary deployment with all servers at once, so it keeps the data in the same way. New processes first
-load and check the code (`txraft.dev.server`). Only then do the old servers stop, with their snapshots. Some code
-fails only when it reads the state. Then a copy of the old files is deployed again.
+A reload is an ordinary deployment that restarts all servers together, so it preserves the data in the same way. New
+processes first load and check the code (`txraft.dev.server`). Only then do the old servers take their snapshots and
+stop. If the new code fails later, when it reads the state, a copy of the old files is deployed again.
 
-If a deployment would refuse the class, one of the new processes converts the data of the stopped servers first
-(`txraft.dev.carry_over`). The user has to agree to each loss.
+If a deployment would refuse the class, one of the new processes first converts the data of the stopped servers
+(`txraft.dev.carry_over`). The user has to confirm any loss of data.
 """
 
 from __future__ import annotations
@@ -34,7 +34,7 @@ from txraft.errors import TxraftError
 from txraft.util.development import COPIES_DIR
 
 PATIENCE_S = 5.0
-"""A save interrupts the start of servers only after this time, since a stop in the middle may cost a replay."""
+"""A new save can interrupt the servers' startup only after this long, since stopping midway may cost a replay."""
 
 
 class _Declined(NotServing):
@@ -52,9 +52,10 @@ class ReloadingCluster(DevCluster):
         super().__init__(*arguments, **options)
         self._machine = machine
         self._digests = Digests()
-        # The processes of the last attempt. They know what they have read.
+        # The processes of the last reload attempt. Each records the files that it has read.
         self._loaders: list[ServerProcess] = []
-        # What earlier attempts have read, with the digests at the last one's start. That one may fail sooner.
+        # The files that earlier attempts read, with their hashes at the start of the last attempt, which may fail
+        # before it reads them.
         self._earlier: dict[str, str] = {}
         self._serving_code = ""
         copies = os.path.abspath(os.path.join(self._directory, COPIES_DIR))
@@ -73,7 +74,8 @@ class ReloadingCluster(DevCluster):
                 saved = stamps_of(self._watched())
                 self._report(error)
             self._is_switching = False
-            # After a failure, a save without a change counts, too. The cure may be an SQL script, or a `pip install`.
+            # After a failure, even saving an unchanged file triggers a reload, since the fix may have been an SQL
+            # script or a `pip install`.
             while not (self._changes() or (saved and stamps_of(saved) != saved)):
                 await self._pause()
             names = [os.path.relpath(path) for path in await self._settled()]
@@ -110,7 +112,9 @@ class ReloadingCluster(DevCluster):
         return {path: now for path, old in self._read() if (now := self._digests.of(path)) != old}
 
     async def _settled(self) -> list[str]:
-        """Return the changed files, as soon as an editor or git has ended its writes."""
+        """
+        Wait until the watched files stop changing, as an editor or git finishes writing, and return the changed paths.
+        """
         last = None
         while last != (last := self._changes()):
             await self._pause()
@@ -203,7 +207,9 @@ class ReloadingCluster(DevCluster):
         return False
 
     def _outsiders(self) -> str:
-        """Return the names of the servers that the user has started again in another terminal."""
+        """
+        Return the names of our exited servers whose RPC port is in use, as when the user has restarted them elsewhere.
+        """
         ended = [each.server for each in self._processes if not each.is_running]
         return ", ".join(server.name for server in ended if why_taken(server.rpc_port))
 
@@ -239,7 +245,7 @@ class ReloadingCluster(DevCluster):
 
     async def _make_data_fit(self) -> bool:
         """
-        Carry the data over if a deployment would refuse the class. Return False if the files change again meanwhile.
+        Convert the data if a deployment would refuse the class. Return False if the files change again in the meantime.
 
         :raises NotServing: the user wants to keep data that the class would drop, or the data can't be converted.
         """
@@ -264,7 +270,9 @@ class ReloadingCluster(DevCluster):
         return True
 
     async def _dry_run(self) -> Carried:
-        """Find out what the class would drop, while the old code serves. Return no losses if that isn't possible."""
+        """
+        Find out what data the new class would drop, while the old code still serves. Report no losses if that fails.
+        """
         for server in [each.server for each in self._processes if each.is_running][:1]:
             with contextlib.suppress(TxraftError):
                 await self._asker.ask(f"127.0.0.1:{server.http_port}", "POST", "/v1/snapshot", {}, PATIENCE_S)
@@ -282,14 +290,18 @@ class ReloadingCluster(DevCluster):
         return loader.carried
 
     async def _may_drop(self, losses: dict[str, str]) -> bool:
-        """Return True if the user agrees, and False if the files change first. :raises NotServing: otherwise."""
+        """
+        Ask the user to confirm the loss of data. Return True if they agree, or False if the files change first.
+
+        :raises NotServing: the user declines, or there is no terminal to ask on.
+        """
         self._is_switching = False
         self._say("\n    ".join(["raftctl: this edit would drop data:", *(f"{k}: {v}" for k, v in losses.items())]))
         terminal, lines = self._terminal, list[str]()
         if terminal is None or not terminal.has_input:
             raise _Declined("the data stays. To drop it, run `raftctl dev` in a terminal")
         while not (lines or self._changes()):
-            # A breakpoint may take the terminal meanwhile.
+            # A breakpoint may take over the terminal in the meantime; then ask again afterwards.
             if not (terminal.waits_for(lines.append) or any(each.is_paused for each in self._processes)):
                 terminal.ask("raftctl: drop it, and keep a backup? [y/N] ", lines.append)
             await self._pause()
@@ -310,13 +322,16 @@ class ReloadingCluster(DevCluster):
             os.rename(self._new_copy, self._old_copy)
 
     def _copy_active_code(self) -> None:
-        """Take the copy from the data directory, since the last run may have been without --reload."""
+        """
+        Create the rollback copy from the source archive in the data directory, since the last run may not have used
+        --reload.
+        """
         shutil.rmtree(self._old_copy, ignore_errors=True)
         with contextlib.suppress(ValueError, OSError, TxraftError):
             active = find_active_code(self._machine, self._processes[0].server.config_path)
             files = {path: active.contents[name] for name, path in active.manifest.files.items()}
             data_files = {each.name: each.data for each in active.unpack()[1].files}
-            # An archive has no modes, so each data file may be a secret.
+            # An archive doesn't record file modes, so treat every data file as a secret.
             write_files(self._old_copy, files | data_files, secrets=data_files)
 
     async def _go_back(self) -> None:
@@ -332,7 +347,9 @@ class ReloadingCluster(DevCluster):
         self._discard(loaders)
 
     async def _give_data_back(self, loaders: Sequence[ServerProcess]) -> bool:
-        """Undo what a failed class has done to the data. Return whether these processes have old code that fits it."""
+        """
+        Undo a failed class's data conversion, if any. Return whether `loaders` have the old code, and it fits the data.
+        """
         if not self._serving_code:
             return not _need_of(loaders)
         if any(each.code != self._serving_code for each in loaders):

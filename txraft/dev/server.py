@@ -1,8 +1,8 @@
 """
-The program of each server of `raftctl dev`: `twistd raftcore`, with a channel to that command.
+The main program of each `raftctl dev` server: `twistd raftcore`, plus a channel to the `raftctl dev` process.
 
-With --reload, it loads and checks the code while the old server still runs, and then waits for its turn. So the code
-that starts is the code that was checked, whatever is saved meanwhile.
+With --reload, it loads and checks the code while the old server is still running, and then waits to be told to serve.
+So the code that starts is exactly the code that was checked, even if files are saved in the meantime.
 """
 
 from __future__ import annotations
@@ -69,7 +69,7 @@ def main() -> None:
     channel = Channel(mark)
     debugger.make_debugger = functools.partial(Prompt, channel)
     adopt_logging()
-    # For the import. The server handles the later ones.
+    # This handles breakpoints during the import. The server handles later ones.
     advise = functools.cache(lambda: print(f"during the import, {breakpoints.ADVICE}", flush=True))
     breakpoints.divert(lambda frame: advise())
     if order is None:
@@ -104,10 +104,11 @@ def _load(
     """
     Import and check the user's code, without serving yet.
 
-    Return a text with the code's hashes (empty without source), the class's version (0 for a plugin), and `_need`.
+    Return a text with the code's hashes (empty without source), the class's version (0 for a plugin), and the result of
+    `_need`.
 
-    :param copy_to: a directory for a copy of its files, or empty.
-    :param import_from: such a directory, to run that code; or empty.
+    :param copy_to: a directory to which to copy the code's files, or empty.
+    :param import_from: a directory with such a copy, to run instead of the current files; or empty.
     """
     from twisted.internet import reactor
 
@@ -120,7 +121,7 @@ def _load(
     with watch:
         find_state_machine(machine)
     alarm.cancel()
-    # An import trace removes its temporary files at an exception.
+    # Turn SIGTERM into an exception, so that an import trace can remove its temporary files.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     options.parseOptions()
     plan: Plan = options.subOptions.plan
@@ -149,7 +150,9 @@ def _load(
 
 
 def _need(plan: Plan, built: IStateMachine) -> str:
-    """Return what a deployment of this code would need; empty if the class fits the data."""
+    """
+    Return a phrase for what production would need to deploy this code, such as a migration; empty if it fits the data.
+    """
     try:
         check_fit(plan, built)
         check_new_version(plan)
@@ -160,14 +163,19 @@ def _need(plan: Plan, built: IStateMachine) -> str:
 
 
 def _save_initial_state(machine: Any, directory: str) -> None:
-    """Let the next class tell which attributes no command has changed."""
+    """Save the class's initial state, so that a later conversion can tell which attributes no command has changed."""
     with contextlib.suppress(OSError, ValueError):
         chunks = image_of(machine).write(state_of(make(machine), machine))
         pathlib.Path(directory, _INITIAL).write_bytes(b"".join(chunks))
 
 
 def _carry_over(options: Any, configs: list[str], last_copy: str) -> CarryOver:
-    """:param configs: the raft.conf of each server. `last_copy` has the code that the data fits."""
+    """
+    Create the `CarryOver` that converts the cluster's data for the loaded class.
+
+    :param configs: the path of each server's raft.conf.
+    :param last_copy: the directory with the copy of the code that the data currently fits.
+    """
     # Most reloads don't need these modules.
     from txraft.dev.carry_over.cluster import CarryOver
 

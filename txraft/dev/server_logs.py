@@ -1,4 +1,4 @@
-"""What `raftctl dev` shows of its servers' logs. The whole log of each server goes to a file."""
+"""Filters the servers' log output for `raftctl dev`. Each server's full log goes to a file."""
 
 from __future__ import annotations
 
@@ -12,11 +12,15 @@ from txraft.user_code.ownership import is_framework
 from txraft.util.replay import MARK
 
 FILE = "server.log"
-"""Name of the file beside each server's raft.conf."""
+"""The name of the log file next to each server's raft.conf."""
 MAX_MESSAGES = 1000
-"""So many messages are remembered, to recognize their copies from other servers, or kept back during the start."""
+"""
+The limit on messages that are remembered to detect duplicates from other servers, and on those buffered at startup.
+"""
 COPIES_S = 5.0
-"""After this time, the same line of the program is no copy. A query runs on one server, and the next on another."""
+"""
+A program's line that recurs after this long isn't a duplicate, since successive queries may run on different servers.
+"""
 
 _EVENT = re.compile(r"\d{4}-\d\d-\d\dT(?P<time>\S{8})\S* \[(?P<source>.*?)#(?P<level>[a-z]+)\] (?P<text>.*)", re.DOTALL)
 _TIME = re.compile(r"\d\d:\d\d:\d\d([.,]\d+)?")
@@ -31,13 +35,13 @@ _LEVELS = {"warn": "warning: ", "error": "error: ", "critical": "error: "}
 
 class ServerLogs:
     """
-    Writes each line of a server to its file, and shows those that matter to somebody who develops a program.
+    Writes each server's log lines to its file, and shows only those that matter to a developer.
 
-    These are warnings and errors, what the program itself prints or logs, migrations, a new leader, and changes of the
-    cluster's health. All servers run the same commands, so a message that each of them logs is shown once.
+    These are warnings and errors, the program's own output and log records, migrations, a new leader, and changes in
+    the cluster's health. All servers run the same commands, so a message that each of them logs is shown only once.
 
-    :param paths: the file of each server, by its name.
-    :param is_verbose: show all lines, at once and unchanged.
+    :param paths: each server's log file, by server name.
+    :param is_verbose: show all lines, immediately and unchanged.
     """
 
     def __init__(self, paths: Mapping[str, str], say: Callable[[str], None], is_verbose: bool = False) -> None:
@@ -50,10 +54,11 @@ class ServerLogs:
         self._health = "Healthy"  # The first word of the last verdict that was shown.
         # When a message was last logged, and how often by each server.
         self._counts: dict[str, tuple[float, collections.Counter[str]]] = {}
-        self._shows_rest: dict[str, bool] = {}  # For the further lines of each server's last event, as a traceback.
+        # By server, whether to show the continuation lines of its last event, such as a traceback.
+        self._shows_rest: dict[str, bool] = {}
 
     def add(self, name: str, line: str) -> None:
-        """Take a line of a server."""
+        """Append a line from the server `name` to its log file, and show it if it is relevant."""
         self.has_port_conflict |= "Address already in use" in line
         # A full disk, or a directory that was removed, is no reason to stop the cluster.
         with contextlib.suppress(OSError), open(self._paths[name], "a", encoding="utf-8") as file:
@@ -65,9 +70,10 @@ class ServerLogs:
 
     def release(self, is_serving: bool) -> None:
         """
-        Show the lines that were kept back during the start, and later lines at once.
+        Show the lines that were buffered during startup, and stop buffering.
 
-        :param is_serving: False if the cluster stops. Elections and poor health are no news then.
+        :param is_serving: False if the cluster is stopping. Elections and health changes are then expected, and aren't
+            shown.
         """
         held, self._held, self._is_serving = self._held or (), None, is_serving
         for line in held:
@@ -87,13 +93,16 @@ class ServerLogs:
             self._shows_rest[name] = self._matters(source, level, text) and self._is_first(name, source, text)
         if not self._shows_rest[name]:
             return None
-        # twistd gives all that a program writes to stderr the level of an error. A recovery has the level of a warning,
-        # so that it reaches whoever has heard of the problem.
+        # twistd logs everything on stderr as an error. And a recovery is logged as a warning, so that it reaches
+        # whoever saw the problem. Don't label either that way.
         is_harmless = source == "stderr" or (source.startswith(_VERDICT) and text.startswith("Healthy"))
         return f"{event['time']} {'' if is_harmless else _LEVELS.get(level, '')}{text}"
 
     def _is_news(self, verdict: str) -> bool:
-        """Return whether the cluster's health has changed. Each server has its own words for the reason."""
+        """
+        Record a logged verdict, and return whether its state has changed. The reason is ignored, as it varies by
+        server.
+        """
         health = verdict.partition(":")[0]
         if not self._is_serving or health == self._health:
             return False
@@ -114,7 +123,7 @@ class ServerLogs:
         return self._is_serving and text.startswith(_NEW_LEADER)
 
     def _is_first(self, name: str, source: str, text: str) -> bool:
-        """Count a message. Return whether no other server has logged it as often, apart from a time in it."""
+        """Count a message, and return False if it duplicates one from another server. Times in the text are ignored."""
         text, now_s = _TIME.sub("", text), monotonic()
         last_s, counts = self._counts.pop(text, (now_s, collections.Counter()))
         is_of_program = source.startswith(_BUGS) or not _is_ours(source)

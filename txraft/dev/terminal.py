@@ -1,4 +1,4 @@
-"""The terminal of `raftctl dev`, for its questions and for the debugger of a single server."""
+"""Terminal input and output of `raftctl dev`, for its questions to the user and for the debugger of a single server."""
 
 from __future__ import annotations
 
@@ -14,9 +14,10 @@ from typing import Any
 
 class Terminal:
     """
-    Reads stdin only while a prompt waits, so `raftctl dev` can run in the background, or in a script.
+    Prints to and reads from the terminal of `raftctl dev`.
 
-    A server can't read the terminal itself, since it has a process group of its own.
+    It reads stdin only while a prompt is waiting, so `raftctl dev` can run in the background or in a script. A server
+    can't read the terminal itself, since it has its own process group.
     """
 
     def __init__(self, reactor: Any) -> None:
@@ -25,21 +26,25 @@ class Terminal:
         self._is_in_line = self._has_ended = False
 
     def say(self, line: str) -> None:
-        """Print a whole line, also after a prompt."""
+        """Print a complete line, starting a new line first if a prompt is showing."""
         self.show("\n" * self._is_in_line + line + "\n")
 
     def show(self, text: str) -> None:
         """Print a text as it is."""
         self._is_in_line = not text.endswith("\n")
-        # With `| tee`, Ctrl-C ends the reader first. The servers must still get the time for their snapshots.
+        # With `| tee`, Ctrl-C ends the reader first. Ignore the broken pipe, so that the servers still get time for
+        # their snapshots.
         with contextlib.suppress(OSError):
             print(text.encode(errors="backslashreplace").decode(), end="", flush=True)
 
     @property
     def has_input(self) -> bool:
-        """Whether anybody could answer a prompt."""
+        """
+        Whether stdin can supply an answer: it is a terminal and we are in the foreground, or it is an open pipe or
+        file.
+        """
         with contextlib.suppress(OSError):
-            # A read would suspend a job in the background.
+            # Reading from the terminal would suspend a background job.
             return os.tcgetpgrp(0) == os.getpgrp()
         poll = select.poll()
         poll.register(0, select.POLLIN)
@@ -47,18 +52,20 @@ class Terminal:
         return not (self._has_ended or is_closed or os.path.samestat(os.fstat(0), os.stat(os.devnull)))
 
     def ask(self, question: str, take: Callable[[str], None]) -> None:
-        """Like `read`, with a prompt. What the user has typed before the question is no answer."""
+        """Show `question`, and call `take` with the reply. Anything typed before the question is discarded."""
         with contextlib.suppress(termios.error):
             termios.tcflush(0, termios.TCIFLUSH)
         self.show("\n" * self._is_in_line + question)
         self.read(take)
 
     def waits_for(self, take: Callable[[str], None]) -> bool:
-        """Return whether the next line goes to `take`."""
+        """Return whether `take` is the callback that is waiting for the next input line."""
         return self._take == take
 
     def read(self, take: Callable[[str], None]) -> None:
-        """Call `take` with the next line, or with an empty text at Ctrl-D. This replaces a `take` that still waits."""
+        """
+        Call `take` with the next input line, or with "" at Ctrl-D. This replaces any callback that is still waiting.
+        """
         waiting, self._take = self._take, take
         if waiting is None:
             # The reactor can't watch a regular file, and would make the shell's terminal non-blocking.

@@ -24,7 +24,9 @@ from txraft.user_code.overlay import is_below
 from txraft.user_code.ownership import is_platform_path, is_users_path
 
 COARSE_S = 3.0
-"""Some file systems have coarse times. A file that is younger than this may change, and keep its time."""
+"""
+Some file systems have coarse timestamps, so a file modified within this time may change again with the same timestamp.
+"""
 
 _NO_CODE = re.compile(r"^[.#]|~$|^__pycache__$")
 
@@ -40,7 +42,7 @@ def digest_of(path: str) -> str:
 
 
 def stamps_of(paths: Iterable[str]) -> dict[str, int]:
-    """Return when each existing file was last saved."""
+    """Return the change time (`st_ctime_ns`) of each existing file, by path."""
     stamps = {}
     for path in filter(os.path.isfile, paths):
         with contextlib.suppress(OSError):

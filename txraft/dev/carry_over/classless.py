@@ -1,4 +1,4 @@
-"""Reads the attributes of a snapshot without the classes that have written it. See `txraft.typed.snapshots.image`."""
+"""Reads a snapshot's attributes without the user's classes that wrote it. See `txraft.typed.snapshots.image`."""
 
 from __future__ import annotations
 
@@ -14,7 +14,9 @@ from txraft.typed.values.records import ENUM, ROW
 
 @attrs.frozen(eq=False)
 class Stored:
-    """Stands for an object of a user's class. `name` is that of the class, as `Classes.name_of` gives it."""
+    """
+    A placeholder for a stored object of a user's class. `name` is the class's name according to `Classes.name_of`.
+    """
 
     name: str
 
@@ -26,35 +28,39 @@ class Stored:
 
 @attrs.frozen(eq=False)
 class StoredMember(Stored):
-    """A member of an enum. `value` is a list with the member's name if the value is no text or small number."""
+    """A stored enum member. If its value isn't a string or a small number, `value` is a list with the member's name."""
 
     value: Any
 
 
 @attrs.frozen(eq=False)
 class StoredRow(Stored):
-    """A named tuple."""
+    """A stored named tuple."""
 
     items: tuple[Any, ...]
 
 
 @attrs.frozen(eq=False)
 class StoredRecord(Stored):
-    """A record. `values` also has the attributes that are no `fields`."""
+    """A stored record. `values` also includes any attributes that aren't among its declared `fields`."""
 
     fields: list[str]
     values: dict[str, Any]
 
 
 class StoredFactory(Stored):
-    """The class that a `defaultdict` calls."""
+    """A placeholder for the user's class that is the `default_factory` of a stored `defaultdict`."""
 
     def __call__(self) -> object:
         raise KeyError(self.name)
 
 
 def read_classless(chunks: Iterable[bytes]) -> dict[str, Any]:
-    """Return the attributes by their names with the path. :raises ValueError: the chunks are damaged."""
+    """
+    Decode a snapshot's attributes, with `Stored` placeholders for users' objects. The keys include each part's path.
+
+    :raises ValueError: the chunks are damaged.
+    """
     reader = _ClasslessReader(Image(object, {}, ()))
     for chunk in chunks:
         reader.add(chunk)

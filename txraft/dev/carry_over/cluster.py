@@ -1,9 +1,10 @@
 """
-Replaces the state of a cluster whose servers are all on this host, and stopped.
+Replaces the state of a stopped cluster whose servers are all on this host.
 
-The most up-to-date log has each committed entry. The new state follows that log's end as one entry of a new term, and
-each server gets it as a snapshot. To Raft, that is the snapshot of a leader that all servers have elected. The cluster
-keeps its id, its users and its sessions. So running clients go on, and a call that they repeat takes effect only once.
+The most up-to-date log contains every committed entry. The new state is placed after the end of that log, as one entry
+of a new term, and is installed on each server as a snapshot. To Raft, this looks like a snapshot from a leader that all
+servers have elected. The cluster keeps its id, its users and its sessions. So running clients can continue, and a
+retried call still takes effect only once.
 """
 
 from __future__ import annotations
@@ -45,7 +46,9 @@ from txraft.typed.versions.migration import lineage_of
 
 
 class _End(NamedTuple):
-    """The end of a server's log. `snapshot` is the path of a file with the state there; empty if it needs a replay."""
+    """
+    The end of a server's log. `snapshot` is the path of a snapshot with the state there; empty if a replay is needed.
+    """
 
     paths: Paths
     meta: SnapshotMeta
@@ -54,7 +57,7 @@ class _End(NamedTuple):
 
 class CarryOver:
     """
-    Carries the data of the servers with these `paths` over to the class `machine`, whose id is `machine_id`.
+    Converts the data of the servers at `paths` to the edited class `machine`, whose id is `machine_id`.
 
     :param initial: see `CarriedState`.
     :param directory: for backups and temporary files.
@@ -69,17 +72,23 @@ class CarryOver:
         self._syncs = Syncs(self._files, enabled=True)
 
     def dry_run(self) -> Carried:
-        """Return what the newest snapshot would lose. This changes nothing, so the servers may run."""
+        """
+        Return the data that converting the newest snapshot would lose. This is read-only, so the servers may be
+        running.
+        """
         found = [path for each in self._paths for path in snapshot_paths(self._files, each.snapshot_dir)]
         with ExitStack() as stack:
             return Carried(self._carry(max(found, key=last_entry_of), stack).losses if found else {})
 
     def run(self, agreed: Collection[str], undone: Carried | None = None) -> Carried:
         """
-        Give the servers the new state, unless it has losses beyond the `agreed` ones. The old state stays as a backup.
+        Convert the state and install it on all servers, keeping the old state as a backup.
 
-        :param undone: an earlier result. If the state hasn't changed since then, begin with that backup.
-        :raises TxraftError: a server runs, or the data can't be read.
+        If data would be lost that isn't named in `agreed`, change nothing, and only return the losses.
+
+        :param undone: the result of an earlier conversion to undo. If the state hasn't changed since, start from its
+            backup.
+        :raises TxraftError: a server is running, or the data can't be read.
         """
         with ExitStack() as stack:
             servers = [stack.enter_context(closing(StoppedServer(self._files, each))) for each in self._paths]
@@ -111,7 +120,10 @@ class CarryOver:
         return _End(server.paths, dataclasses.replace(meta, chain=b"", level=CURRENT), path)
 
     def _replay(self, end: _End, stack: ExitStack) -> str:
-        """Let the source archive apply the log, as for `raftctl backup --before`. Return the path of the result."""
+        """
+        Replay the log with the archived old code, as `raftctl backup --before` does. Return the resulting snapshot's
+        path.
+        """
         scratch = os.path.join(stack.enter_context(tempfile.TemporaryDirectory("", ".", self._directory)), "replay")
         last = end.meta.last_index, end.meta.last_term
         request = RestoreRequest(last[0] + 1, None, False, "", last, end.meta, None)
@@ -124,7 +136,9 @@ class CarryOver:
         return os.path.join(scratch, BACKUP)
 
     def _carry(self, path: str, stack: ExitStack) -> CarriedState:
-        """Return the new state. If a migration is due, that is a state of its old class."""
+        """
+        Convert the snapshot at `path`. If a migration is pending, convert it to the old class that the migration reads.
+        """
         with open_backup(path) as reader:
             first = reader.next_chunk() or b""
             if (active := heads.decode(first).in_force) is None or active.level < Feature.EXACT_TYPED_STATE:
@@ -134,7 +148,9 @@ class CarryOver:
             return stack.enter_context(closing(CarriedState(machine, chunks, self._initial, self._directory)))
 
     def _back_up(self, path: str, is_kept: bool) -> str:
-        """Copy a snapshot, and return the copy's path. Unless it `is_kept`, the next such copy replaces it."""
+        """
+        Copy a snapshot to a backup, and return its path. With `is_kept` it gets a unique name, or else a reused one.
+        """
         numbered = (os.path.join(self._directory, f"before-edit-{number}.backup") for number in itertools.count(1))
         last = os.path.join(self._directory, "before-edit.backup")
         backup = next(itertools.filterfalse(os.path.exists, numbered)) if is_kept else last
@@ -149,7 +165,7 @@ class CarryOver:
             old = reader.outline().meta
             for chunk in reader.sessions():
                 sessions.add(chunk)
-        # The digests and the active code are those of the old class.
+        # Discard the digests and the record of the active code, which belong to the old class.
         sessions.comparisons = ComparisonTable()
         identities, states = zip(*(each.state() for each in servers), strict=True)
         if others := {*Membership.decode(old.membership).members} - {each.server_id for each in identities}:
@@ -173,7 +189,7 @@ class CarryOver:
             state_file = StateFile(self._files, self._syncs, server.paths.core_map_file)
             state_file.read()
             state_file.write(identity, HardState(meta.last_term))
-        # All servers need the new state, so nothing slow comes between the renames.
+        # All servers must get the new state, so do the renames back to back, and sync afterwards.
         for snapshots in map(self._snapshots, servers):
             self._files.rename(snapshots.temporary_path(meta), snapshots.path_of(meta))
         for snapshots in map(self._snapshots, servers):

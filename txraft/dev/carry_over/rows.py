@@ -1,4 +1,4 @@
-"""Copies the rows that fit into edited tables, and names the data that doesn't."""
+"""Copies a `Database`'s rows into its edited tables, and reports the data that doesn't fit."""
 
 from __future__ import annotations
 
@@ -22,9 +22,9 @@ def carry_rows(
     chunks: Iterator[bytes], store: Store | None, directory: str
 ) -> tuple[dict[str, str], dict[str, object]]:
     """
-    Take the chunks of an old database, and fill the empty tables of `store`. Tables and columns are matched by name.
+    Read an old database from snapshot chunks, and fill the empty tables of `store`. Tables and columns match by name.
 
-    Return the `losses` and `filled` of `CarriedState`. Afterwards, the store is only good for a snapshot.
+    Return the `losses` and `filled` of `CarriedState`. Afterwards, the store may be used only for taking a snapshot.
     """
     receiver = ImageReceiver(directory)
     while not receiver.is_done:
@@ -38,7 +38,7 @@ def carry_rows(
 
 
 class _Copy:
-    """Copies all tables. No trigger fires."""
+    """Copies all tables from `source` to `target` on construction, with triggers disabled, and records what is lost."""
 
     def __init__(self, source: Connection, target: Connection | None) -> None:
         self.losses: dict[str, str] = {}
@@ -122,6 +122,6 @@ _LITERAL = re.compile(r"'([^']|'')*'|[-+]?[\d.]+|true|false", re.I)
 
 
 def _empty(declared_type: str) -> object:
-    """Return the empty value for a column of this type."""
+    """Return the placeholder for a missing value in a NOT NULL column of this SQL type: "", b"" or 0."""
     kind = lower(declared_type)
     return "" if re.search("char|clob|text", kind) else b"" if "blob" in kind else 0

@@ -1,4 +1,4 @@
-"""Makes the snapshot of a new class from that of any other class, and names the data that it can't keep."""
+"""Builds the state of an edited class from the snapshot of any other class, and reports the data that is lost."""
 
 from __future__ import annotations
 
@@ -30,20 +30,20 @@ _CONTENTS: dict[type, dict[str, str]] = {
     Locks: {"_locks": "lock", "_turns": "period"},
     Schedule: {"_entries": "schedule"},
 }
-"""The attributes in which txraft's parts have the user's data, each with the word for an item."""
+"""For each built-in part, the attributes that hold the user's data, each with the noun for one of its items."""
 
 _MAX_FRAMES = 1_000_000
 
 
 class CarriedState:
     """
-    A state of the class `machine`, with all that fits of the snapshot in `chunks`. Always call `close`.
+    A replica of the class `machine`, filled with as much of the old snapshot in `chunks` as fits. Always call `close`.
 
-    :param initial: the initial attributes of the old class, as far as they are known. Such a value is no data.
-    :param directory: for the rows of a `Database`.
-    :ivar losses: how much data is left out, and why, by names such as `Bank.notes`.
-    :ivar filled: what old records and rows get in each field or column that needs a value now.
-    :ivar may_repeat_migration: whether the class has a lower version than data that a migration has converted.
+    :param initial: the old class's initial attribute values, as far as known. Dropping such a value isn't a loss.
+    :param directory: for the files of a `Database`.
+    :ivar losses: how much data is dropped, and why, by names such as `Bank.notes`.
+    :ivar filled: the value that old records and rows get for each field or column that now requires one.
+    :ivar may_repeat_migration: whether the class's version is lower than that of data that a migration has converted.
     :raises ValueError: the snapshot can't be read.
     """
 
@@ -57,7 +57,7 @@ class CarriedState:
         self.replica = replica = TypedStateMachine(machine)
         if replica.txraft_files is not None:
             replica.txraft_files.keep_in(directory)
-        # A column's default may be the time.
+        # Set the time first, since a column's default may be the current time.
         replica.machine._position = position = head.index, head.time_ms, head.elapsed_ms
         schemas = self._carry_tables(head.in_force.schemas, rest, directory)
         self._stored = read_classless(rest)
@@ -65,7 +65,7 @@ class CarriedState:
             for path, schema in head.in_force.schemas.items():
                 self._carry_part(path, schema, _constants(schema, schemas.get(path, schema)))
         complete_all(self._incomplete)
-        # A mark names a version, and the new class may have a lower one.
+        # Each mark refers to a class version. Drop those above the new class's version, which may be lower.
         marks = {name: mark for name, mark in head.in_force.marks.items() if mark <= schemas[""].version}
         before = msgspec.structs.replace(head.in_force, marks=marks)
         replica.follow_from(after_switch(before, Begin({}, schemas, "")), position)
@@ -78,13 +78,15 @@ class CarriedState:
             self.replica.txraft_files.use(None)
 
     def _carry_tables(self, old: Mapping[str, Schema], chunks: Iterator[bytes], directory: str) -> dict[str, Schema]:
-        """Take the chunks of the old `Database`, if there is one. Return the new schemas."""
+        """
+        Consume the chunks of the old `Database`, if any, and copy its rows to the new one. Return the new schemas.
+        """
         schemas = lineage_of(self._machine).schemas(self._machine)
         before = next((each for each in old.values() if SQL in each.constants), None)
         store: Any = None
         if (own := transactions_of(self.replica.machine)) is not None:
             if before is not None:
-                # As in a deployment, what scripts have made stays if it can.
+                # As in a deployment, keep what SQL scripts have created, if possible.
                 schemas = after_upgrade({own.path: before}, schemas, own.store) or schemas
             (store := own.store).create(sql_in(schemas[own.path]))
         if before is not None:
@@ -111,7 +113,11 @@ class CarriedState:
                 self._lose(full, _amount(value), why)
 
     def _carry(self, path: str, names: list[str], schema: Schema, constants: Constants) -> str | None:
-        """Carry all these attributes over, and return None. Or else return why not; empty if one is just missing."""
+        """
+        Convert either all or none of these attributes.
+
+        Return None on success, or else the reason, which is empty if the new class simply doesn't have one of them.
+        """
         image, made, state, conversions = image_of(self._machine), self._made, {}, {}
         for name in names:
             if (full := full_name(path, name)) not in image.types:
@@ -120,7 +126,7 @@ class CarriedState:
             try:
                 state[full], made = each.run(self._stored[full], image.types[full]), each.made
             except (Unfit, TypeError) as error:
-                # A `TypeError` says that a key has no hash any more.
+                # A `TypeError` means that a key is no longer hashable.
                 return str(error)
         set_state(self.replica.machine, state)
         self._made = made
@@ -160,7 +166,7 @@ def _amount(value: object) -> str:
 
 @contextlib.contextmanager
 def _deep_stack() -> Iterator[None]:
-    """Allow a state of any depth, such as a linked list. Calls between Python functions use no C stack."""
+    """Raise the recursion limit for deeply nested state, such as a linked list. Pure Python calls use no C stack."""
     limit = sys.getrecursionlimit()
     sys.setrecursionlimit(_MAX_FRAMES)
     try:

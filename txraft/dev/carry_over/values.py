@@ -1,7 +1,8 @@
 """
-Turns the stored value of an attribute into a value of its new type. The old classes are gone, so only names count.
+Converts an attribute's stored value to its new type. The old classes are gone, so everything is matched by name.
 
-Commands may store any value, whatever the annotation says. So a value has to fit its type only if that has changed.
+Commands may store any value, whatever the annotation says. So a value is checked against its type only if that type has
+changed.
 """
 
 from __future__ import annotations
@@ -48,18 +49,20 @@ _CONTAINERS = (dict, list, tuple, set, frozenset, deque)
 _CLASSES = kinds.DataclassType | kinds.StructType | kinds.NamedTupleType
 
 _Field = tuple[str, Any, Any, Description]
-"""The attribute, the annotation, the `type_info` and the description of a field."""
+"""A field's attribute name, annotation, `type_info` and schema description."""
 
 
 class Unfit(Exception):
-    """The new type can't hold a value. The arguments say which one, and perhaps in which field it is."""
+    """A stored value doesn't fit its new type. The arguments are the message and, optionally, the field's name."""
 
     def __str__(self) -> str:
         return "".join(f"in {field}, " for field in self.args[1:]) + str(self.args[0])
 
 
 class Constants(NamedTuple):
-    """The old values of enum members and defaults of fields, as in `Schema`, and those that the edit has changed."""
+    """
+    The old schema's enum values and field defaults (see `Schema`), and the names of those that the edit has changed.
+    """
 
     values: Mapping[str, Any]
     changed: set[str]
@@ -67,14 +70,15 @@ class Constants(NamedTuple):
 
 class Conversion:
     """
-    Converts one attribute.
+    Converts the stored value of one attribute to its new type.
 
     :param old: the attribute's old type.
-    :param made: the new object for each stored one, by `id`, and for a container also by `id` and new type. So an
-        object in two places stays one object.
+    :param made: the objects converted so far, by the stored object's `id`, and for a container also by `id` and new
+        type. So an object that is referenced from two places stays a single object.
     :ivar dropped: how many records lose a value, by the name of the removed field.
-    :ivar filled: what old records get in a new field without a default, or instead of an unfit empty value.
-    :ivar incomplete: for `complete_all`.
+    :ivar filled: the value that old records get for a new field without a default, or in place of an empty value that
+        doesn't fit.
+    :ivar incomplete: the converted records, to be passed to `complete_all`.
     """
 
     def __init__(self, classes: Classes, old: Description, constants: Constants, made: Mapping[Any, Any]) -> None:
@@ -88,11 +92,18 @@ class Conversion:
         self.incomplete: list[Incomplete] = []
 
     def run(self, value: Any, annotation: Any) -> Any:
-        """Return the new value. :raises Unfit:"""
+        """
+        Return `value` converted to the type `annotation`.
+
+        :raises Unfit: the new type can't hold the value.
+        """
         return self._value(value, type_info(annotation), not reads(describe(annotation), self._old))
 
     def _value(self, value: Any, kind: Any, must_fit: bool) -> Any:
-        """`kind` is a type of `msgspec.inspect`, or None for a place without a type."""
+        """
+        Convert one value to `kind`, a `msgspec.inspect` type or None if untyped. With `must_fit`, a mismatch is
+        `Unfit`.
+        """
         choices = choices_in(kind)
         must_fit &= not any(each is None or isinstance(each, kinds.AnyType | kinds.CustomType) for each in choices)
         if isinstance(value, Stored) and id(value) in self.made:
@@ -109,7 +120,10 @@ class Conversion:
         return self._container(value, choices, must_fit)
 
     def _container(self, value: Any, choices: list[Any], must_fit: bool) -> Any:
-        """Convert it once for each new type. Places with different types share it only if they get the same items."""
+        """
+        Convert a container once per target type. Different target types share one result only if its items are the
+        same.
+        """
         deciding: Any = (_CLASSES, *_COLLECTIONS, kinds.DictType, kinds.TypedDictType) if must_fit else _CLASSES
         memo_key = id(value), *(getattr(it, "cls", None) or repr(it) for it in choices if isinstance(it, deciding))
         if memo_key not in self.made:
@@ -136,12 +150,12 @@ class Conversion:
         return value
 
     def _old_members(self, title: str) -> dict[str, Any]:
-        """Return the old values of an enum by name; nothing if no annotation had that enum."""
+        """Return an enum's old values by member name; empty if no old annotation used that enum."""
         prefix = f"{title}."
         return {key.removeprefix(prefix): each for key, each in self._constants.items() if key.startswith(prefix)}
 
     def _member(self, value: StoredMember, choices: list[Any], must_fit: bool) -> Any:
-        # The name counts first. With `auto()`, a new member gives all later ones other values.
+        # Match by name first, because with `auto()`, inserting a member changes the values of all later ones.
         old = {
             name: it for name, it in self._old_members(value.title).items() if f"{value.title}.{name}" in self._changed
         }
@@ -155,7 +169,7 @@ class Conversion:
                 return members[name]
             moved = {members[name] for name in old.keys() & members.keys() if members[name].value != old[name]}
             member = member_of(kind, value.value)
-            # A number leads to the renamed member only if the enum is otherwise the same.
+            # Match a renamed member by its numeric value only if the enum is otherwise unchanged.
             is_same = namesake in (None, kind) and len(members) == len(self._old_members(value.title))
             is_sure = isinstance(value.value, str) or (
                 is_same if names else not (moved and issubclass(kind, enum.Flag))
@@ -242,7 +256,7 @@ class Conversion:
     def _field_values(
         self, value: StoredRecord, old: Mapping[str, Description], new: Mapping[str, _Field], must_fit: bool
     ) -> dict[str, Any]:
-        """Return the values that the new fields take over, by attribute, and count the others that are data."""
+        """Return the converted values of the surviving fields, by attribute name. Count lost values in `dropped`."""
         values, may_be_renamed = {}, bool(new.keys() - {*value.fields})
         for key, item in value.values.items():
             title = f"{value.title}.{key}"
@@ -264,7 +278,10 @@ class Conversion:
         return False
 
     def _old_fields(self, value: StoredRecord | StoredRow, kind: type) -> dict[str, Description]:
-        """Return the old types of an object's fields, as far as an annotation had them. Classes may share a name."""
+        """
+        Return the old types of a stored object's fields, if an annotation recorded them. Several classes may share a
+        name.
+        """
         new = _fields_of(kind).keys()
         for each in sorted(self._old_classes.get(value.title, ()), key=lambda old: (len(new ^ old), [*new] != [*old])):
             if len(each) == len(value.items) if isinstance(value, StoredRow) else each.keys() >= {*value.fields}:
@@ -281,7 +298,9 @@ class Conversion:
                 about.set_default(made, field.name)
 
     def _class_for(self, value: Stored, choices: list[Any], must_fit: bool) -> Any:
-        """Return the class of the same name, or else the only new class that the type allows."""
+        """
+        Return the new class for a stored object: the one with the same name, or else the only new class that fits.
+        """
         declared = {class_of(each.cls): each.cls for each in choices if isinstance(each, _CLASSES)}
         own, other = (ROW, RECORD) if isinstance(value, StoredRow) else (RECORD, ROW)
         namesake: Any = self._classes.find(own, value.name) or self._classes.find(other, value.name)
@@ -301,7 +320,7 @@ class Conversion:
 
 
 def is_empty(value: object) -> bool:
-    """Return whether a stored value is None, or a text or container without content. 0 and False are data."""
+    """Return whether a stored value is None, or an empty string or container. 0 and False don't count as empty."""
     return value is None or (isinstance(value, Sized) and not len(value))
 
 
@@ -313,7 +332,12 @@ def _allows(kind: Any, scalar: object) -> bool:
 
 
 def _has_same_items(one: Any, other: Any) -> bool:
-    """Compare numbers and tuples by type and value, and other items by identity. `==` takes 1 for `Decimal(1)`."""
+    """
+    Return whether two containers have the same type and items.
+
+    Numbers and tuples are compared by type and value, since `==` equates 1 with `Decimal(1)`, and other items by
+    identity.
+    """
 
     def key(item: Any) -> object:
         if isinstance(item, tuple | frozenset):
@@ -340,19 +364,19 @@ def _unfit(value: object) -> Unfit:
 
 @functools.cache
 def _fields_of(annotation: Any) -> dict[str, _Field]:
-    """Return the fields of a class by their names in data."""
+    """Return the fields of a record or named tuple class, by the names under which they are stored."""
     kind: Any = class_of(annotation)
     names = record_of(kind).fields if family_of(kind) == RECORD else {name: name for name in kind._fields}
     try:
         types = field_types(annotation)
         return {key: (name, types[name], type_info(types[name]), describe(types[name])) for key, name in names.items()}
     except (TypeError, NameError):
-        # A class that no annotation names may have fields of any type.
+        # A class that no annotation refers to may have fields of unsupported types.
         return {key: (name, Any, None, "any") for key, name in names.items()}
 
 
 def _fields_in(kind: Description) -> Iterator[tuple[str, dict[str, Description]]]:
-    """Yield the name of each class in a type, and the types of its fields."""
+    """Yield the name and the field types of each record or named tuple class in a type description, recursively."""
     match kind:
         case ["record" | "row", name, *fields]:
             yield name.partition(" ")[0], {field: inner for field, inner, _ in fields}
