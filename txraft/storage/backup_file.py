@@ -1,4 +1,7 @@
-"""Opens a backup that a user has named. Unlike a server's own file, it may be a link, read-only, or something else."""
+"""
+Opens a backup file named by a user. Unlike a server's own files, it may be a symlink, read-only, or not a backup at
+all.
+"""
 
 from __future__ import annotations
 
@@ -20,22 +23,22 @@ _OTHER_FILES = {
     rb"\x04\x22\x4d\x18": "is compressed with lz4; unpack it first, with `unlz4`",
     rb"PK\x03\x04": "is a zip archive; unpack it first, with `unzip`",
     rb"7z\xbc\xaf": "is a 7z archive; unpack it first, with `7z x`",
-    # A backup begins with a zero, and may have any text at this offset.
+    # Exclude backups, which start with a zero byte and may have any text at this offset.
     rb"[^\0].{256}ustar": "is a tar archive; unpack it first, with `tar xf`",
     rb"age-encryption|-----BEGIN (AGE|PGP)|Salted__|\x8c.\x04|(\x84.|\x85..)\x03": "is encrypted; decrypt it first",
     rb"SQLite format 3": "is an SQLite file, and no backup; `raftctl import` makes a backup from it",
     rb'\{\s*"error"': "has an error message of the admin port, and no backup; read it, and take the backup again",
     rb"\Z": "is empty; the command that wrote it has probably failed",
 }
-"""What a file is, by its first bytes."""
+"""Error texts for files that users mistake for a backup, by a regular expression for their first bytes."""
 
 
 def open_backup(path: str) -> closing[SnapshotFileReader]:
     """
-    Return a reader, for `with`.
+    Open a backup file, and return its reader as a context manager.
 
     :raises FileNotFoundError: there is no such file.
-    :raises StorageError: it can't be read, or is known to be no backup. The message says what it is.
+    :raises StorageError: it can't be read, or is recognized as a different kind of file. The message says which kind.
     """
     if os.path.isdir(path):
         raise StorageError(f"{path} is a directory; name a backup, or a file in a stopped server's snapshots/")

@@ -1,8 +1,8 @@
 """
-The file that keeps a server from starting, until an operator has decided about its data.
+DO_NOT_START.txt: a file that prevents a server from starting until an operator has decided what to do with its data.
 
-A supervisor restarts a server that has stopped. That server no longer knows which of its entries were committed, and
-would let the leader replace them.
+Without it, a supervisor would restart the stopped server. After a restart, the server no longer knows which of its
+entries were committed, and would let the leader overwrite them.
 """
 
 from __future__ import annotations
@@ -18,20 +18,22 @@ _MAX_BYTES = 4096
 
 
 def set_bar(files: IFileSystem, syncs: Syncs, data_dir: str, reason: str) -> None:
-    """Write the file durably. An empty reason removes it."""
+    """
+    Durably write DO_NOT_START.txt with `reason`, so that the server won't start. An empty reason removes the file.
+    """
     path = os.path.join(data_dir, NAME)
     if not reason:
         unlink_if_there(files, syncs, path)
         return
     with closing_handle(files, files.create(path)) as handle:
-        # The name first: it counts even if a full disk takes no text.
+        # Sync the name first: the file blocks the start even if the disk is too full for its text.
         syncs.directory_of(path)
         files.pwrite(handle, 0, reason.encode() + b"\n")
         syncs.file(handle)
 
 
 def refuse_if_barred(files: IFileSystem, data_dir: str) -> None:
-    """:raises StorageError: the file exists. The message repeats its text."""
+    """Raise `StorageError` if `data_dir` contains DO_NOT_START.txt. The message includes the file's text."""
     if NAME not in files.list_directory(data_dir):
         return
     path = os.path.join(data_dir, NAME)

@@ -1,8 +1,8 @@
 """
-The file `stopped`, which says how far a server had served clients at a clean stop.
+The file `stopped`, which records the last log index that a server had exposed to clients when it stopped cleanly.
 
-The log may have later entries, whose effect no client has seen on this server. The file has the index in decimal
-digits, and a line feed. A start reads it for `Recovered.served_index`, and removes it.
+The log may have later entries, whose effects no client has seen on this server. The file contains the index in decimal,
+followed by a line feed. The next start reads it for `Recovered.served_index`, and removes it.
 """
 
 from __future__ import annotations
@@ -26,7 +26,9 @@ def write_served(files: IFileSystem, syncs: Syncs, data_dir: str, index: int) ->
 
 
 def take_served(files: IFileSystem, syncs: Syncs, data_dir: str) -> int | None:
-    """Return the index, and remove the file durably. None: there is no file, or a crash has cut it short."""
+    """
+    Return the index in the file `stopped`, and durably remove the file. Return None if it is missing or truncated.
+    """
     if NAME not in files.list_directory(data_dir):
         return None
     path = os.path.join(data_dir, NAME)

@@ -22,11 +22,12 @@ from txraft.util.system import IS_WINDOWS, fcntl
 
 class IFileSystem(Interface):
     """
-    Files by path or by handle. `create`, `open` and `lock` return a handle.
+    File operations by path or by handle. `create`, `open` and `lock` return a handle.
 
-    Every method raises `StorageError` with the path and the call, except for the errors that its docstring names. If
-    the disk is full, that is a `NoSpace`, except for syncs: these may have lost data.
-    Nothing is durable before a sync. `fdatasync` or `fsync` syncs a file's bytes, and `fsync_directory` its name.
+    Every method raises `StorageError` with the path and the system call, except for the errors that its docstring
+    names. A full disk raises `NoSpace`, except during a sync, since a failed sync may have lost data.
+
+    Nothing is durable before a sync. `fdatasync` or `fsync` syncs a file's contents, and `fsync_directory` its name.
     """
 
     def create(path: str) -> Any:
@@ -41,12 +42,12 @@ class IFileSystem(Interface):
 
     def lock(path: str) -> Any:
         """
-        Lock a file until its handle is closed or the process ends. Create the file if it is missing.
+        Lock a file exclusively until its handle is closed or the process ends. Create the file if it is missing.
 
-        If the holders only read, this blocks for up to `READERS_WAIT_S`. Without this wait, a look at the log would
-        make a server's start fail, and a supervisor may not try again.
+        If only read-only commands hold the lock, this blocks for up to `READERS_WAIT_S`. Otherwise, inspecting the log
+        could make a server's start fail, and a supervisor might not retry.
 
-        :raises StorageError: another process has the lock. The message has its pid, if known.
+        :raises StorageError: another process holds the lock. The message includes its pid, if known.
         """
 
     def close(handle: Any) -> None:
@@ -62,7 +63,7 @@ class IFileSystem(Interface):
         """Write all of `data` at `offset`. After a failure, any part of it may be in the file."""
 
     def allocate(handle: Any, offset: int, length: int) -> None:
-        """Do the same as `pwrite` with zeros, where the file has nothing else. If possible, only reserve the space."""
+        """Fill an unused range of the file with zeros. If possible, only reserve the space instead of writing it."""
 
     def fdatasync(handle: Any) -> None:
         """Make the file's bytes and its length durable."""
@@ -107,12 +108,12 @@ class IFileSystem(Interface):
 
 @attrs.frozen
 class OpenFile:
-    """A handle of `FileSystem`."""
+    """The file handle type of `FileSystem`."""
 
     descriptor: int
     path: str
     pid: int = attrs.field(factory=os.getpid)
-    """The process that has opened it."""
+    """The process that opened the file."""
 
 
 _HINTS = {
@@ -125,26 +126,32 @@ _HINTS = {
     errno.ELOOP: ". It is a symbolic link, and a server writes only to files of its own. Remove the link",
     errno.EMFILE: ". Raise the limit of open files (`ulimit -n`)",
 }
-"""What an operator can do, by error number."""
+"""Advice for the operator to append to an error message, by `errno`."""
 
 _CURABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EACCES, errno.EPERM)
-"""Errors that an operator can end while the server runs. Somebody may have run `chown -R` on the data directory."""
+"""
+Errors that are reported as `NoSpace`, because an operator can fix them while the server runs.
+
+That includes permission errors, since somebody may have run `chown -R` on the data directory.
+"""
 
 
 _FLAGS = 0 if IS_WINDOWS else os.O_RDWR | os.O_CLOEXEC | os.O_NOFOLLOW
-"""A link in the data directory must not make the server write to another file. Directories may be links."""
+"""The flags for `os.open`. A symlink in the data directory must not redirect writes; directories may be symlinks."""
 
 _ZEROS_BYTES = 1 << 18
 _MAX_LOCK_BYTES = 32
-"""A lock file holds only a pid."""
+"""The maximum size of a lock file, which holds only a pid. A larger file is not overwritten."""
 
 READERS_WAIT_S = 2.0
-"""How long `lock` waits for commands that only read. It is short, since it blocks an embedding program's event loop."""
+"""How long `lock` waits for read-only commands. It is short, since it blocks an embedding program's event loop."""
 _READERS_POLL_S = 0.02
 
 
 def storage_error(path: str, call: str, number: int, reason: str) -> StorageError:
-    """Return the error for a failed call, with what to do. `number` is the `errno`, and `reason` its text."""
+    """
+    Return the `StorageError` for a failed system call, with advice. `number` is the `errno`, and `reason` its text.
+    """
     kind = NoSpace if number in _CURABLE and "sync" not in call else StorageError
     hint = _HINTS.get(number, "")
     if (call, number) == ("create", errno.ENOSPC):
@@ -154,7 +161,7 @@ def storage_error(path: str, call: str, number: int, reason: str) -> StorageErro
 
 @contextmanager
 def as_storage_error(path: str, call: str, *expected: type[OSError]) -> Iterator[None]:
-    """Turn an `OSError` that isn't `expected` into a `StorageError` that has the path, the call, and what to do."""
+    """Convert any `OSError` that isn't `expected` into a `StorageError` with the path, the system call and advice."""
     try:
         yield
     except expected:
@@ -169,7 +176,7 @@ def _failed(path: str, call: str, error: OSError) -> StorageError:
 
 def sync(descriptor: int, is_data_only: bool = False) -> None:
     """
-    Make a file durable. With `is_data_only`, its times may be lost.
+    Make a file durable. With `is_data_only`, its timestamps may be lost.
 
     :raises OSError: the data may be lost.
     """
@@ -178,7 +185,8 @@ def sync(descriptor: int, is_data_only: bool = False) -> None:
         try:
             fcntl.fcntl(descriptor, fcntl.F_FULLFSYNC)
         except OSError as error:
-            # Some file systems, such as SMB, lack the call. After any other error, `fsync` would hide a loss.
+            # Some file systems, such as SMB, don't support this call. After any other error, `fsync` would hide a data
+            # loss.
             if error.errno not in (errno.ENOTSUP, errno.ENOTTY, errno.EINVAL):
                 raise
         else:
@@ -188,7 +196,7 @@ def sync(descriptor: int, is_data_only: bool = False) -> None:
 
 @implementer(IFileSystem)
 class FileSystem:
-    """The operating system's files. Files get mode 0600 and directories 0700, whatever the umask is."""
+    """The real implementation of `IFileSystem`. Files get mode 0600 and directories 0700, whatever the umask is."""
 
     _if_locked = "stop that process, or choose another data_dir"
     _require_original = staticmethod(require_original)
@@ -232,7 +240,11 @@ class FileSystem:
             os.pwrite(handle.descriptor, b"%d\n" % os.getpid(), 0)
 
     def _flock(self, handle: OpenFile, kind: int) -> None:
-        """:param kind: `LOCK_SH` to share the lock with other commands that only read."""
+        """
+        Acquire the lock, waiting briefly for read-only holders. Raise `StorageError` if it stays in use.
+
+        :param kind: `LOCK_EX`, or `LOCK_SH` to share the lock with other read-only commands.
+        """
         directory, deadline = os.path.dirname(handle.path), time.monotonic() + READERS_WAIT_S
         while not self._try_lock(handle, kind):
             if kind == fcntl.LOCK_SH or not self._has_no_writer(handle):
@@ -247,7 +259,7 @@ class FileSystem:
     def _has_no_writer(self, handle: OpenFile) -> bool:
         if not self._try_lock(handle, fcntl.LOCK_SH):
             return False
-        # A process that waits must not count as a reader for another one that waits.
+        # Release the probe, so that another waiting process doesn't mistake us for a reader.
         fcntl.flock(handle.descriptor, fcntl.LOCK_UN)
         return True
 
@@ -262,7 +274,8 @@ class FileSystem:
     def close(self, handle: OpenFile) -> None:
         with as_storage_error(handle.path, "close"):
             # Processes that the program has forked, such as those of a pool, also have this file open. If it is the
-            # lock file, they would keep the data directory locked. Nor may they unlock it.
+            # lock file, they would keep the data directory locked, so unlock it explicitly. The forks themselves must
+            # not unlock it.
             if handle.pid == os.getpid():
                 with suppress(OSError):
                     fcntl.flock(handle.descriptor, fcntl.LOCK_UN)
@@ -282,14 +295,15 @@ class FileSystem:
         return pieces[0] if len(pieces) == 1 else b"".join(pieces)
 
     def allocate(self, handle: OpenFile, offset: int, length: int) -> None:
-        # macOS and some file systems lack the call. If the reason is another one, `pwrite` reports it.
+        # macOS and some file systems don't support this call. If the failure has a different cause, `pwrite` reports
+        # it.
         try:
             os.posix_fallocate(handle.descriptor, offset, length)
         except (AttributeError, OSError):
             for done in range(0, length, _ZEROS_BYTES):
                 self.pwrite(handle, offset + done, bytes(min(_ZEROS_BYTES, length - done)))
 
-    # Each write calls the next two. `as_storage_error` would cost it four more calls each.
+    # The next two methods run for every log write. `as_storage_error` would add four function calls to each.
 
     def pwrite(self, handle: OpenFile, offset: int, data: bytes) -> None:
         try:
@@ -352,7 +366,7 @@ class FileSystem:
 
 class Syncs:
     """
-    Makes files durable, and counts how often and for how long.
+    Performs all syncs, and records their number and durations.
 
     With `enabled=False`, every method does nothing. Only syncs go through this class, so `fsync=no` changes nothing
     else.
@@ -387,7 +401,7 @@ class Syncs:
 
 
 def other_format(path: str, found: int, wanted: int) -> StorageError:
-    """Return the error for an intact file that another version of txraft wrote."""
+    """Return the error for an intact file whose format version this release of txraft can't read."""
     return StorageError(
         f"{path}: has format {found}, but this version of txraft reads format {wanted}. Run the version that wrote it"
     )
@@ -408,7 +422,9 @@ def closing_handle(files: IFileSystem, handle: Any) -> Iterator[Any]:
 
 
 def has_readers(data_dir: str) -> bool:
-    """Return whether commands that only read keep a server from locking this directory. `lock` reports any error."""
+    """
+    Return whether read-only commands currently hold the lock on `data_dir`. Errors give False; `lock` reports them.
+    """
     files = FileSystem()
     with suppress(OSError, StorageError), closing_handle(files, files.open(os.path.join(data_dir, "lock"))) as handle:
         return not files._try_lock(handle, fcntl.LOCK_EX) and files._has_no_writer(handle)
@@ -430,7 +446,7 @@ def make_directory(files: IFileSystem, syncs: Syncs, path: str) -> None:
         return
     except FileNotFoundError:
         make_directory(files, syncs, directory_of(path))
-        # If the data directory was deleted, several threads make it again.
+        # If the data directory was deleted, several threads may recreate it concurrently.
         with suppress(FileExistsError):
             files.mkdir(path)
     syncs.directory_of(path)

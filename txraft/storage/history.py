@@ -1,17 +1,18 @@
 """
-The log archive, which users call the history: old files from which an operator can rebuild an earlier state.
+The log archive, which users know as the history: old files from which an operator can rebuild an earlier state.
 
-Compaction renames a file into a folder beside it, `history` or `.history`, instead of deleting it. So nothing is
-copied, also if the log and the snapshots are on different disks.
+Instead of deleting a file, compaction renames it into a neighbouring folder, `history` or `.history`. So nothing is
+copied, even if the log and the snapshots are on different disks.
 
     <log id>-<name of the segment>        beside the log
     <log id>-<name of the snapshot>       beside the snapshots
     <log id>-<index>-<name of the zip>    in the data directory: a source archive, for replays up to this entry
 
-Raft and the start never need these files. There is no index of them, and nothing is synced for them. So a crash, damage
-or `rm -r` costs only history. `txraft.storage.history_reader` reads them.
+Neither Raft nor startup needs these files. They have no index, and are never synced. So a crash, damage or `rm -r`
+loses only history. `txraft.storage.history_reader` reads them.
 
-A replay needs a snapshot and the log after it. So the oldest snapshot is deleted together with the log up to the next.
+A replay needs a snapshot and the log after it. So the oldest snapshot is deleted together with the log up to the next
+snapshot.
 """
 
 from __future__ import annotations
@@ -133,7 +134,7 @@ class History:
         """
         with suppress(StorageError):
             before = {*self.archive.retired()}
-            # A disk of another size is another disk, and its space wouldn't help.
+            # Prune only if the full disk holds archived files. Disks are told apart by their total size.
             if self._files.total_bytes(directory) in map(self._files.total_bytes, {*map(directory_of, before)}):
                 self.prune(freed_bytes=1)
                 return not before.issubset(self.archive.retired())
@@ -202,7 +203,8 @@ class History:
         """
         for path in self.archive.retired():
             self._files.unlink(path)
-        # Also the empty ones, since `prune` doesn't sync what it deletes. And their parents, for removed folders.
+        # Sync empty folders too, since `prune` doesn't sync its deletions, and the parent directories, in case a folder
+        # was removed.
         for folder in (*self.archive.folders(), *self.archive.directories()):
             try:
                 syncs.directory_of(os.path.join(folder, ""))
@@ -249,7 +251,7 @@ def _reach_of(found: Inventory) -> Reach | None:
     starts = found.starts
     if not starts or not starts[0].time_ms:
         return None
-    # No backup ends before entry 1, which has the members.
+    # A backup can't end before entry 1, which contains the initial membership.
     first_index = max(2, starts[0].index + 1)
     gaps = [each.index + 1 for before, each in pairwise(starts) if found.log_bytes(before.index, each.index) is None]
     return Reach(first_index, starts[0].time_ms, max(gaps, default=first_index), _bytes_in(found))

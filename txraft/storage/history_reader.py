@@ -1,11 +1,11 @@
 """
 Reads a running server's log and snapshots, both the live ones and those that `txraft.storage.history` has archived.
 
-It takes no lock, and changes nothing. The server may move or delete any file meanwhile, which at worst makes a gap.
+It takes no lock, and changes nothing. The server may concurrently move or delete any file, which at worst causes a gap.
 
-A segment can have entries that were never committed, also a sealed one. So an entry counts only with a proof. Each
-record has the commit index at its time, which proves the entries up to there as the log had them then. The caller
-proves the last entries, by naming a committed one.
+Any segment, even a sealed one, can contain entries that were never committed. So an entry is returned only if it is
+provably committed. Each record stores the commit index at the time of writing, which proves the entries up to that
+index as the log had them then. For the last entries, the caller supplies the proof by naming a committed entry.
 """
 
 from __future__ import annotations
@@ -39,7 +39,9 @@ from txraft.storage.stopped import Paths
 _VISIBLE, _HIDDEN = "history", ".history"
 
 _PASSING = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
-"""Errors of a process that lacks resources. They must not make a file count as damaged."""
+"""
+Transient errors of a process that is out of file descriptors or memory. They must not make a file count as damaged.
+"""
 
 T = TypeVar("T")
 
@@ -114,7 +116,7 @@ class Inventory:
 
         The segments' own first indexes may be unsorted, since a later segment can overwrite earlier entries.
         """
-        # A crash may have cut the record for which a segment was made. Its header then says nothing.
+        # A crash may have torn the first record of a segment. The first index in its header is then meaningless.
         firsts = [each.index if each.time_ms is not None or each.header.begins_anew else inf for each in self.segments]
         return [*accumulate(reversed(firsts), min)][::-1]
 
@@ -189,7 +191,7 @@ class LogArchive:
         found: list[list[Any]] = []
         junk: list[str] = []
         for directory, pattern, read in self._kinds:
-            # The live files first. So a file that moves meanwhile is in one of the two lists.
+            # List the live files first, so that a file that is archived concurrently appears in at least one list.
             prefix = self.path_for(directory, "")
             live = [(path, prefix + os.path.basename(path)) for path in self._listed(directory, pattern)]
             retired = self._retired(self.folders_in(directory), pattern)
@@ -238,7 +240,8 @@ class LogArchive:
         with closing_handle(self.files, self.files.open(path)) as handle:
             data = self.files.pread(handle, 0, layout.HEADER_BYTES + layout.RECORD_HEADER_BYTES)
             header, offset = SegmentHeader.decode(data), layout.HEADER_BYTES
-            # Entry 1 is the same on all servers, so it has no time. The next entry says when the cluster began.
+            # Entry 1 is identical on all servers, so it has no timestamp. The next entry shows when the cluster
+            # started.
             for _ in range(2 if header.first_index == 1 else 1):
                 if record := layout.decode_record_header(header, data, offset):
                     offset += layout.extent(record.length)
@@ -289,14 +292,15 @@ class LogArchive:
         The proof is the commit index stored with each write, or `head`: the index and term of a committed entry.
         Entries before `first_index` may be skipped.
         """
-        # A segment replaces the log from its first entry on. After `raftctl recover`, that holds for committed ones.
+        # A segment replaces the log from its first entry on. After `raftctl recover`, it can even replace committed
+        # entries.
         limits = [head[0] if each.time_ms is None else each.index - 1 for each in segments[1:]]
         limits = [*accumulate(reversed(limits), min, initial=head[0])]
         pending: deque[EntryRun] = deque()
         checksum = None
         for segment, limit in zip(segments, reversed(limits), strict=False):
             if segment.header.begins_anew or segment.header.previous_checksum != checksum:
-                # A snapshot has replaced these entries, or a lost record may have.
+                # A snapshot has replaced the pending entries, or a missing record may have replaced them.
                 pending.clear()
             checksum = segment.header.previous_checksum
             data = _at_any(segment.paths, self._content) or b""
@@ -324,7 +328,9 @@ def _at_any(paths: Sequence[str], read: Callable[[str], T]) -> T | None:
 
 
 def _seek(header: SegmentHeader, data: bytes, index: int) -> int:
-    """Return the offset from which to read for the entries from `index` on. See `Recovery._skip_unwanted` for why."""
+    """
+    Return the offset in a segment from which to read to get the entries from `index` on. See `Recovery._skip_unwanted`.
+    """
 
     def first_index_at(offset: int) -> int:
         return next((run.first_index for runs, _, _ in _records(header, data, offset) for run in runs), index + 1)

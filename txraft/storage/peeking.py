@@ -1,7 +1,7 @@
 """
-Reads what a start would begin with, while the server may be running. It takes no lock, and changes nothing.
+Reads the data that a server would start from, even while it is running. It takes no lock, and changes nothing.
 
-It reads the beginning of the newest snapshot, and the log after it. So its cost doesn't grow with the state.
+It reads only the beginning of the newest snapshot, and the log after it. So its cost doesn't grow with the state.
 """
 
 from __future__ import annotations
@@ -21,16 +21,16 @@ from txraft.storage.state_file import StateFile
 from txraft.storage.stopped import Paths
 
 ATTEMPTS = 5
-"""A server that takes a snapshot deletes files. Then the next attempt finds the new snapshot."""
+"""How often `peek` tries. A running server deletes files after a snapshot; the next attempt finds the new snapshot."""
 
 
 @attrs.frozen
 class Peeked:
     """
-    One moment of a data directory.
+    What `peek` has read from a data directory.
 
-    :ivar first_chunk: the machine's first chunk in the newest snapshot; None if there is none.
-    :ivar sessions: the chunks of that snapshot's table of sessions.
+    :ivar first_chunk: the state machine's first chunk in the newest snapshot; None if there is none.
+    :ivar sessions: the chunks of that snapshot's session table.
     :ivar runs: the log after the snapshot. Its last entries may not be committed yet.
     """
 
@@ -47,7 +47,8 @@ class Peeked:
 
 def peek(files: IFileSystem, paths: Paths, with_log: bool = True) -> Peeked:
     """
-    Return what is in a data directory; nothing if no server has used it.
+    Read the start of the newest snapshot and, if `with_log`, the log after it. An unused directory gives an empty
+    result.
 
     :raises StorageError: a file is damaged, or this user may not read it.
     """
@@ -76,6 +77,6 @@ def _peek(files: IFileSystem, paths: Paths, with_log: bool) -> Peeked:
     sequences = find_segments(files, paths.log_file)
     runs = Recovery(files, syncs, paths.log_file, state[0].incarnation, last_index + 1, repair=False).peek(sequences)
     if any(run.first_index <= last_index <= run.last_index and run.term != last_term for run in runs):
-        # The leader's snapshot replaces this log.
+        # The log conflicts with the snapshot, which came from the leader and replaces it.
         return found
     return attrs.evolve(found, runs=[run.starting_at(last_index + 1) for run in runs if run.last_index > last_index])

@@ -1,5 +1,5 @@
 """
-Reads the log at a start, repairs what a crash left, and logs how many bytes it cut.
+Reads the log at startup, repairs what a crash has left, and logs how many bytes it has discarded.
 
 The log's format is described in `txraft.storage.segment`. A crash can leave these states, which are repaired:
 
@@ -47,10 +47,11 @@ REMEDY = (
 @attrs.define
 class Segment:
     """
-    A segment on disk.
+    A log segment file on disk.
 
     `stop_offset` is where its last record ends. `last_index` is the highest index ever written to it, even if a later
-    record replaced that entry. Only the records that a start skips don't count; the same segment has later ones.
+    record replaced that entry. It ignores the records that startup skips, which are always followed by later records in
+    the same segment.
     """
 
     path: str
@@ -63,9 +64,9 @@ class Segment:
 @attrs.define
 class RecoveredLog:
     """
-    The log, and what is needed to continue it.
+    The recovered log, with what is needed to append to it.
 
-    The next record goes to the last segment, and refers to the `checksum` of the record before it.
+    The next record goes to the last segment, and must refer to `checksum`, which is that of the last record.
     """
 
     runs: RunList
@@ -93,13 +94,13 @@ class RecoveredLog:
 
     def require_entries_of(self, damaged_snapshot: str) -> None:
         """
-        Check that the log makes up for a damaged snapshot.
+        Check that the log contains the last entry of a damaged snapshot, so that the snapshot isn't needed.
 
-        A server acknowledges a leader's snapshot before it has replaced its log. On a full disk, the old log may stay
-        for a long time.
+        The log may not have that entry, because a server acknowledges a leader's snapshot before it has replaced its
+        log. On a full disk, the old log may remain for a long time.
 
         :param damaged_snapshot: path of the newest snapshot if it is damaged, otherwise an empty string.
-        :raises DamagedSnapshot: the log lacks the snapshot's last entry.
+        :raises DamagedSnapshot: the log doesn't contain the snapshot's last entry.
         """
         if not damaged_snapshot:
             return
@@ -169,10 +170,10 @@ def replay(runs: RunList, base_index: int, new_runs: Sequence[EntryRun]) -> None
 
 class Recovery:
     """
-    Recovers one log. Use it once.
+    Reads and verifies the log at startup, and repairs what a crash has left. Use each instance only once.
 
     :param first_index: the first index that the log must have. Earlier entries are in a snapshot.
-    :param repair: False changes nothing on disk.
+    :param repair: if False, nothing is changed on disk.
     :param wanted_index: the first entry that the caller needs. Earlier records are verified, but mostly not decoded.
     :ivar torn_bytes: the length of an incomplete record at the end of the log, or 0.
     """
@@ -223,12 +224,12 @@ class Recovery:
 
     def peek(self, sequences: Sequence[int]) -> RunList:
         """
-        Return the entries from `first_index` on, while a server may write the log. Earlier ones may come with them.
+        Return the entries from `first_index` on, and possibly some earlier ones, while a server may be writing the log.
 
-        This ends at the first record that is incomplete, and skips the segments that a snapshot has replaced.
+        Reading stops at the first incomplete record, and skips the segments that a snapshot has replaced.
 
-        :raises DamagedLog: a segment doesn't fit the one before it, or the log begins too late.
-        :raises FileNotFoundError: the server has deleted a segment meanwhile.
+        :raises DamagedLog: a segment doesn't continue the previous one, or the log starts after `first_index`.
+        :raises FileNotFoundError: the server has deleted a segment in the meantime.
         """
         start = len(sequences) - 1
         while start > 0 and self._first_index_of(sequences[start]) > self._first_index:
@@ -328,10 +329,12 @@ class Recovery:
 
     def _skip_unwanted(self, segment: Segment, data: bytes, offsets: Sequence[int]) -> int:
         """
-        Let the log begin with a late record of this segment, if that loses no wanted entry. Return its position, or 0.
+        Skip the records of a segment that precede `wanted_index`. Return the position in `offsets` at which to start
+        decoding.
 
-        A record replaces the log from its first entry on. So any record that begins at or before `wanted_index` will
-        do. A bisection ends at such a record even if the indexes go back in between, as after a change of the leader.
+        If any are skipped, the log recovered so far is discarded. A record replaces the log from its first entry on, so
+        any record that starts at or before `wanted_index` is a valid starting point. Bisection finds such a record even
+        if the indexes aren't monotonic, as after a leader change.
         """
 
         def first_index_at(offset: int) -> int:
@@ -345,7 +348,7 @@ class Recovery:
         return at
 
     def _decode(self, segment: Segment, data: bytes, offset: int) -> list[EntryRun]:
-        segment.stop_offset = offset  # An error names this place.
+        segment.stop_offset = offset  # Errors report this offset.
         runs, commit_index = codec.decode_record(layout.payload_at(data, offset))
         if commit_index > self._commit_index:
             self._commit_index = commit_index
@@ -363,9 +366,9 @@ class Recovery:
 
     def _check_end(self, segment: Segment, data: bytes) -> None:
         """
-        Look at what follows the last intact record of the log. Cut an incomplete record.
+        Check the bytes after the log's last intact record, and erase them if they are a torn (incomplete) record.
 
-        :raises DamagedLog: it isn't an incomplete record, so it may have been acknowledged.
+        :raises DamagedLog: they aren't a torn record, so they may have been acknowledged.
         """
         offset, stop = segment.stop_offset, len(data)
         if stop <= offset:
@@ -376,7 +379,8 @@ class Recovery:
             raise self._damaged(segment, f"the next segment of the log, {missing}, is missing")
         behind = offset + (layout.RECORD_HEADER_BYTES if record is None else layout.extent(record.length))
         for later in range(behind, stop, layout.ALIGNMENT):
-            # A record is only written when the one before is durable. So a later header proves that this was complete.
+            # A record is written only after the previous one is durable. So a later header proves that this one was
+            # complete.
             if layout.decode_record_header(segment.header, data, later) is not None:
                 raise self._damaged(segment, f"this record is damaged, and another one follows at offset {later}")
         if record is not None:

@@ -1,5 +1,5 @@
 """
-Notices when an operator replaces a directory of a running server, as by a mount, a rename or a changed symbolic link.
+Detects when an operator replaces a directory of a running server, as by a mount, a rename or a changed symbolic link.
 
 The log is written through an open handle, but all other files are used by path. After a replacement, the server would
 append to a log that its next start doesn't read, and write its snapshots into a directory that isn't its own. So it
@@ -8,12 +8,13 @@ keeps each directory open, and compares that with the path before it uses a file
 | the path now has | the original | what happens |
 |---|---|---|
 | no data | was deleted | the server writes its files again |
-| no data | still exists | it stops, and bars the path, where a restart would begin without data |
-| a copy of this server's data | | it stops, and bars the copy, which is missing the newest writes |
+| no data | still exists | it stops, and blocks a restart there, which would have no data |
+| a copy of this server's data | | it stops, and blocks a restart from the copy, which lacks the newest writes |
 | different data | | it stops, and changes nothing there |
 
 A directory with only snapshots is handled as deleted whenever that loses nothing, since the server can take new ones.
-Files that are exchanged inside the log's directory count as a replacement of that directory.
+Swapping the files inside the log's directory counts as replacing that directory. To block a restart, the server writes
+DO_NOT_START.txt (`txraft.storage.bar`).
 """
 
 from __future__ import annotations
@@ -38,22 +39,24 @@ from txraft.storage.stopped import Paths
 from txraft.util import directory_guards
 
 LOG_CHECK_S = 0.05
-"""Writes check the log's directory at most this often, because each system call hands the interpreter lock over."""
+"""The minimum interval between checks of the log directory by writes, because each system call releases the GIL."""
 
 _SAMPLE_BYTES = 128
-"""This many bytes at the end of a segment's records are never all zeros."""
+"""
+The size of the sample that detects an overwritten segment. This many bytes at the end of a record are never all zero.
+"""
 
 _MANUAL = "docs/lost-servers.md#a-directory-was-replaced-under-a-running-server"
 
 
 class _UnguardedFiles(FileSystem):
-    """The operating system's files, including those in a replaced directory."""
+    """A `FileSystem` that bypasses the directory guards, so that it can access a replaced directory."""
 
     _require_original = staticmethod(lambda path: None)
 
 
 class _Pin:
-    """A file or directory that is kept open, so that no other one can get its inode number."""
+    """A file or directory that is kept open, so that its inode number can't be reused and identifies it reliably."""
 
     def __init__(self, path: str, flags: int = os.O_RDONLY) -> None:
         self.path = path
@@ -62,10 +65,14 @@ class _Pin:
         self._sample = 0, b""
 
     def is_at(self, path: str) -> bool:
-        """Return whether a path leads to the pinned file. Errors count as True: the caller's own call reports them."""
+        """
+        Return whether `path` leads to the pinned file. Unexpected errors give True, so the caller's own I/O reports
+        them.
+        """
         try:
             found = os.stat(path)
-            # A forked child has no descriptors, and an overlay file system may renumber a directory that it copies up.
+            # Compare with both: a forked child doesn't have the descriptor, and overlayfs may renumber a directory on
+            # copy-up.
             return os.path.samestat(found, self._stat) or os.path.samestat(found, os.fstat(self.descriptor))
         except OSError as error:
             return error.errno not in (errno.ENOENT, errno.ENOTDIR)
@@ -76,16 +83,18 @@ class _Pin:
 
     @property
     def is_overwritten(self) -> bool:
-        """Whether a different file has the path."""
+        """Whether a different file now exists at the original path."""
         return os.path.exists(self.path) and not self.is_in_place
 
     def take_sample(self, stop: int) -> None:
-        """Remember the file's last bytes before this offset, which the server never changes again."""
+        """
+        Remember the bytes just before the offset `stop`, which the server never rewrites, to detect overwriting later.
+        """
         self._sample = stop - _SAMPLE_BYTES, os.pread(self.descriptor, _SAMPLE_BYTES, stop - _SAMPLE_BYTES)
 
     @property
     def has_lost_sample(self) -> bool:
-        """Whether the file was overwritten in place, as by `cp`."""
+        """Whether the sampled bytes have changed, which means that the file was overwritten in place, as by `cp`."""
         offset, data = self._sample
         return bool(data) and os.pread(self.descriptor, len(data), offset) != data
 
@@ -94,7 +103,7 @@ class _Pin:
         return not os.fstat(self.descriptor).st_nlink
 
     def new_path(self) -> str:
-        """Return the file's present path, or an empty string if it has none or this system can't tell."""
+        """Return the file's current path, or an empty string if it was deleted or this system can't tell."""
         with suppress(OSError):
             if self.is_at(path := os.readlink(f"/proc/self/fd/{self.descriptor}")):
                 return path
@@ -114,9 +123,9 @@ def _is_inside(path: str, directory: str) -> bool:
 
 class DirectoryGuard:
     """
-    Guards the directories of one server, from `start` until `stop`. Any thread may use a guarded path.
+    Detects the replacement of one server's directories, from `start` until `stop`, and then blocks access to them.
 
-    Call the other methods on the log's writer, or while it isn't running.
+    Any thread may use a guarded path. Call the other methods on the log's writer thread, or while that isn't running.
     """
 
     def __init__(self, paths: Paths) -> None:
@@ -124,7 +133,7 @@ class DirectoryGuard:
         self._files = _UnguardedFiles()
         self._syncs = Syncs(self._files, enabled=True)
         self._vital = {paths.data_dir, directory_of(paths.log_file), directory_of(paths.core_map_file)}
-        # A lock for each directory, so that a disk that hangs blocks only its own users. Parents come first.
+        # One lock per directory, so that a hanging disk blocks only its own users. Sorted so that parents come first.
         self._locks = {path: Lock() for path in sorted({*self._vital, paths.snapshot_dir})}
         self._checked_at = 0.0
         self._directories: dict[str, _Pin] = {}
@@ -147,9 +156,9 @@ class DirectoryGuard:
                 os.close(pins.popitem()[1].descriptor)
 
     def hold(self, role: str, path: str) -> None:
-        """Record the file that the server keeps open as its "lock" or its "segment"."""
+        """Pin the file at `path` as the server's current lock file or log segment. `role` is "lock" or "segment"."""
         with as_storage_error(path, "open"), self._locks[directory_of(self._paths.log_file)]:
-            # For writing, since an overlay file system would otherwise open the file of its lower layer.
+            # Open it for writing, since overlayfs would otherwise open the file in its lower layer.
             old, self._held[role] = self._held.get(role), _Pin(path, os.O_RDWR)
             if old is not None:
                 os.close(old.descriptor)
@@ -159,11 +168,14 @@ class DirectoryGuard:
         """Whether the lock file's path leads to a different file, which this server hasn't locked."""
         return self._held["lock"].is_overwritten
 
-    # -- noticing
+    # -- detecting a replacement
 
     def check_log(self, stop_offset: int) -> None:
         """
-        Call this before each write, so that few are acknowledged after a replacement, even if the server is killed.
+        Check that the log's directory hasn't been replaced. The check runs at most once per `LOG_CHECK_S`.
+
+        Call this before each write, so that few writes are acknowledged after a replacement, even if the server is
+        killed.
 
         :param stop_offset: where the records of the current segment end.
         :raises OSError: the log's directory was replaced.
@@ -179,9 +191,11 @@ class DirectoryGuard:
                 raise OSError(errno.ESTALE, f"{directory} was replaced while this server was running")
 
     def _is_replaced(self, directory: str) -> bool:
-        """Return whether the server must stop using this path. If its directory was only deleted, pin the new one."""
+        """
+        Return whether `directory` was replaced and must no longer be used. If it was merely deleted, pin its successor.
+        """
         if os.getpid() != self._pid:
-            # The lock may have been held at the fork, and only the parent can examine the original.
+            # In a forked child, the lock may have been held at the fork, and only the parent can examine the original.
             return self._directories[directory].is_overwritten
         with self._locks[directory]:
             if (original := self._directories.get(directory)) is None:
@@ -200,13 +214,16 @@ class DirectoryGuard:
             return not can_restore
 
     def _has_other_files(self, directory: str) -> bool:
-        """Return whether the log's directory has stayed, but its files were exchanged, as by `rsync` or `cp`."""
+        """Return whether the files inside the log's directory were swapped or overwritten, as by `rsync` or `cp`."""
         if (segment := self._held["segment"]).is_in_place:
             return segment.has_lost_sample
         return segment.is_overwritten or self.has_lost_lock or self._has_own_data(directory) is False
 
     def _has_own_data(self, directory: str) -> bool | None:
-        """Return whether the data at this path is this server's, or None if there is none. Unreadable data isn't."""
+        """
+        Return whether the data now in `directory` is this server's; None if there is no data, False if it is
+        unreadable.
+        """
         paths, answer = self._paths, None
         segments = sorted(glob(f"{escape(paths.log_file)}.{'[0-9]' * 16}"))
         snapshots = sorted(glob(os.path.join(escape(paths.snapshot_dir), "*.snapshot")))
@@ -231,17 +248,19 @@ class DirectoryGuard:
         return header.log_id == self._identity().incarnation
 
     def _is_own_snapshot(self, path: str) -> bool:
-        """Snapshots travel between servers, so they only name their cluster."""
+        """Return whether a snapshot belongs to this cluster. Snapshots move between servers, so they name no server."""
         with closing(SnapshotFileReader(self._files, path)) as reader:
             return reader.outline().meta.cluster_id == self._identity().cluster_id
 
-    # -- giving up
+    # -- stopping after a replacement
 
     def abandon_replaced(self, state: Callable[[], bytes]) -> str:
         """
-        Bar each replaced directory unless it has different data, and return the message with which the server stops.
+        Handle all replaced directories, and return the error message with which the server stops; empty if there are
+        none.
 
-        The message is empty if no directory was replaced. Otherwise, write nothing more to the log.
+        Each replaced directory gets a DO_NOT_START.txt, unless it holds different data. After a non-empty result, the
+        caller must not write to the log again.
 
         :param state: returns the content of the state file, which is saved if the original was deleted.
         """
@@ -273,7 +292,7 @@ class DirectoryGuard:
         return f"{message}Until then, {os.path.join(directory, bar.NAME)} prevents a start. "
 
     def _locate(self, directory: str, state: Callable[[], bytes], is_different: bool) -> tuple[str, str]:
-        """Return where the original of a replaced directory is, and how the operator gets it back."""
+        """Return two phrases for the error message: where the original directory is now, and how to restore it."""
         original, segment = self._directories[directory], self._held["segment"]
         if original.is_in_place and segment.has_lost_sample:
             return "lost on this server, because its log was overwritten", "Replace this server if others have the data"
@@ -292,9 +311,12 @@ class DirectoryGuard:
         )
 
     def _rescue(self, directory: str, state: bytes, is_different: bool) -> str:
-        """Save what only this process still has, and return the end of a sentence that says where."""
+        """
+        Save the deleted but still open log segment and the state file to a new folder. Return a phrase that says where.
+        """
         segment, files = self._held["segment"], self._files
-        # The server's user often can't write beside its directory, and a temporary directory may end with the process.
+        # Try next to the directory, and then inside it, since the server's user often can't write to the parent. A
+        # temporary directory might vanish with the process.
         for parent in [directory_of(directory)] if is_different else [directory_of(directory), directory]:
             try:
                 folder = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}.rescued-", dir=parent)

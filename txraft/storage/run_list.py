@@ -1,4 +1,6 @@
-"""Holds the entries that a start reads, in about as little memory as the core's log needs for them."""
+"""
+A compact container for the log entries that are read at startup. It uses about as little memory as the core's log.
+"""
 
 from __future__ import annotations
 
@@ -16,10 +18,10 @@ _KINDS = tuple(EntryKind)
 
 class RunList(Sequence[EntryRun]):
     """
-    Runs without gaps. It behaves like a list of them, but makes each `EntryRun` only when that is asked for.
+    A compact sequence of contiguous `EntryRun`s. It behaves like a list, but creates each `EntryRun` only on access.
 
-    A log of single calls has a run for each entry. As objects, these would triple its memory. Python couldn't return
-    that memory later, since it would lie between the commands.
+    A log of unbatched calls has one run per entry. As objects, these would triple its memory use, and Python couldn't
+    release that memory later, since it would be interleaved with the commands.
 
     :ivar stop_index: the index after the last entry; 0 if there is no entry.
     """
@@ -30,7 +32,7 @@ class RunList(Sequence[EntryRun]):
         self._commands: list[bytes] = []
 
     def append(self, run: EntryRun) -> None:
-        """Add a run that begins at `stop_index`, or the first run."""
+        """Append a run, which must start at `stop_index` unless the list is empty."""
         count = len(run.commands)
         self._rows += _ROW.pack(run.first_index, run.term, run.kind, run.time_ms, run.elapsed_ms, count)
         self._commands += run.commands
@@ -44,7 +46,7 @@ class RunList(Sequence[EntryRun]):
         return run
 
     def drop_first_entry(self) -> None:
-        """Remove the first entry, and its run if that has no other."""
+        """Remove the first entry, and its run if that becomes empty."""
         first_index, *stamp, count = _ROW.unpack_from(self._rows)
         self._rows[: _ROW.size] = _ROW.pack(first_index + 1, *stamp, count - 1) if count > 1 else b""
         del self._commands[0]

@@ -1,8 +1,8 @@
 """
 The format of the log's segments, as bytes. No I/O here.
 
-The log is a row of files, the segments. Each has a header, then records, then zeros up to its fixed length. A segment
-is filled with zeros before its first record, so a write never changes the file's length.
+The log is a series of files, the segments. Each has a header, then records, then zeros up to its fixed length. A
+segment is filled with zeros before its first record, so a write never changes the file's length.
 
 A disk writes sectors of 512 bytes. After a crash, each sector of the write in progress is either complete or unchanged.
 What was never written is still zero. All numbers are little-endian.
@@ -31,10 +31,10 @@ multiples of 16.
     4        mask: 4 bytes that repeat over the payload; usually 0
     4        end mark "TXRE"
 
-The checksums include the record's place. A record that was copied to another place, or is left from an earlier use of
+The checksums cover the record's position. A record that was copied elsewhere, or is left over from an earlier use of
 the file, is therefore invalid.
 
-A payload with 64 zeros in a row gets a mask that removes such rows. A complete record thus has no sector that is all
+A payload with 64 zeros in a row gets a mask that removes such runs. A complete record thus has no sector that is all
 zero. If a sector of the last record is zero, the write was interrupted. If none is, and a checksum is wrong, the disk
 has damaged the record.
 
@@ -75,7 +75,7 @@ class BadHeader(Exception):
 
 
 class OtherFormat(Exception):
-    """The segment header is intact, but has another format version. The argument is that version."""
+    """The segment header is intact, but has an unsupported format version. The argument is that version."""
 
 
 @attrs.frozen
@@ -205,7 +205,7 @@ def decode_record_header(segment: SegmentHeader, data: bytes, offset: int) -> Re
 
 
 def record_offsets(data: bytes) -> Iterator[int]:
-    """Yield where a segment's records begin, judging only by their lengths. This is quick, and verifies nothing."""
+    """Yield the offsets of a segment's records, using only their length fields. This is fast, but verifies nothing."""
     offset = HEADER_BYTES
     while offset + RECORD_HEADER_BYTES <= len(data) and (length := _RECORD_HEADER.unpack_from(data, offset)[0]):
         yield offset
@@ -229,9 +229,11 @@ def _end_of_intact(segment: SegmentHeader, data: bytes, offset: int, length: int
 
 def verify_records(segment: SegmentHeader, data: bytes, previous_checksum: int) -> tuple[Sequence[int], int, int]:
     """
-    Verify a segment's records, up to a seal, or up to the first one that is damaged or doesn't follow the one before.
+    Verify a segment's records, stopping at a seal, at a damaged record, or at one that doesn't chain to its
+    predecessor.
 
-    Return (their offsets; where they end; the last one's checksum, or `previous_checksum` if there is none).
+    Return (the valid records' offsets; where they end; the last one's checksum, or `previous_checksum` if there is
+    none).
     """
     offsets = array("Q")
     offset = HEADER_BYTES
@@ -261,10 +263,9 @@ def payload_at(data: bytes, offset: int) -> bytes:
 
 def is_torn(data: bytes, offset: int, record: RecordHeader) -> bool:
     """
-    Return whether the record at `offset`, which isn't intact, was never written completely.
+    Return whether the invalid record at `offset` is the result of an interrupted write, as opposed to damage.
 
-    An incomplete record has a sector that is all zero, or no end mark. `data` may lack the zeros at the end of the
-    file.
+    Such a record has a sector that is all zero, or no end mark. `data` may omit the trailing zeros of the file.
     """
     stop = offset + extent(record.length)
     if stop > len(data) or not any(data[stop - _TRAILER.size : stop]):

@@ -1,14 +1,14 @@
 """
 Snapshot files: their format, and classes that write, read and verify one as a stream.
 
-A snapshot file is a row of frames. `txraft.formats.framing` adds a length and a checksum to each. Numbers are
+A snapshot file is a series of frames. `txraft.formats.framing` adds a length and a checksum to each. Numbers are
 big-endian.
 
 **Header**, the first frame:
 
     8 bytes  magic "txraftSN"
     4        format version: 1; 2 if the header has an elapsed time; 3 if it has checksums, too; 4 has the same fields
-             as 3, and another digest
+             as 3, but a different digest
     8        index of the last entry in the snapshot
     8        term of that entry
     8        time of that entry, ms since 1970
@@ -24,7 +24,7 @@ big-endian.
 **Records**, any number of frames. The first byte says what the rest is:
 
     "s"      a chunk of the session table, see `txraft.sessions.table`; these records come first
-    "c"      a chunk of the state machine's, or the end of one; in the order in which the machine made them
+    "c"      a chunk of the state machine's data, or its last part; in the order in which the machine produced them
     "p"      a part of a chunk that the next record continues
 
 This version refuses any other letter. Later versions may add some.
@@ -38,7 +38,7 @@ This version refuses any other letter. Later versions may add some.
              - version 4: the frame's length and CRC32C, and the CRC-32 (zlib's) of its payload, in 4 bytes each
              - before: the frame's length in 4 bytes, and its payload
 
-The trailer shows whether a file is complete: a file that was cut has none, or one that doesn't match. The digest also
+The trailer shows whether a file is complete: a truncated file has none, or one that doesn't match. The digest also
 finds frames that are intact, but lost, repeated, swapped or from another file.
 
 Version 4 passes no payload through BLAKE2b, which is several times slower than both CRCs together. Their polynomials
@@ -69,7 +69,7 @@ from txraft.storage.files import IFileSystem, Syncs, other_format
 
 FORMAT_VERSION = 4
 RECORD_BYTES = 1 << 20
-"""The most bytes of a chunk in one record. Longer chunks take several."""
+"""The maximum number of chunk bytes in one record. Longer chunks are split across several records."""
 DIGEST_BYTES = 32
 
 _MAGIC = b"txraftSN"
@@ -91,12 +91,12 @@ class BadSnapshot(Exception):
 
 
 class OtherFormat(Exception):
-    """The header is intact, but has another format version. The argument is that version."""
+    """The header is intact, but has an unsupported format version. The argument is that version."""
 
 
 @attrs.frozen
 class Trailer:
-    """What the last frame says about those before it: their number, their size in bytes, and their digest."""
+    """The last frame of a snapshot file: the number, total size in bytes, and digest of the frames before it."""
 
     frames: int
     size: int
@@ -107,7 +107,7 @@ class Trailer:
 
     @classmethod
     def decode(cls, payload: bytes) -> Trailer:
-        """:raises BadSnapshot: `payload` has the wrong length for a trailer."""
+        """Parse the payload of a trailer frame. Raise `BadSnapshot` if it has the wrong length."""
         if len(payload) != _TRAILER.size:
             raise BadSnapshot(f"the trailer has a wrong length, {len(payload)} bytes")
         _, frames, size, digest = _TRAILER.unpack(payload)
@@ -117,7 +117,7 @@ class Trailer:
 def _encode_meta(meta: SnapshotMeta) -> bytes:
     cluster_id, membership = meta.cluster_id.encode(), label(meta.membership, meta.machine)
     numbers = (meta.last_index, meta.last_term, meta.time_ms, meta.membership_index)
-    # The lowest version that has room for it all, since members with an earlier release may need the file.
+    # Use the lowest format version that can hold all fields, since members with an earlier release may need the file.
     old_version = 3 if meta.chain else 2 if meta.elapsed_ms else 1
     version = FORMAT_VERSION if meta.level >= Feature.SNAPSHOT_FORMAT_4 else old_version
     added = (_ELAPSED.pack(meta.elapsed_ms), _LENGTH.pack(len(meta.chain)) + meta.chain)[: version - 1]
@@ -154,7 +154,9 @@ def _decode_meta(payload: bytes) -> SnapshotMeta:
 
 
 class _Tally:
-    """Counts frames and bytes, and computes the digest for a file of this `SnapshotMeta.level`."""
+    """
+    Accumulates the frame count, size and digest for a snapshot's trailer. `SnapshotMeta.level` selects the digest.
+    """
 
     def __init__(self, level: Level) -> None:
         self._hashes_payloads = level < Feature.SNAPSHOT_FORMAT_4
@@ -191,7 +193,7 @@ class Encoder:
         return self.record(_SESSIONS + chunk)
 
     def chunk(self, chunk: bytes) -> Iterator[bytes]:
-        """Yield the records for a chunk of the state machine's. An empty chunk takes one record, too."""
+        """Yield the encoded records for one state machine chunk. Even an empty chunk produces a record."""
         last = max(0, len(chunk) - 1) // RECORD_BYTES * RECORD_BYTES
         for start in range(0, last, RECORD_BYTES):
             yield self.record(_PART + memoryview(chunk)[start : start + RECORD_BYTES])
@@ -203,20 +205,20 @@ class Encoder:
         return trailer.encode(), trailer.size + TRAILER_FRAME_BYTES, trailer.digest
 
     def record(self, payload: bytes) -> bytes:
-        """Return the bytes for any payload, such as one that `Decoder.records` returned."""
+        """Frame an arbitrary payload, such as one that `Decoder.records` returned, and include it in the digest."""
         self._tally.add(payload)
         return frame(payload)
 
 
 class Decoder:
     """
-    Decodes a snapshot file. Feed it the file's bytes in order.
+    An incremental decoder for a snapshot file. Feed it the file's bytes in order.
 
-    A chunk is kept in memory until it is complete.
+    A chunk is buffered in memory until it is complete.
 
-    :ivar meta: None until the header was read.
-    :ivar trailer: None until the end was read.
-    :ivar sessions: chunks of the session table that were read. The caller takes them out.
+    :ivar meta: None until the header has been read.
+    :ivar trailer: None until the trailer has been read.
+    :ivar sessions: a queue of the session table chunks read so far, which the caller drains.
     """
 
     def __init__(self) -> None:
@@ -242,7 +244,9 @@ class Decoder:
         return [b"".join(parts) for parts in map(self._checked, payloads) if parts]
 
     def records(self, payloads: list[bytes]) -> list[bytes]:
-        """Check the next frames, and return those that are records, for a copy of the snapshot."""
+        """
+        Check the next frames, and return their payloads without the header and the trailer, for copying the snapshot.
+        """
         records = []
         for payload in payloads:
             is_header = self.meta is None
@@ -349,10 +353,10 @@ class SnapshotFileWriter:
     """
     Writes a new snapshot file, chunk by chunk. After an exception, only call `close`.
 
-    The file is synced every 8 MiB. One sync for a large file at the end would delay the log on the same disk.
+    The file is synced every 8 MiB, because a single large sync at the end would delay the log on the same disk.
 
-    :param need_room: called before a write, about once in 64 KiB, with the file's size after the write and the length
-        of the write. It raises `StorageError` if the disk is too full to continue.
+    :param need_room: a free-space check that is called before a write, about once per 64 KiB, with the file's size
+        after the write and the length of the write. It raises `StorageError` if the disk is too full to continue.
     """
 
     def __init__(
@@ -381,7 +385,7 @@ class SnapshotFileWriter:
         self._write(self._encoder.sessions(chunk))
 
     def write(self, chunk: bytes) -> None:
-        """Write a chunk of the state machine's."""
+        """Write one chunk of the state machine's data."""
         for data in self._encoder.chunk(chunk):
             self._write(data)
 
@@ -414,6 +418,8 @@ class SnapshotFileReader:
 
     def __init__(self, files: IFileSystem, path: str) -> None:
         """
+        Open the snapshot file at `path`.
+
         :raises FileNotFoundError: there is no such file.
         :raises StorageError: the file can't be read.
         """
@@ -467,9 +473,10 @@ class SnapshotFileReader:
 
     def _read_begun_frame(self) -> list[bytes]:
         """
-        Return the payload of the frame that the last read has cut. Reading it whole is quicker than joining its pieces.
+        Re-read in one piece the frame that the last read ended in, which is faster than joining its parts.
 
-        The list is empty if there is no such frame, or if it is damaged. `_read_frames` then reports the damage.
+        Return a list with its payload. The list is empty if there is no partial frame, or if it is damaged, which
+        `_read_frames` then reports.
         """
         held_bytes = self._decoder.splitter.held_bytes
         start = self._offset - held_bytes
@@ -484,7 +491,10 @@ class SnapshotFileReader:
         return [payload]
 
     def _read_frames(self) -> list[bytes] | None:
-        """Return the payloads that the next bytes complete, or None at the end of a complete file."""
+        """
+        Read the next block, and return the payloads of the frames that it completes; None at the end of a complete
+        file.
+        """
         data = self.read(self._offset, READ_BYTES)
         if not self._offset and not _MAGIC.startswith(data[HEADER_BYTES : HEADER_BYTES + len(_MAGIC)]):
             raise damaged(
@@ -498,7 +508,8 @@ class SnapshotFileReader:
 
     def records(self, progress: Callable[[int, int], None] = lambda done, size: None) -> Iterator[bytes]:
         """
-        Yield all records, for a copy with another header. The copy is valid only if this raises nothing.
+        Verify and yield all record payloads, for a copy with a different header. The copy is valid only if nothing is
+        raised.
 
         :param progress: called with (bytes read, size of the file).
         :raises DamagedSnapshot: the file is damaged or incomplete.
@@ -510,7 +521,7 @@ class SnapshotFileReader:
 
     def verify(self, progress: Callable[[int, int], None] = lambda done, size: None) -> Snapshot:
         """
-        Read the whole file, check it, and return what it is.
+        Read and verify the whole file, and return its metadata, size and digest.
 
         :param progress: called with (bytes read, size of the file).
         :raises DamagedSnapshot: the file is damaged or incomplete. The message says what is wrong.
@@ -524,7 +535,7 @@ class SnapshotFileReader:
 
     def outline(self) -> Snapshot:
         """
-        Return what the file is, from its header and its trailer. The rest isn't checked.
+        Return the snapshot's metadata, size and digest from its header and trailer. The rest isn't verified.
 
         :raises DamagedSnapshot: the header or the trailer is damaged.
         """
@@ -557,7 +568,7 @@ def damaged(path: str, problem: object) -> DamagedSnapshot:
 
 def verify(files: IFileSystem, path: str, progress: Callable[[int, int], None] = lambda done, size: None) -> Snapshot:
     """
-    Read a whole snapshot file, check it, and return what it is. See `SnapshotFileReader.verify`.
+    Read and verify a whole snapshot file, and return its metadata, size and digest. See `SnapshotFileReader.verify`.
 
     :raises StorageError: there is no such file, or it can't be read.
     """

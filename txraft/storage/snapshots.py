@@ -5,7 +5,7 @@ A server's snapshots on disk: their directory, and the `ISnapshotStore` that use
     <index>-<term>.tmp                   a snapshot that this server is writing
     <index>-<term>-<size>-<digest>.part  a snapshot that another server is sending
     .<index>-<previous>-<bytes>.timed    an empty file that marks the snapshot at this index as a timed one
-    .reserve                             on a small disk, space for a snapshot after the log has taken all the rest
+    .reserve                             on a small disk, space reserved for a snapshot, in case the log fills the disk
     before-...-<index>/                  snapshots of a state that differed, or that can't be restored; never deleted
     .history/                            older snapshots; see `txraft.storage.history`
 
@@ -16,7 +16,7 @@ snapshots and the log are deleted after that. A crash can leave these states:
 - **It crashed while a snapshot was received.** A `.part` file is left. The transfer continues where it stopped.
 - **It crashed after renaming a snapshot.** More snapshots than `keep` may be there. The next start deletes them.
 
-A marked snapshot doesn't count towards `keep`, and is deleted as soon as there is a newer snapshot. Its marker is
+A timed snapshot doesn't count towards `keep`, and is deleted as soon as there is a newer snapshot. Its marker is
 durable before the snapshot gets its name, and is deleted after it, unless the snapshot is to become a regular one.
 Release 0.9 ignores markers.
 
@@ -71,7 +71,9 @@ _RESERVE_BYTES = 1 << 20
 _AMPLE_BYTES = 1 << 30
 
 SPARE_SNAPSHOTS = 3
-"""A marked snapshot must leave room for so many of its size, so that the log and the next regular one still fit."""
+"""
+A timed snapshot must leave this many times its size free, so that the log and the next regular snapshot still fit.
+"""
 
 
 def _prefix(meta: SnapshotMeta) -> str:
@@ -84,12 +86,12 @@ def file_name_of(meta: SnapshotMeta) -> str:
 
 
 def _marker_of(meta: SnapshotMeta) -> str:
-    """Return the name of a timed snapshot's marker; empty if it has none."""
+    """Return the name of the marker file for a timed snapshot; empty for a regular snapshot."""
     return f".{meta.last_index}-{meta.extra.previous_index}-{meta.extra.log_bytes}.timed" if meta.extra else ""
 
 
 def extras_in(names: Iterable[str]) -> dict[int, Extra]:
-    """Return what the markers among these file names say, by the index of their snapshots."""
+    """Parse the timed-snapshot markers among these file names. Return each marker's data, by snapshot index."""
     markers = filter(None, map(_MARKER.fullmatch, names))
     return {int(each[1]): Extra(int(each[2]), int(each[3])) for each in markers}
 
@@ -106,7 +108,9 @@ def last_entry_of(path: str) -> tuple[int, int]:
 
 
 def snapshot_paths(files: IFileSystem, directory: str) -> list[str]:
-    """Return the paths of the snapshots in `directory`, oldest first. Damaged ones count. No directory, no paths."""
+    """
+    Return the paths of the snapshots in `directory`, including damaged ones, oldest first; [] if it doesn't exist.
+    """
     try:
         names: Sequence[str] = files.list_directory(directory)
     except FileNotFoundError:
@@ -118,11 +122,11 @@ class SnapshotDirectory:
     """
     The directory of a server's snapshots. Call `open` first. All methods block.
 
-    :ivar kept: the usable snapshots, newest first; at most `keep` regular ones. Only the first can be a marked one.
+    :ivar kept: the usable snapshots, newest first; at most `keep` regular ones. Only the first can be a timed snapshot.
     :ivar problem: why a newer snapshot can't be used, or an empty string.
     :ivar skipped: path of the newest snapshot if `open` found it damaged, otherwise an empty string.
-    :ivar partial_index: the last entry of the snapshot that may have a `.part` file; 0 if there is none.
-    :ivar is_scarce: whether free space is so scarce that this disk needs the reserve.
+    :ivar partial_index: the last index of the snapshot that may have a `.part` file; 0 if there is none.
+    :ivar is_scarce: whether free space is so low that this disk needs the `.reserve` file.
     """
 
     def __init__(self, files: IFileSystem, syncs: Syncs, path: str, keep: int, history: History | None = None) -> None:
@@ -140,7 +144,10 @@ class SnapshotDirectory:
         self._distrusted: set[str] = set()
         """Names of partial snapshots for which a sync failed, so that their content is unknown."""
         self._aside = "", 0
-        """A directory, and the index before which snapshots move there. See `ISnapshotArchive`."""
+        """
+        The pending `set_aside`: its directory, and the index below which snapshots will move there. See
+        `ISnapshotArchive`.
+        """
 
     def open(self) -> Snapshot | None:
         """
@@ -192,12 +199,13 @@ class SnapshotDirectory:
         """Delete those markers among these file names whose snapshots are gone."""
         stale = {*filter(_MARKER.fullmatch, names)} - {_marker_of(each.meta) for each in self.kept}
         for name in sorted(stale):
-            # After a crash, a deleted snapshot must not be back without its marker.
+            # Sync the snapshot's deletion first, or a crash could bring it back without its marker.
             self._syncs.directory_of(self._join(name))
             self._files.unlink(self._join(name))
 
     def _retire(self, path: str, is_replaced: bool = False) -> None:
-        # Replaced snapshots would crowd the history. But a backup that is being made may be about to open this one.
+        # Superseded snapshots would crowd the history, so delete them, unless a running backup may be about to open
+        # this one.
         history = self._history
         if history is None or (is_replaced and not history.is_held) or not history.keep(path):
             self._files.unlink(path)
@@ -218,7 +226,7 @@ class SnapshotDirectory:
         return self._join(file_name_of(meta))
 
     def check(self, snapshot: Snapshot) -> bool:
-        """Read a kept snapshot again. Return whether it is intact. A damaged one leaves `kept`."""
+        """Verify a kept snapshot again, and return whether it is intact. If it is damaged, remove it from `kept`."""
         path = self.path_of(snapshot.meta)
         try:
             if snapshot not in self.kept or verify(self._files, path) == snapshot:
@@ -250,7 +258,7 @@ class SnapshotDirectory:
 
     def create(self, meta: SnapshotMeta) -> SnapshotFileWriter:
         """
-        Begin a new snapshot. Remove what earlier, failed ones left, and release the reserve.
+        Start writing a new snapshot. First delete the leftovers of failed attempts, and release the reserved space.
 
         The state may have grown or shrunk since the last snapshot, so the writer checks the free space as it goes.
         """
@@ -261,7 +269,9 @@ class SnapshotDirectory:
         return SnapshotFileWriter(self._files, self._syncs, self.temporary_path(meta), meta, check)
 
     def reserve(self) -> None:
-        """If the log may fill this disk, set aside space for a small snapshot, which can then replace large files."""
+        """
+        If the disk is nearly full, reserve space for a small snapshot, which would allow large files to be deleted.
+        """
         with suppress(StorageError, FileExistsError, FileNotFoundError):
             self.is_scarce = bool(self.kept) and self._files.free_bytes(self.path) < _AMPLE_BYTES + self.kept[0].size
             if self.is_scarce and self._files.free_bytes(self.path) >= _RESERVE_BYTES:
@@ -272,13 +282,15 @@ class SnapshotDirectory:
                     self._files.close(handle)
 
     def _free_bytes(self, wanted: int) -> int:
-        """Return the free space, after the history has given way for `wanted` bytes."""
+        """Return the free space, after deleting as much history as needed to make `wanted` bytes available."""
         while self._history and self._files.free_bytes(self.path) < wanted and self._history.give_way(self.path):
             pass
         return self._files.free_bytes(self.path)
 
     def _leave_room(self, size: int, unwritten: int) -> None:
-        """Stop a snapshot unless a quarter of its size stays free for the log."""
+        """
+        Raise `SnapshotTooLarge` unless a quarter of the snapshot's `size` stays free for the log after the next write.
+        """
         needed = unwritten + size // 4
         if (free := self._free_bytes(needed)) < needed:
             raise SnapshotTooLarge(
@@ -287,13 +299,15 @@ class SnapshotDirectory:
             )
 
     def _leave_spare_room(self, size: int, unwritten: int) -> None:
-        """Refuse a marked snapshot unless the disk can spare its room. The history doesn't give way for it."""
+        """
+        Raise `StorageError` unless there is ample free space for a timed snapshot. No history is deleted to make space.
+        """
         needed = SPARE_SNAPSHOTS * size + unwritten
         if self._files.free_bytes(self.path) < needed:
             raise StorageError(f"{self.path}: a timed snapshot needs {needed} free bytes. Free some space on this disk")
 
     def _need_room(self, what: str, size: int) -> None:
-        """Refuse a snapshot that doesn't fit. It would fill the disk, and the log couldn't continue."""
+        """Raise `StorageError` if `size` bytes don't fit on the disk. Filling the disk would block the log."""
         free = self._free_bytes(size)
         if free < size:
             raise StorageError(
@@ -337,7 +351,7 @@ class SnapshotDirectory:
         self.reserve()
 
     def promote_extra(self) -> None:
-        """If the newest snapshot is a marked one, make it a regular one."""
+        """If the newest snapshot is a timed snapshot, turn it into a regular one."""
         if not (self.kept and self.kept[0].meta.extra):
             return
         newest, *older = self.kept
@@ -346,18 +360,25 @@ class SnapshotDirectory:
         self._remove_others(replaced_index=0)
 
     def set_aside(self, name: str, index: int) -> str:
-        """Make a directory for the snapshots before `index`, and return its path. See `ISnapshotArchive`."""
+        """
+        Create the subdirectory `name`, and return its path. See `ISnapshotArchive`.
+
+        The snapshots before `index` move there once a snapshot at or after `index` exists. The history is deleted now.
+        """
         path = self._join(name)
         make_directory(self._files, self._syncs, path)
         if self._history is not None:
-            # Nobody knows since when this state is wrong. The other servers have the history.
+            # It is unknown since when the state has been wrong, so discard the history. The other servers still have
+            # theirs.
             with suppress(StorageError):
                 self._history.clear(self._syncs)
         self._aside = path, index
         return path
 
     def _move_aside(self) -> None:
-        """Move the snapshots of a state that was given up. No start must fall back on one of them."""
+        """
+        Carry out a pending `set_aside`: move the snapshots of the abandoned state, so that no start falls back on them.
+        """
         directory, index = self._aside
         if not directory or self.kept[0].meta.last_index < index:
             return
@@ -375,9 +396,10 @@ class SnapshotDirectory:
 
     def withdraw(self, snapshot: Snapshot, name: str) -> str:
         """
-        Move a snapshot into the directory `name`, and return that path. If `name` is empty, delete the snapshot.
+        Take a snapshot out of use: move it into the subdirectory `name`, and return that directory's path.
 
-        The log must reach back to the snapshot before it, or to entry 1.
+        If `name` is empty, delete the snapshot instead. The log must reach back to the previous snapshot, or to entry
+        1.
         """
         is_kept = snapshot in self.kept
         self.kept = tuple(each for each in self.kept if each != snapshot)
@@ -404,11 +426,13 @@ class SnapshotDirectory:
 
     def purge(self, snapshot: Snapshot) -> list[str]:
         """
-        Verify a snapshot. Then delete the older, damaged and partial ones, durably. Return the paths of `set_aside`.
+        Verify `snapshot`, and then durably delete the older, damaged and partial snapshots.
+
+        Return the paths of the directories that `set_aside` has created, which aren't deleted.
 
         :raises StorageError: the snapshot is damaged or gone, and nothing was deleted. Or the disk fails.
         """
-        # Several may have been taken since. Each of them includes this one.
+        # Newer snapshots may have been taken since. Each of them covers this one.
         usable = tuple(each for each in self.kept if each.meta.last_index >= snapshot.meta.last_index)
         if not usable or not self.check(usable[-1]):
             raise StorageError(self.problem or f"{self.path_of(snapshot.meta)}: this snapshot is gone")
@@ -424,10 +448,10 @@ class SnapshotDirectory:
 
     def receive(self, offer: Snapshot) -> PartialFile:
         """
-        Begin to receive a snapshot, or continue an earlier attempt. Partial files of other snapshots are removed.
+        Start receiving a snapshot, or resume an earlier attempt. Partial files of other snapshots are removed.
 
-        :raises ProtocolError: this server has a snapshot that is as new.
-        :raises StorageError: the disk fails, or has no room for the rest.
+        :raises ProtocolError: this server already has a snapshot that is at least as new.
+        :raises StorageError: the disk fails, or has no space for the rest.
         """
         if self.kept and self.kept[0].meta.last_index >= offer.meta.last_index:
             raise ProtocolError(
@@ -522,7 +546,7 @@ class PartialFile:
             _log.warn(
                 "the received file is not the snapshot that was offered, {offer}: {why}", offer=self._offer, why=problem
             )
-            # The sender reads this, and has no business with our paths.
+            # The sender sees this message, so it must not reveal our paths.
             raise ProtocolError("the received file is not the snapshot that was offered")
         self._make_newest(self._path, _marked(self._offer, None))
         return self._offer
@@ -551,13 +575,13 @@ class PartialFile:
 @implementer(ISnapshotStore, ISnapshotArchive)
 class SnapshotStore:
     """
-    The snapshots on disk, see `ISnapshotStore`. `recover` blocks. All later disk access is on the writer's thread.
+    The snapshots on disk, see `ISnapshotStore`. `recover` blocks. All later disk access is on the writer thread.
 
-    :param path: the directory of the snapshots.
+    :param path: the snapshot directory.
     :param keep: how many snapshots to keep, at least 1.
     :param fsync: see `LogStore`.
-    :param writer: a writer of its own, so that the log never waits for a snapshot.
-    :param history: takes the old snapshots, and the old segments of the log. None: they are deleted.
+    :param writer: a dedicated writer, so that the log never waits for a snapshot.
+    :param history: receives the old snapshots and log segments. If it is None, they are deleted.
     """
 
     def __init__(
@@ -577,7 +601,7 @@ class SnapshotStore:
 
     @property
     def skipped(self) -> str:
-        """See `SnapshotDirectory`."""
+        """The path of the newest snapshot if `recover` found it damaged, otherwise an empty string."""
         return self._directory.skipped
 
     def recover(self) -> Snapshot | None:
@@ -606,33 +630,38 @@ class SnapshotStore:
         return self._writer.run(self._directory.check, snapshot)
 
     def purge(self, snapshot: Snapshot) -> Deferred[list[str]]:
-        """See `SnapshotDirectory.purge`."""
+        """Verify `snapshot`, and delete all older ones, on the writer thread. See `SnapshotDirectory.purge`."""
         return self._writer.run(self._directory.purge, snapshot)
 
     def withdraw(self, snapshot: Snapshot, name: str = "") -> Deferred[str]:
-        """See `SnapshotDirectory.withdraw`."""
+        """
+        Move a snapshot into the subdirectory `name`, or delete it if `name` is empty. See `SnapshotDirectory.withdraw`.
+        """
         return self._writer.run(self._directory.withdraw, snapshot, name)
 
     def promote_extra(self) -> Deferred[None]:
-        """See `SnapshotDirectory.promote_extra`."""
+        """If the newest snapshot is a timed snapshot, turn it into a regular one, on the writer thread."""
         return self._writer.run(self._directory.promote_extra)
 
     def drop_partial(self, last_index: int) -> None:
-        """See `SnapshotDirectory.drop_partial`. This needs no disk access if there is no such snapshot."""
+        """
+        Delete an abandoned, partly received snapshot that ends at or before `last_index`. Without one, this does no
+        I/O.
+        """
         if 0 < self._directory.partial_index <= last_index and self._dropping.called:
             self._dropping = self._writer.run(self._directory.drop_partial, last_index)
 
     def renew_reserve(self) -> None:
-        """Call this after deleting log files. The reserve may not have fitted before."""
+        """Try again to reserve disk space for a snapshot. Call this after deleting log files, since it may fit now."""
         if self._directory.is_scarce:
             self._writer.run(self._directory.reserve)
 
     def free_bytes(self) -> Deferred[int]:
-        """Fire with the free space on the disk of the snapshots."""
+        """Return a Deferred that fires with the free bytes on the snapshot disk."""
         return self._writer.run(self._files.free_bytes, self.path)
 
     def clear_history(self) -> Deferred[None]:
-        """See `History.clear`."""
+        """Delete all archived files of the history, on the writer thread. See `History.clear`."""
         if self.history is None:
             return succeed(None)
         return self._writer.run(self.history.clear, Syncs(self._files, self._fsync))
@@ -648,21 +677,24 @@ class SnapshotStore:
         return store
 
     def restore_directory(self) -> Deferred[None]:
-        """Notice snapshots that somebody has deleted. See `SnapshotDirectory.restore`."""
+        """
+        Forget snapshots that were deleted externally, and recreate a missing directory. See
+        `SnapshotDirectory.restore`.
+        """
         return self._writer.run(self._directory.restore)
 
     def receive(self, offer: Snapshot) -> Deferred[IPartialSnapshot]:
         return self._writer.run(lambda: PartialSnapshot(self._directory.receive(offer), offer, self._writer))
 
     def close(self) -> Deferred[None]:
-        """Finish the current jobs. The Deferred never fails."""
+        """Finish the queued jobs, and stop the writer. The Deferred never fails."""
         return self._writer.stop()
 
 
 @implementer(ISnapshotWriter)
 @attrs.define(eq=False, slots=False)
 class SnapshotWriter:
-    """See `ISnapshotWriter`."""
+    """Writes one new snapshot of this server's state, using the writer thread. See `ISnapshotWriter`."""
 
     _directory: SnapshotDirectory
     _writer: IWriter
@@ -695,7 +727,7 @@ class SnapshotWriter:
     def abort(self) -> Deferred[None]:
         return self._writer.run(self._discard)
 
-    # -- on the writer
+    # -- on the writer thread
 
     def _opened(self) -> SnapshotFileWriter:
         if self._file is None:
@@ -721,7 +753,7 @@ class SnapshotWriter:
 
     def _discard(self) -> None:
         self._failure = self._failure or StorageError(f"{self._directory.path}: this snapshot was cancelled")
-        # After an error, the file takes disk space until the next snapshot begins. Its name says that it is incomplete.
+        # If deleting fails, the file wastes disk space until the next snapshot starts. Its name marks it as incomplete.
         with suppress(StorageError):
             if self._file is not None:
                 self._file.close()
@@ -731,7 +763,7 @@ class SnapshotWriter:
 @implementer(ISnapshotReader)
 @attrs.define(eq=False)
 class SnapshotReader:
-    """See `ISnapshotReader`."""
+    """Reads one snapshot file asynchronously, on the writer thread. See `ISnapshotReader`."""
 
     _reader: SnapshotFileReader
     _writer: IWriter
@@ -752,7 +784,9 @@ class SnapshotReader:
 
 @implementer(IPartialSnapshot)
 class PartialSnapshot:
-    """See `IPartialSnapshot`. `offset` includes bytes that are still waiting for the writer."""
+    """
+    A snapshot that is being received; see `IPartialSnapshot`. `offset` includes the bytes still queued for the writer.
+    """
 
     def __init__(self, partial: PartialFile, offer: Snapshot, writer: IWriter) -> None:
         self._partial = partial
@@ -793,6 +827,6 @@ class PartialSnapshot:
 
 
 def _closed(file: SnapshotFileReader | PartialFile) -> None:
-    # An error loses nothing: what matters was synced before.
+    # An error here loses nothing, since the data that matters was already synced.
     with suppress(StorageError):
         file.close()

@@ -16,7 +16,7 @@ Numbers are little-endian. The file is always replaced as a whole:
 
 `write` returns after both steps. Only then may the server act on its new term or vote.
 
-An election must be possible on a full disk, too. So `<core_map_file>.reserve` keeps the room for the temporary file.
+An election must be possible on a full disk, too. So `<core_map_file>.reserve` reserves space for the temporary file.
 """
 
 from __future__ import annotations
@@ -55,7 +55,11 @@ def _pack(payload: bytes) -> bytes:
 
 
 class StateFile:
-    """One state file. Reading sets `join_mark`, and each write stores it."""
+    """
+    Reads and atomically replaces the file with a server's identity, term and vote.
+
+    Reading sets the attribute `join_mark`, and each write stores it.
+    """
 
     def __init__(self, files: IFileSystem, syncs: Syncs, path: str) -> None:
         self._files = files
@@ -83,7 +87,7 @@ class StateFile:
         return self.look()
 
     def look(self) -> tuple[Identity, HardState] | None:
-        """Return the same as `read`, but change nothing."""
+        """Like `read`, but without cleaning up, so that nothing is changed on disk."""
         try:
             handle = self._files.open(self.path)
         except FileNotFoundError:
@@ -146,7 +150,9 @@ class StateFile:
             sync(handle)
 
     def reserve(self) -> bool:
-        """Keep room on the disk for a later `write`. Return False if there is none."""
+        """
+        Create a placeholder file, so that a later `write` succeeds on a full disk. Return False if there is no space.
+        """
         if os.path.basename(self._reserve_path) in self._files.list_directory(directory_of(self.path)):
             return True
         try:

@@ -1,4 +1,6 @@
-"""The data of a server that isn't running: check it, read it, change it by hand, or create it from a backup."""
+"""
+Works on the data of a server that isn't running: verifies it, reads it, edits its log, or creates it from a backup.
+"""
 
 from __future__ import annotations
 
@@ -38,10 +40,10 @@ from txraft.util.system import fcntl
 @implementer(IFileSystem)
 class ReadOnlyFiles(FileSystem):
     """
-    The operating system's files, read-only. Methods that would change something raise `StorageError`.
+    A read-only `FileSystem`. Methods that would change something raise `StorageError`.
 
-    `lock` locks the lock file of a data directory. If it has none, no server ever ran there, and `lock` locks the
-    directory instead.
+    `lock` takes a shared lock on a data directory's lock file. If there is none, no server ever ran there, and `lock`
+    locks the directory instead.
     """
 
     _if_locked = "stop that server first, or ask it for its log: `raftctl log --server HOST`"
@@ -99,7 +101,9 @@ class Paths:
 
 @attrs.frozen
 class Finding:
-    """The result for one file, or for the log. `problem` is empty if all is well. Otherwise a start would fail, too."""
+    """
+    The result of verifying one file, or the log. `problem` is empty if it is intact; otherwise a start would fail, too.
+    """
 
     path: str
     what: str
@@ -109,10 +113,10 @@ class Finding:
 @attrs.frozen
 class StoppedLog:
     """
-    The log and the newest intact snapshot.
+    A stopped server's log and its newest intact snapshot.
 
     :ivar torn_bytes: length of an incomplete record at the end of the log, or 0.
-    :ivar is_void: the log doesn't agree with the snapshot, so its entries are invalid. The next start deletes them.
+    :ivar is_void: the log conflicts with the snapshot, so its entries are invalid. The next start deletes them.
     """
 
     log: RecoveredLog
@@ -146,7 +150,7 @@ class StoppedServer:
 
     def _has_data(self) -> bool:
         """
-        Return whether a server has data here. If not, this must not even create a lock file.
+        Return whether a server has data here. It is checked before locking, so that no stray lock file is created.
 
         :raises StorageError: the log's directory is missing, but other data is there.
         """
@@ -304,12 +308,12 @@ class StoppedServer:
 
     def chop(self, index: int) -> None:
         """
-        Remove the entry at `index` and all later ones durably. A crash leaves either the old log or the new one.
+        Durably remove the entry at `index` and all later ones. A crash leaves either the old log or the new one.
 
         :raises StorageError: there is no such entry, or it is in a snapshot that the server needs.
         """
         self.check_chop(index)
-        # The snapshots go first, because a start would discard a log that ends before one of them.
+        # Delete the snapshots first, because a start would discard a log that ends before one of them.
         for path in self.snapshots_with(index):
             unlink_if_there(self._files, self._syncs, path)
         log = self.log().log
@@ -334,12 +338,17 @@ class StoppedServer:
         return last_index - index + 1
 
     def snapshots_with(self, index: int) -> list[str]:
-        """Return the paths of the snapshots that include this entry, oldest first. `chop` deletes them, if timed."""
+        """
+        Return the paths of the snapshots that cover the entry at `index`, oldest first. `chop` deletes them if timed.
+        """
         paths = snapshot_paths(self._files, self.paths.snapshot_dir)
         return [path for path in paths if 0 < index <= last_entry_of(path)[0]]
 
     def _can_replace(self, snapshots: Sequence[str]) -> bool:
-        """Return whether the log leads to these newest snapshots, from an intact earlier one or from entry 1."""
+        """
+        Return whether these newest snapshots are redundant: the log reaches back to an intact earlier one, or to entry
+        1.
+        """
         try:
             return not self._log_without(snapshots).is_void
         except (DamagedLog, DamagedSnapshot):
@@ -385,7 +394,9 @@ class Restoration:
         self._state_file = StateFile(files, self._syncs, paths.core_map_file)
 
     def refuse_existing(self) -> None:
-        """:raises StorageError: a server has data here. The message says where."""
+        """
+        Raise `StorageError` if the target directories already contain a server's data. The message names the file.
+        """
         for path in self._existing():
             raise StorageError(
                 f"{path}: already exists; a restore creates a new server and overwrites nothing. Choose an empty "
@@ -411,7 +422,7 @@ class Restoration:
 
     def make(self, saved: SnapshotFileReader, server: NewServer, progress: FileProgress) -> Snapshot:
         """
-        Create the data of `server` with the state in `saved`. Return its snapshot. Everything is durable then.
+        Durably create the data directory of `server` from the backup `saved`, and return the new snapshot.
 
         :raises DamagedSnapshot: `saved` is damaged. The new files were removed.
         :raises StorageError: data exists already, or the disk failed. The new files were removed, if possible.
@@ -448,7 +459,10 @@ class Restoration:
         return snapshot
 
     def _remove(self, directory: SnapshotDirectory, meta: SnapshotMeta, error: BaseException) -> None:
-        """Remove the new files, last one first. If this crashes, too, no server starts from the rest."""
+        """
+        Remove a failed restore's files in reverse order of creation, so that no server can start from a partial
+        cleanup.
+        """
         log_file = self._paths.log_file
         made = [
             segment_path(log_file, 1),

@@ -42,24 +42,32 @@ _Result = TypeVar("_Result")
 @attrs.frozen
 class StartNeeds:
     """
-    Which entries a starting server needs, although its newest snapshot has them. It would drop the others at once.
+    Determines which entries a starting server must load even though its newest snapshot covers them.
+
+    Decoding the others would be wasted, since the server would drop them immediately.
 
     :ivar keep_entries: `log_keep_entries`.
-    :ivar is_timed: gets a snapshot's last entry if that is of the kind CHECK, and returns whether it is a timed one.
+    :ivar is_timed: given the bytes of a CHECK entry at which a snapshot ends, returns whether it is a timed check.
     """
 
     keep_entries: int
     is_timed: Callable[[bytes], bool]
 
     def wanted_index(self, meta: SnapshotMeta) -> int:
-        """Return the first entry to decode, or 0 for all."""
-        # This entry only gives the log's base its term. The server drops the next one, and so releases the old files.
+        """
+        Return the first log index to decode at startup, given the newest snapshot's `meta`; 0 to decode all entries.
+        """
+        # This entry only supplies the term of the log's base. The server drops the next entry, and thereby releases the
+        # old files.
         index = meta.last_index - self.keep_entries - 1
-        # After a recent change, only the log has the earlier members. A removed server needs them to know its fate.
+        # After a recent membership change, only the log has the earlier members. A removed server needs them to learn
+        # that it was removed.
         return index if meta.membership_index <= index else 0
 
     def may_skip_snapshot(self, meta: SnapshotMeta, runs: RunList) -> bool:
-        """Return whether the server may replay the log in place of this snapshot. It needs all entries then."""
+        """
+        Return whether the snapshot ends at a timed check, so that the server may need the whole log to replay instead.
+        """
         index = meta.last_index
         run = runs.run_at(index)
         return run is not None and run.kind is EntryKind.CHECK and self.is_timed(run.commands[index - run.first_index])
@@ -68,20 +76,21 @@ class StartNeeds:
 @implementer(ILogStore, IPurgeableStore)
 class LogStore:
     """
-    The log store on disk, see `ILogStore`. `open` blocks. All later disk access is on the writer's thread.
+    The log store on disk, see `ILogStore`. `open` blocks. All later disk access is on the writer thread.
 
-    :param data_dir: has the lock file. This directory, and those of the other files, are created if missing.
+    :param data_dir: contains the lock file. This directory, and those of the other files, are created if missing.
     :param log_file: the segments are named `<log_file>.<sequence>`.
-    :param cluster_id: what a new data directory begins with. Empty, unless the cluster is known before the first start.
+    :param cluster_id: the cluster id for a new data directory. Empty, unless the cluster is known before the first
+        start.
     :param segment_bytes: length of a segment. A longer record gets a longer segment.
     :param snapshots: not yet open. This class opens and closes it.
-    :param machine: the id of this server's state machine, see `txraft.core.machine_id`. Empty: take any data.
-    :param fsync: False leaves out all syncs. A crash of the host may then lose or damage anything.
+    :param machine: the id of this server's state machine, see `txraft.core.machine_id`. If empty, any data is accepted.
+    :param fsync: False skips all syncs. A crash of the host may then lose or damage anything.
     :param new_incarnation: returns a random number below 2**64 that identifies a new data directory.
     :param monotonic: returns seconds, for `status`.
-    :param needs: None: `open` returns all entries on disk.
-    :param guard: notices if a directory is replaced while the store is open. None for tools and simulated disks.
-    :ivar full: see `ILogStore`. Set on the writer, and read on the reactor's thread.
+    :param needs: which entries `open` must return; None for all entries on disk.
+    :param guard: detects if a directory is replaced while the store is open. None for tools and simulated disks.
+    :ivar full: see `ILogStore`. Set on the writer thread, and read on the reactor thread.
     """
 
     def __init__(
@@ -107,7 +116,7 @@ class LogStore:
         self.snapshots = snapshots
         self._history = snapshots.history
         self.full = ""
-        self._lacks_space = False  # Whether deleting files could cure the last `NoSpace`.
+        self._lacks_space = False  # Whether deleting files could fix the last `NoSpace`.
         self._data_dir = data_dir
         self._lock_path = os.path.join(data_dir, "lock")
         self._log_file = log_file
@@ -133,10 +142,10 @@ class LogStore:
 
     def open(self, must_exist: bool = False) -> Recovered:
         """
-        See `ILogStore`.
+        Lock the data directory, and recover its state, snapshot and log. See `ILogStore`.
 
-        :param must_exist: for tools: don't create a new data directory, and don't store the machine's id in an old one.
-            A directory that `bar` has marked opens, too.
+        :param must_exist: for tools: don't create a new data directory, don't store the machine's id in an existing
+            one, and ignore DO_NOT_START.txt.
         """
         if not self._syncs.enabled:
             _log.warn("UNSAFE: fsync=no: a crash may lose acknowledged writes in {path}", path=self._data_dir)
@@ -254,7 +263,7 @@ class LogStore:
         return self._wal
 
     def _check_identity(self, found: Identity) -> None:
-        """Refuse another server's directory."""
+        """Raise `StorageError` if the data directory belongs to a different server."""
         wanted = self._configured
         if found.server_id != wanted.server_id:
             raise StorageError(
@@ -272,7 +281,9 @@ class LogStore:
             )
 
     def _check_machine(self, found: Identity, snapshot: Snapshot | None) -> None:
-        """Refuse data of another state machine. A directory without any takes the configured one."""
+        """
+        Raise `StorageError` if the data belongs to a different state machine. Data without a machine id is accepted.
+        """
         wanted = self._configured.machine
         for path, machine in (
             (self._state_file.path, found.machine),
@@ -309,7 +320,8 @@ class LogStore:
 
     def _written(self, result: Failure | None, runs: Sequence[EntryRun]) -> Failure | None:
         self._write_started = None
-        # This saves half of the log's memory. Peers that keep up have got these bytes before the disk.
+        # Dropping the cached encoding halves the log's memory use. Peers that keep up were sent these bytes before the
+        # write finished.
         for run in runs:
             run.encoded = None
         return result
@@ -338,7 +350,7 @@ class LogStore:
     def purge(self, snapshot: Snapshot) -> Generator[Deferred[Any], Any, list[str]]:
         if self._is_closing:
             raise self._not_open()
-        # The snapshots first, because the log must reach back to each of them.
+        # Purge the snapshots first, because the log must reach back to each remaining one.
         set_aside: list[str] = yield self.snapshots.purge(snapshot)
         first_index = snapshot.meta.last_index + 1
         yield self._release(first_index)
@@ -349,7 +361,7 @@ class LogStore:
         return set_aside
 
     def _unless_full(self, job: Callable[[WriteAheadLog], _Result]) -> Deferred[_Result]:
-        """Do a job that may fail with `NoSpace`. The store goes on then."""
+        """Run a job on the writer thread. If it fails with `NoSpace`, the store remains usable."""
         if self._wal is None or self._is_closing:
             return fail(self._not_open())
         return self._writer.run(self._attempt, job, True)
@@ -358,15 +370,15 @@ class LogStore:
     def _release(self, first_index: int) -> Generator[Deferred[Any], Any, None]:
         """Delete the files that have only entries before `first_index`, and those that a `reset` has replaced."""
         while not self._is_closing:
-            # Each file in a job of its own. A deletion needs a sync, and no write must wait for hundreds of them.
+            # Use one job per file, because each deletion needs a sync, and a write must not wait for hundreds of them.
             if not (yield self._on_writer(lambda wal: self._patiently(wal.release_one, first_index))):
                 return
 
     def _patiently(self, job: Callable[[int], _Result], first_index: int) -> _Result | None:
         """
-        Do a job that the log makes up for later if the disk is full. A snapshot has the entries that it deletes.
+        Run a job that can be deferred if the disk is full, because it only deletes entries that a snapshot covers.
 
-        Return the job's result, or None if the disk is full.
+        Return the job's result, or None if the disk is full, in which case the log catches up on it later.
         """
         try:
             return job(first_index)
@@ -375,7 +387,9 @@ class LogStore:
             return None
 
     def _on_disk_full(self, error: NoSpace) -> bool:
-        """Delete old history to free space, and return True. If there is none, refuse commands from now on."""
+        """
+        Delete old history to free space, and return True. If there is none, mark the store as `full` and return False.
+        """
         self._lacks_space = getattr(error.__cause__, "errno", None) in FULL
         if self._shorten_history():
             return True
@@ -396,7 +410,7 @@ class LogStore:
         self._identity = identity
 
         def store(_: WriteAheadLog) -> None:
-            # Without room, the next change of the term stores it.
+            # If the disk is full, the next term change stores the cluster id.
             with suppress(NoSpace):
                 self._state_file.write(identity, hard_state)
 
@@ -404,11 +418,11 @@ class LogStore:
 
     @property
     def join_mark(self) -> bytes:
-        """What `auto_join` has stored in this data directory; empty if it has stored nothing."""
+        """The marker that `auto_join` has stored in the state file; empty if there is none."""
         return self._state_file.join_mark
 
     def set_join_mark(self, mark: bytes) -> Deferred[None]:
-        """Store the mark beside the cluster's id, and fail like `join`."""
+        """Store the `auto_join` marker in the state file, next to the cluster id. Errors are handled as in `join`."""
         self._state_file.join_mark = mark
         return self.join(self._identity.cluster_id)
 
@@ -422,9 +436,9 @@ class LogStore:
 
     def _attempt(self, job: Callable[[WriteAheadLog], _Result], may_lack_space: bool = False) -> _Result:
         """
-        Do the job, unless an earlier one failed. Runs on the writer.
+        Run a job on the log, unless an earlier job has failed the store. This runs on the writer thread.
 
-        :param may_lack_space: the job can be repeated after a `NoSpace`.
+        :param may_lack_space: if True, `NoSpace` doesn't fail the store, and the job is retried after deleting history.
         """
         if self._failure is not None:
             raise StorageError(f"nothing is written after an earlier failure: {self._failure}")
@@ -476,7 +490,7 @@ class LogStore:
                 missing.append(self._state_file.path)
             missing += self._wal.restore_files()
         except NoSpace:
-            # Nothing is broken. The next write reports it if it lasts.
+            # The store is still intact. If the disk stays full, the next write reports it.
             return False
         except Exception as error:
             self._failure = self._as_storage_error(error)
@@ -495,7 +509,9 @@ class LogStore:
         return self.first_index <= (kept[0].meta.last_index + 1 if kept else 1)
 
     def removable_snapshot(self) -> str:
-        """Return the marked snapshot's file name if a start could replay the log in its place; else an empty string."""
+        """
+        Return the newest timed snapshot's file name if a start could replay the log without it; else an empty string.
+        """
         kept = self.snapshots.kept()
         if kept and kept[0].meta.extra and self._reaches_regular_snapshot():
             return file_name_of(kept[0].meta)
@@ -529,7 +545,9 @@ class LogStore:
             self._failure = self._as_storage_error(error)
 
     def _find_replacement(self) -> OutdatedData | None:
-        """If a directory was replaced, give it up, refuse all further writes, and return the error."""
+        """
+        If a directory was replaced, abandon it, refuse all further writes, and return the error. Otherwise return None.
+        """
         if self._guard is not None and not isinstance(self._failure, OutdatedData):
             state = partial(self._state_file.encode, self._identity, self._hard_state)
             # The caller reports the errors of a broken disk.
@@ -545,7 +563,7 @@ class LogStore:
             return error
         return StorageError(f"{self._log_file}: {type(error).__name__}: {error}")
 
-    # -- status and end
+    # -- status and closing
 
     @property
     def first_index(self) -> int:
@@ -573,7 +591,9 @@ class LogStore:
         return stopped.addBoth(lambda _: self._check_at_close()).addBoth(lambda _: self._close_files())
 
     def _check_at_close(self) -> None:
-        """Bar a directory that was replaced since the last check, since a restart often follows right after that."""
+        """
+        Check once more for a replaced directory, and block starts in it, since a restart often follows a replacement.
+        """
         if not isinstance(self._failure, OutdatedData) and (replaced := self._find_replacement()) is not None:
             _log.critical("{error}", error=str(replaced))
 
@@ -594,7 +614,7 @@ class LogStore:
 
 
 def _with_base(kept: Sequence[Snapshot], runs: RunList) -> tuple[RunList, Snapshot | None, int, int]:
-    """Return the last four fields of `Recovered`: runs, snapshot, base index and base term."""
+    """Return (runs, snapshot, base index, base term) for `Recovered`. The base is the entry just before `runs`."""
     if not kept:
         return runs, None, 0, 0
     snapshot = kept[0]

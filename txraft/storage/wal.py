@@ -1,17 +1,17 @@
 """
-Write the log: one record, one write and one sync for each flush.
+Writes the log, with one record, one write and one sync per flush.
 
-Records overwrite zeros in a file that has its full length already. So a sync needn't write metadata of the file
-system. While records are large, the space is only reserved, so that the disk doesn't write everything twice.
+Records overwrite zeros in a file that already has its full length, so a sync needn't write file system metadata. While
+records are large, the space is only preallocated, so that the disk doesn't write everything twice.
 
-The next segment is prepared ahead of time as `<log_file>.next.tmp`, a few zeros after each record. When it is needed,
-it gets its header, then its final name. Then the old segment is sealed. `txraft.storage.recovery` says what a crash
-leaves at each point. All methods block.
+The next segment is prepared ahead of time as `<log_file>.next.tmp`, by writing some zeros after each record. When it is
+needed, it gets its header, and then its final name. Then the old segment is sealed. `txraft.storage.recovery` describes
+what a crash leaves at each point. All methods block.
 
-If the disk is full, what is prepared of the next segment becomes a short one.
+If the disk is full, the part of the next segment that is already prepared becomes a shorter segment.
 
-Somebody may delete the files while the server runs, such as a job that cleans up `*.log*`. The current segment and the
-next one are open, so they can be written again.
+The files may be deleted while the server runs, for example by a job that cleans up `*.log*`. The current and the next
+segment are still open, so they can be written again.
 """
 
 from __future__ import annotations
@@ -35,16 +35,19 @@ _MIN_FILL_BYTES = 1 << 14
 _FILL_SYNC_BYTES = 1 << 18
 _SHORT_BYTES = 1 << 12
 _LARGE_BYTES = 1 << 16
-"""For records of this size, writing zeros first costs more than the metadata that it saves."""
+"""For records of at least this size, zero-filling in advance costs more than the metadata writes that it saves."""
 
 
 @attrs.define
 class _Spare:
     """
-    The next segment. `filled` bytes of zeros are written, and the first `synced` of them are durable.
+    The file that is being zero-filled to become the next segment.
 
-    `is_new`: the file has only these zeros. Otherwise, it is an old segment, which has its full length already.
-    `torn`: a failed attempt to use the file may have written so many bytes over its first zeros.
+    :ivar filled: how many bytes of zeros have been written.
+    :ivar synced: how many of them are durable.
+    :ivar is_new: whether the file contains only these zeros. Otherwise it is a recycled segment, at full length
+        already.
+    :ivar torn: how many bytes at its start a failed attempt to use it may have overwritten.
     """
 
     handle: object
@@ -56,13 +59,14 @@ class _Spare:
 
 class WriteAheadLog:
     """
-    The log's segments, `<log_path>.<sequence>`. Call `create` or `recover` first.
+    The log's segment files, `<log_path>.<sequence>`. Call `create` or `recover` first.
 
-    After an exception from any method, only call `close`. What is on disk then must be recovered by a new object.
-    The exceptions are those methods that raise `NoSpace`: nothing has changed then, and they can be called again.
+    After an exception from any method, only call `close`, and recover the files with a new object. This doesn't apply
+    to a documented `NoSpace`: nothing has changed then, and the call can be repeated.
 
-    :ivar retire: gets the path of a segment that is no longer needed. Returns whether it has moved the file away.
-    :ivar on_segment: gets the path of each segment just before it is opened for appending.
+    :ivar retire: called with the path of a segment that is no longer needed. Returns whether it has moved the file
+        away.
+    :ivar on_segment: called with the path of each segment just before it is opened for appending.
     """
 
     def __init__(self, files: IFileSystem, syncs: Syncs, log_path: str, segment_bytes: int, log_id: int) -> None:
@@ -78,9 +82,9 @@ class WriteAheadLog:
         self._handle: object | None = None
         self._checksum = 0
         self._next_index = 1
-        self._reset_index = 0  # Where the empty log begins that the disk has no room for yet; 0 if there is none.
-        self._cut_sequence = 0  # Of the segment that the last `cut` has begun.
-        self._committed_on_disk = 0  # The last committed entry that `recover` has found; 0 after the first `append`.
+        self._reset_index = 0  # The first index of a `reset` that is pending because the disk is full; else 0.
+        self._cut_sequence = 0  # The sequence number of the segment that the last `cut` started.
+        self._committed_on_disk = 0  # The last committed index that `recover` found; 0 after the first `append`.
         self.commit_index = 0
         """The highest commit index that `recover` found in the log."""
         self.segments: list[Segment] = []
@@ -154,14 +158,14 @@ class WriteAheadLog:
         extent = layout.extent(len(payload))
         segment = self.segments[-1]
         is_full = segment.stop_offset + extent + layout.SEAL_BYTES > segment.size
-        # A crash may have cut the record for which this segment was made. The header's first index would then be too
-        # low. If this became the log's first segment, entries that it never had would seem to be in it.
+        # A crash may have torn the record for which this segment was created, leaving a first index in its header that
+        # is too low. If this became the log's first segment, it would appear to contain entries that it never had.
         is_too_early = segment.stop_offset == layout.HEADER_BYTES and segment.header.first_index < runs[0].first_index
         # Only `raftctl recover` replaces committed entries. Readers of the history learn that from a segment's header.
         if is_full or is_too_early or runs[0].first_index <= self._committed_on_disk:
             segment = self._add_segment(segment.header.sequence + 1, runs[0].first_index, extent)
         data, checksum = layout.encode_record(segment.header, segment.stop_offset, self._checksum, payload)
-        # Some file systems need room to overwrite, too.
+        # Record this first, since on some file systems even overwriting can fail for lack of space.
         self._torn_bytes = extent
         self._files.pwrite(self._handle, segment.stop_offset, data)
         self._torn_bytes = 0
@@ -174,7 +178,9 @@ class WriteAheadLog:
         self._last_extent, self._committed_on_disk = extent, 0
 
     def _remove_torn_record(self) -> None:
-        """Make the end of the log zero again. Otherwise, recovery could take the rest of the record for damage."""
+        """
+        Zero out the partial record of a failed write, if any. Otherwise, recovery could mistake its remains for damage.
+        """
         if self._torn_bytes:
             self._files.pwrite(self._handle, self.segments[-1].stop_offset, bytes(self._torn_bytes))
             self._syncs.data(self._handle)
@@ -215,14 +221,16 @@ class WriteAheadLog:
             self._files.close(spare.handle)
             self._open_current(segment)
         except NoSpace as error:
-            # Too late to go back: the new segment is there.
+            # It is too late to roll back and report `NoSpace`, since the new segment already exists.
             raise StorageError(str(error)) from error
         self.segments.append(segment)
         self._checksum = checksum
         return segment
 
     def _filled_spare(self, needed: int) -> tuple[_Spare, int]:
-        """Return the next segment and its size, which is at least `needed`. It is short if the disk is full."""
+        """
+        Finish zero-filling the next segment, and return it with its size: at least `needed`, but short on a full disk.
+        """
         size = max(self._segment_bytes, needed)
         try:
             self._complete_spare(size)
@@ -255,7 +263,7 @@ class WriteAheadLog:
         if (spare := self._spare) is not None:
             if spare.synced >= self._segment_bytes:
                 return
-            # An old segment has records, which `allocate` would leave there.
+            # A recycled segment still contains old records, which `allocate` wouldn't erase.
             if self._last_extent >= _LARGE_BYTES and spare.is_new and spare.filled < self._segment_bytes:
                 self._files.allocate(spare.handle, spare.filled, self._segment_bytes - spare.filled)
                 spare.filled = self._segment_bytes
@@ -263,14 +271,14 @@ class WriteAheadLog:
 
     def complete_next(self) -> bool:
         """
-        Prepare the whole next segment, if the disk has room for it. Return whether it is complete.
+        Prepare the whole next segment, if the disk has space for it. Return whether it is complete.
 
-        :raises NoSpace: there is less room than the disk says.
+        :raises NoSpace: there is less space than the file system reported.
         """
-        # This fails if the server may no longer change its directory. Then the next segment couldn't get its name.
+        # This fails if the server has lost access to its directory, in which case the next segment couldn't be renamed.
         self._files.list_directory(directory_of(self._log_path))
         if self._spare is None or self._spare.is_new:
-            # Not `filled`: a reservation that has failed keeps the room that it got.
+            # Use the file's size instead of `filled`, since a failed allocation keeps the space that it did get.
             missing = self._segment_bytes - (self._files.size(self._spare.handle) if self._spare is not None else 0)
             if self._files.free_bytes(directory_of(self._log_path)) < missing:
                 return False
@@ -278,7 +286,10 @@ class WriteAheadLog:
         return True
 
     def _complete_spare(self, size: int) -> None:
-        """Write all `size` bytes of the next segment. One sync is enough, since the next record waits in any case."""
+        """
+        Zero-fill the next segment up to `size` bytes. A single sync is enough, since the next record has to wait
+        anyway.
+        """
         while not self._fill_spare(size, _FILL_SYNC_BYTES, sync_bytes=size):
             pass
 
@@ -286,7 +297,7 @@ class WriteAheadLog:
         """
         Write up to `chunk_bytes` more zeros to the next segment. Return whether it has `size` bytes, all durable.
 
-        :param sync_bytes: sync when so many bytes aren't durable yet.
+        :param sync_bytes: sync as soon as this many bytes are unsynced.
         """
         if self._spare is None:
             self._spare = _Spare(self._files.create(self._spare_path), is_new=True)
@@ -316,7 +327,7 @@ class WriteAheadLog:
             pass
 
     def release_one(self, first_index: int) -> bool:
-        """Do the same as `release` for the oldest segment only. Return False if it is needed."""
+        """Like `release`, but only for the oldest segment. Return False if that segment is still needed."""
         is_obsolete = any(segment.header.begins_anew for segment in self.segments[1:])
         is_needed = len(self.segments) == 1 or (self.segments[0].last_index >= first_index and not is_obsolete)
         if not is_needed:
@@ -341,7 +352,7 @@ class WriteAheadLog:
 
     def cut(self) -> int:
         """
-        Go on in a new segment, so that `purge` can delete all present ones. Return the index of the last entry.
+        Start a new segment, so that `purge` can delete all existing ones. Return the index of the last entry.
 
         :raises NoSpace: the disk is full. The log is unchanged.
         """
@@ -355,18 +366,19 @@ class WriteAheadLog:
 
     def purge(self, first_index: int) -> None:
         """
-        Leave no byte from before the last `cut`. The entries before `first_index` must be in a snapshot.
+        Delete all log files from before the last `cut`. The entries before `first_index` must be in a snapshot.
 
-        :raises NoSpace: the disk is full. The log has all entries from `first_index` on.
+        :raises NoSpace: the disk is full. The log still has all entries from `first_index` on.
         """
         self.release(first_index)
         if self.segments[0].header.sequence < self._cut_sequence:
-            # It once had later entries, which a new leader has replaced. The log can't begin with the next segment.
+            # An old segment remains because it once held later entries, which a new leader has replaced. The log can't
+            # simply start with the next segment, so rewrite it.
             self._remove_torn_record()
             runs = self.read_all(first_index)
             self.replace(first_index, [run.starting_at(first_index) for run in runs if run.last_index >= first_index])
         if self._spare is not None and not self._spare.is_new:
-            # This is an old segment. It has its records until it is filled with zeros.
+            # The spare is a recycled segment, which keeps its old records until it is zero-filled.
             self._files.unlink(self._spare_path)
             spare, self._spare = self._spare, None
             self._files.close(spare.handle)
@@ -388,7 +400,8 @@ class WriteAheadLog:
         try:
             self._begin_anew(self._reset_index, [])
         except NoSpace:
-            # The snapshot may have taken the last room. It has the entries of these segments.
+            # The snapshot may have used the last free space. It covers these segments' entries, so delete them and
+            # retry.
             self.release(self._reset_index)
             self._begin_anew(self._reset_index, [])
         self._reset_index = 0
@@ -399,7 +412,7 @@ class WriteAheadLog:
         self._release(len(self.segments) - 1)
 
     def _begin_anew(self, first_index: int, runs: Sequence[EntryRun]) -> None:
-        # Behind a seal, the rest of such a record would be taken for damage.
+        # After a seal, the remains of a torn record would be mistaken for damage.
         self._remove_torn_record()
         payload = codec.encode_record(runs) if runs else b""
         needed = layout.extent(len(payload)) if runs else 0
@@ -409,10 +422,10 @@ class WriteAheadLog:
 
     def restore_files(self) -> list[str]:
         """
-        Write the current segment again if somebody has deleted its file. Return all segments that were missing.
+        Rewrite the current segment if its file was deleted externally. Return the paths of all missing segments.
 
-        Earlier ones are lost. The log then begins after them, and no server can start from it before a snapshot has
-        their entries.
+        Missing earlier segments are lost. The log then starts after them, and the server can't restart until a snapshot
+        covers their entries.
 
         :raises NoSpace: the disk is full. Try again later.
         """
@@ -420,7 +433,7 @@ class WriteAheadLog:
         if not missing:
             return []
         if self._spare is not None:
-            # It may be missing, too, and `_copy` needs its name.
+            # Discard the spare file: it may have been deleted, too, and `_copy` needs its name.
             spare, self._spare = self._spare, None
             self._files.close(spare.handle)
             self._files.unlink(self._spare_path)
@@ -443,7 +456,7 @@ class WriteAheadLog:
             self._open_current(segment)
 
     def _copy(self, handle: object, segment: Segment) -> None:
-        """Write a segment again whose file was deleted, but is still open as `handle`. There must be no spare file."""
+        """Recreate a deleted segment file from its still open `handle`. There must be no spare file."""
         copy = self._files.create(self._spare_path)
         try:
             self._files.pwrite(copy, 0, self._files.pread(handle, 0, segment.size))

@@ -1,4 +1,4 @@
-"""As much of a file system as a backup needs on Windows. No server runs there."""
+"""The subset of the file system interface that backups need on Windows, where servers don't run."""
 
 from __future__ import annotations
 
@@ -10,7 +10,11 @@ _BINARY = getattr(os, "O_BINARY", 0)
 
 
 class WindowsFiles(FileSystem):
-    """A handle is for one thread, and that of `open` only reads. Close a file before you rename or remove it."""
+    """
+    A `FileSystem` for reading and writing backups on Windows.
+
+    Handles aren't thread-safe, and those from `open` are read-only. Close a file before renaming or removing it.
+    """
 
     def _make(self, path: str, flags: int) -> OpenFile:
         return OpenFile(os.open(path, os.O_RDWR | os.O_CREAT | _BINARY | flags, 0o600), path)

@@ -21,7 +21,7 @@ _Job = tuple[Callable[..., Any], tuple[Any, ...], Callable[[], None] | None, Def
 
 
 class IWriter(Interface):
-    """Runs jobs in order, one at a time, and not during the caller's call."""
+    """Runs blocking jobs one at a time, in order, and asynchronously to the caller."""
 
     def run(job: Callable[..., Any], *args: Any, afterwards: Callable[[], None] | None = None) -> Deferred[Any]:
         """
@@ -34,9 +34,10 @@ class IWriter(Interface):
 
     def wait() -> None:
         """
-        If exactly one job is pending and should be done within `MAX_WAIT_S`, block until then, and fire its Deferred.
+        If exactly one job is pending and is expected to finish within `MAX_WAIT_S`, block until then, and fire its
+        Deferred.
 
-        This is only a shortcut: it may always return at once.
+        This is only an optimization, so an implementation may always return immediately.
         """
 
     def stop() -> Deferred[None]:
@@ -45,7 +46,7 @@ class IWriter(Interface):
 
 @implementer(IWriter)
 class InlineWriter:
-    """Runs each job at once, and blocks until it is done. For command-line tools."""
+    """An `IWriter` for command-line tools that runs each job immediately, and blocks until it is done."""
 
     def run(self, job: Callable[..., Any], *args: Any, afterwards: Callable[[], None] | None = None) -> Deferred[Any]:
         done: Deferred[Any] = execute(job, *args)
@@ -54,7 +55,7 @@ class InlineWriter:
         return done
 
     def wait(self) -> None:
-        """See `IWriter`."""
+        """Do nothing, since no job is ever pending."""
 
     def stop(self) -> Deferred[None]:
         return succeed(None)
@@ -63,12 +64,12 @@ class InlineWriter:
 @implementer(IWriter)
 class WriterThread:
     """
-    Runs jobs in a thread of its own.
+    An `IWriter` that runs jobs in a dedicated thread.
 
-    The thread starts with the first job, so the process may fork before that. The reactor's thread pool wouldn't do: a
-    DNS lookup there could delay a write, and its jobs run in any order.
+    The thread starts with the first job, so the process may fork before that. The reactor's thread pool isn't suitable:
+    a DNS lookup there could delay a write, and its jobs run in any order.
 
-    :param max_wait_s: how long `wait` may block. Leave it 0 if the reactor also serves somebody else's program.
+    :param max_wait_s: how long `wait` may block. Leave it 0 if the reactor also runs an embedding program.
     """
 
     def __init__(self, reactor: IReactorFromThreads, name: str = "txraft-writer", max_wait_s: float = 0.0) -> None:
@@ -96,7 +97,7 @@ class WriterThread:
         try:
             thread.start()
         except RuntimeError:
-            # Python 3.12 may refuse threads while the program ends. The next job tries again.
+            # Python 3.12 may refuse new threads during shutdown. Run the jobs on the reactor; the next job tries again.
             self._reactor.callFromThread(self._work, self._take_without_thread)
         else:
             self._thread = thread
@@ -105,7 +106,9 @@ class WriterThread:
         return self._jobs.get() if self._thread is None and not self._jobs.empty() else None
 
     def wait(self) -> None:
-        """See `IWriter`. This saves waking the reactor, and the two threads don't compete for the interpreter."""
+        """
+        Block briefly for a single pending job, see `IWriter.wait`. This avoids a reactor wake-up and GIL contention.
+        """
         if self._pending != 1 or not self._was_quick:
             return
         # The thread sets `_was_quick` again when the job is done. So a job that hangs is waited for only once.
@@ -114,7 +117,7 @@ class WriterThread:
             done, result = self._results.get(timeout=self._max_wait_s)
         except Empty:
             self._is_waiting = False
-            # A result that has arrived just now hasn't woken the reactor.
+            # A result that arrived just now didn't wake the reactor, so report it here.
             self._report()
         else:
             self._was_quick, self._is_waiting = True, False
@@ -137,7 +140,8 @@ class WriterThread:
                 result, afterwards = Failure(), None
             self._was_quick = monotonic() - began < self._max_wait_s
             self._results.put((done, result))
-            # Look only after the `put`. Otherwise, `wait` could give up between the two, and nobody would report.
+            # Check the flag only after the `put`. Otherwise, `wait` could time out in between, and the result would
+            # never be reported.
             if not self._is_waiting:
                 self._reactor.callFromThread(self._report)
             if afterwards is not None:
