@@ -50,9 +50,10 @@ def test_the_active_version_and_the_wrong_module_are_named(project, check):
     assert check({"fees.py": "FEE = 2"}).startswith("note: the code has changed (in fees), so starting it is a deploy")
     new = {"bank.py": source(3, "import bank_v2, models", "bank_v2")}
     note = check(new | {"bank_v2.py": source(2)})
-    assert "version 2 is active, and bank_v2.Bank isn't its code: it imports today's fees, whose copy is miss" in note
+    assert "version 2 is active, and bank_v2.Bank doesn't match its code: it imports the current fees, whose" in note
+    assert "fees, whose copy is missing" in note
     with pytest.raises(
-        ConfigError, match=r"Version 2 is active, and .* today's models, whose copy is missing"
+        ConfigError, match=r"Version 2 is active, and .* the current models, whose copy is missing"
     ) as caught:
         check({"fees.py": "FEE = 1", "models.py": MODELS.replace("name", "title")})
     assert "file of version 1" not in str(caught.value)
@@ -61,8 +62,8 @@ def test_the_active_version_and_the_wrong_module_are_named(project, check):
     project.load("bank:Bank", {"bank.py": source(2), "models.py": MODELS, "bank_v2.py": None})
     assert main(["copy-code", "bank:Bank"]) == 0
     assert check(new | {"fees.py": "FEE = 2"}).startswith("note: version 2 is active, and this class has version 3.")
-    assert "isn't its code: bank_v2.fees has changed." in check({"bank_v2/fees.py": "FEE = 3"})
-    assert "isn't its code: the copy of fees is missing" in check({"bank_v2/fees.py": None})
+    assert "doesn't match its code: bank_v2.fees has changed." in check({"bank_v2/fees.py": "FEE = 3"})
+    assert "doesn't match its code: the copy of fees is missing" in check({"bank_v2/fees.py": None})
 
 
 @in_asyncio
@@ -92,4 +93,4 @@ async def test_a_changed_key_is_named_without_its_values(project):
         assert f"the key {name} has changed" in note and "deployment" in note and "service_keys" in note
         assert "10" not in note
     plugin.service_keys = {"shop_token", "shop_fee"}
-    assert check() == ["note: the key shop_fee is new in service_keys, so it stops counting with this deployment"]
+    assert check() == ["note: the key shop_fee is new in service_keys, so it won't count as code after this deployment"]

@@ -86,11 +86,11 @@ def _why_no_copy(old: Any, new: Any, active: Activate | None) -> str:
     theirs = {name: digest for name, digest in active.modules.items() if name not in dict(code.recipe.engines)}
     changed = [name for name, digest in own.items() if digest not in theirs.values()]
     shared = [name for name in changed if newest is not None and name in newest.modules]
-    problems = [f"it imports today's {name}, whose copy is missing" for name in shared]
+    problems = [f"it imports the current {name}, whose copy is missing" for name in shared]
     problems += [f"{name} has changed" for name in changed if name not in shared]
     if len(own) < len(theirs):
         # Missing modules come first, since a module with an unresolved import also gets a different hash.
         copied = {name.rpartition(".")[2] for name in own}
         lacking = [name for name, digest in theirs.items() if digest not in own.values()]
         problems[:0] = [f"the copy of {name} is missing" for name in lacking if name.rpartition(".")[2] not in copied]
-    return f"{title_of(old)} isn't its code: {'; '.join(problems[:_MAX_PROBLEMS])}" if problems else ""
+    return f"{title_of(old)} doesn't match its code: {'; '.join(problems[:_MAX_PROBLEMS])}" if problems else ""

@@ -46,7 +46,7 @@ class FullPorts:
         if self._no_descriptor.go_on(is_full):
             sentence = (
                 f"New clients are refused, because the process has nearly reached its limit of {open_files_limit()} "
-                f"open files. Each connection is one. {limit_advice()}, and restart the server."
+                f"open files. Each connection uses one. {limit_advice()}, and restart the server."
             )
             yield Reason(reason_codes.OPEN_FILES, sentence)
         for key, port in self._ports.items():

@@ -87,9 +87,9 @@ class IndexCheck(Periodic):
     def reasons(self) -> list[Reason]:
         """Return a health reason if the last check found stale indexes. See `RaftNode.checks`."""
         sentence = (
-            f"An index doesn't fit its rows in the table {', '.join(self._stale)}. Its expression gives other values "
-            "than when they were written, as after an update of SQLite. Queries may miss these rows, and UNIQUE may "
-            "take duplicates. When all servers have the same SQLite, run `raftctl sql --write REINDEX`; "
+            f"An index is stale in the table {', '.join(self._stale)}, as can happen after updating SQLite or the C "
+            "library. Queries may miss rows, and UNIQUE may accept duplicates. "
+            "When all servers are updated, run `raftctl sql --write REINDEX`; "
             "see docs/database.md#update-sqlite."
         )
         return [Reason(reason_codes.STALE_INDEX, sentence)] if self._stale else []

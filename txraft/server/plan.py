@@ -106,6 +106,6 @@ def _require_ipv4_as_before(config: Config) -> None:
     server_id, _ = stored_ids(config)
     if server_id and not server_id.startswith("["):
         raise LateAddress(
-            f"{config.places['interface']}: interface={name} has no IPv4 address, but the data is of the server "
+            f"{config.places['interface']}: interface={name} has no IPv4 address, but the data belongs to server "
             f"{server_id}; bring its network up, or set server_id to that id if the server has moved"
         )

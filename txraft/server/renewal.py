@@ -60,7 +60,7 @@ class Renewal(Periodic):
                 self._take(key, config)
             except ConfigError as error:
                 self._report_failure(
-                    key, f"This server still uses the old files, as the new ones fail: {error.problem}."
+                    key, f"This server still uses the old files, as the new ones are unusable: {error.problem}."
                 )
             else:
                 log.info("{key}: using the new files at {path}", key=key, path=getattr(config, key))

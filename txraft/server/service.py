@@ -124,7 +124,7 @@ class ServerService(MultiService):
 def _advice(error: FatalError) -> str:
     """Return advice to append to a fatal error's message; empty if the message already includes advice."""
     if str(error).startswith(RESTORE_FAILED):
-        return ". No data is lost. Start the code that has written it, or let `restore` read that format, too"
+        return ". No data is lost. Start the code that wrote the snapshot, or make `restore` read that format, too"
     return f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
 
 

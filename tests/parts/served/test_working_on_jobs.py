@@ -211,7 +211,7 @@ def test_a_worker_of_another_version_uses_up_no_attempt(shop: Shop, server: Serv
         finally:
             worker.stop()
         assert jobs.result(DEADLINE_S) == []
-    assert "the active class has another payload type" in caplog.text
+    assert "the active class has a different payload type" in caplog.text
     assert shop.mails.claim("fitting", queue=name).attempt == 1
 
 

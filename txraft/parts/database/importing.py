@@ -145,7 +145,7 @@ class Import:
                         if why == "datatype mismatch" and copy.integer_key:
                             why += (
                                 f": {copy.name}.{copy.integer_key} is an INTEGER PRIMARY KEY, but this row's value is "
-                                "no integer. Correct it in the file, or declare another type"
+                                "not an integer. Correct it in the file, or declare another type"
                             )
                         raise DatabaseError(f"{copy.name}, {copy.key} {row[0]!r:.80}: {why}") from None
                     if not count % STEP_ROWS:

@@ -23,7 +23,7 @@ _OUR_TIME = re.compile(r".{10} \d\d:\d\d:\d\d(\.(?!0{6})\d{6})?(\+00:00)?")
 
 _ROUNDED = "loses digits as a float, so different values can become equal. Declare the column as TEXT"
 _ZEROS = "loses its leading zeros or plus sign as a number. If they matter, declare the column as TEXT"
-_NO_NUMBER = "is no number, so sums and comparisons misread it. Correct it in the file, or make it NULL"
+_NO_NUMBER = "is not a number, so sums and comparisons misread it. Correct it in the file, or make it NULL"
 _SHORTENED = "may lose digits as a text. Declare the column as REAL"
 _OTHER_UUID = "looks like a UUID, but a UUID parameter is a text with hyphens in lower case, and won't find it"
 _OTHER_TIME = "looks like a time, but a datetime parameter is spelled differently, and won't compare correctly with it"

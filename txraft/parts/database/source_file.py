@@ -49,18 +49,19 @@ def _require_database(path: str) -> None:
     try:
         found = os.stat(path)
         if not stat.S_ISREG(found.st_mode):
-            raise DatabaseError(f"{path} is no regular file; name an SQLite file")
+            raise DatabaseError(f"{path} is not a regular file; name an SQLite file")
         with open(path, "rb") as file:
             start = file.read(len(_MAGIC) + 2)
     except OSError as error:
         raise DatabaseError(f"{path} can't be read: {error.strerror}") from None
     if b"txraftSN" in start:
         raise DatabaseError(
-            f"{path} is a backup, and no SQLite file; name the SQLite file first, or make one with `raftctl export`"
+            f"{path} is a backup, not an SQLite file; name the SQLite file first, or make one with `raftctl export`"
         )
     if not start.startswith(_MAGIC):
         raise DatabaseError(
-            f"{path} is {'no SQLite file' if start else 'empty'}; to make one from CSV or a dump, see docs/import.md"
+            f"{path} is {'not an SQLite file' if start else 'empty'}; "
+            "to make one from CSV or a dump, see docs/import.md"
         )
     # SQLite would read zeros for the missing end of a page. The header encodes the page size 65,536 as 1.
     page_bytes = int.from_bytes(start[len(_MAGIC) :])

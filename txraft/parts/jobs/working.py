@@ -475,7 +475,9 @@ class _Loop(Generic[T]):
         if not self._has_other_class:
             log.error("a worker can't read the payload of a job: %s", _text_of(error))
         elif not was_known:
-            log.warning("a worker waits, since the active class has another payload type, as in a migration: %s", error)
+            log.warning(
+                "a worker waits, since the active class has a different payload type, as in a migration: %s", error
+            )
         problem = None if self._has_other_class else f"the payload can't be delivered: {_text_of(error)}"
         await self.remote.call(self._jobs.leave, self._batch.name, self._queue, problem)
         self._may_have_job, self._timeouts = False, 0

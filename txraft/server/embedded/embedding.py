@@ -71,7 +71,7 @@ _STARTED_TWICE = (
     "reloader runs your program twice, turn it off: `flask run --no-reload`, or Django's `runserver --noreload`"
 )
 
-_ORPHANED = "this worker leaves the server to the program's next run, because the parent of its process pool has ended"
+_ORPHANED = "this worker won't run the server, because the parent of its process pool has ended"
 
 _log = Logger()
 
@@ -249,7 +249,7 @@ class RaftService(Service):
             _log.warn("the settings for raftctl can't be written: {error}", error=str(error))
         if "state_machine" in config.places and config.state_machine not in (reference, plan.plugin.name) and reference:
             _log.warn(
-                "{where}: this program runs {reference}, but raftctl takes state_machine={value}; correct that line",
+                "{where}: this program runs {reference}, but raftctl will use state_machine={value}; correct that line",
                 where=config.places["state_machine"],
                 reference=reference,
                 value=config.state_machine,
@@ -572,7 +572,9 @@ class AsyncServer:
         """
         while not (processes.is_orphan() or processes.is_fork_server()):
             await asyncio.sleep(POLL_S)
-        self._service._stop(_ORPHANED if processes.is_orphan() else "a fork server leaves the server to the program")
+        self._service._stop(
+            _ORPHANED if processes.is_orphan() else "a multiprocessing fork server can't run the server"
+        )
 
     async def __aexit__(self, *_: object) -> None:
         if self._home is None or self._home.is_forked:

@@ -262,7 +262,7 @@ class HangWatch:
 
     def _warn(self, call: Call) -> None:
         _log.warn(
-            "{call} has run for {seconds:.0f} s, now at {lines}. This server answers nothing meanwhile. {advice}",
+            "{call} has run for {seconds:.0f} s, now at {lines}. This server is blocked until it ends. {advice}",
             call=call.title,
             seconds=math.floor(self._running_s),
             lines=call.lines,
