@@ -406,8 +406,7 @@ def make_front_end(
 
 def add_api_port(host: Host, machine: IStateMachine, config: Config, name: str) -> None:
     """
-    Serve the machine's HTTP API on `host`, if `api_port` is set. Otherwise, `host` only answers API calls from
-    standbys.
+    Serve the machine's HTTP API on `host` if `api_port` is set. Otherwise, only answer API calls from standbys.
 
     :raises ConfigError: the machine isn't a typed class, or doesn't have one of `api_parts`.
     """

@@ -195,10 +195,7 @@ class Connection:
         self.raw.config(apsw.SQLITE_DBCONFIG_ENABLE_FKEY, int(are_on))
 
     def sort_in_memory(self, is_in_memory: bool) -> None:
-        """
-        Set whether large sorts use memory instead of temporary files, which could take the disk space that the log
-        needs.
-        """
+        """Set whether large sorts use memory instead of temporary files, which could use up the log's disk space."""
         self._files.is_in_memory = is_in_memory
 
     def _on_progress(self) -> bool:

@@ -63,8 +63,7 @@ class Batch(Generic[T]):
 
     def hold(self, waiting: Iterable[Job[T]], current: Job[T] | None, held: int, patience_s: float) -> None:
         """
-        Queue prefetched jobs for the loop's next iterations, and give them back if they haven't started in
-        `patience_s`.
+        Queue prefetched jobs for the loop, and give them back if they haven't started within `patience_s`.
 
         :param current: the job that is handed to the application now. It isn't among `waiting`.
         :param held: how many jobs the servers have assigned to `name`. Some may not have been delivered.
@@ -90,8 +89,7 @@ class Batch(Generic[T]):
 
     def finish(self, job: Job[T], may_wait: bool) -> bool:
         """
-        Record that a job is done. Return True if reporting it can be deferred; otherwise, the caller must report
-        `done()`.
+        Record that a job is done. Return True if its report can be deferred, or else the caller must report `done()`.
         """
         with self._lock:
             self._done.append((job.id, job.token))

@@ -435,8 +435,7 @@ class _Loop(Generic[T]):
 
     async def _read_job(self, first: Exception) -> Claimed[T] | None:
         """
-        Fetch this worker's job with a query, after its claim raised `first`. A query allows a larger result than a
-        command.
+        Fetch this worker's job with a query after its claim raised `first`, since a query allows a larger result.
 
         :raises _Undeliverable: the payload causes the error. That can happen if a command of the owning machine put the
             job, since only clients check payloads.
@@ -565,10 +564,7 @@ class _Loop(Generic[T]):
     # -- ending the loop
 
     def close(self) -> None:
-        """
-        Close this loop. The caller must then call one of the `leave` methods, which returns unstarted jobs to the
-        queue.
-        """
+        """Close this loop. The caller must then call a `leave` method, which returns unstarted jobs to the queue."""
         self._is_closed = True
         self._worker._loops.remove(self)
         self._before_stop.pop(self._leave_before_stop)

@@ -417,8 +417,7 @@ class Locks(Machine):
 
     def _forget_turns(self) -> None:
         """
-        Drop the records of `once` whose period is over. Each call checks two records in rotation, so no timer is
-        needed.
+        Drop the records of `once` whose period is over. Each call checks the next two records, so no timer is needed.
         """
         for name in [*islice(self._turns, 2)]:
             if (turn := changes.pop(self, self._turns, name)).due > self.now:

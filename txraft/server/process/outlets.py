@@ -67,8 +67,7 @@ class Outlet:
 
     def reset(self) -> None:
         """
-        Reset to an empty backlog. A forked child calls this, since it has no writer thread and its parent writes the
-        backlog.
+        Empty the backlog. A forked child calls this, since it has no writer thread and its parent writes the backlog.
         """
         # Each pending write, and the number of lines that it completes.
         self._backlog: deque[tuple[_Write, int]] = deque()
@@ -166,8 +165,7 @@ class Outlet:
 
     def _wait(self, goal: int, patience_s: float, end: float = float("inf")) -> bool:
         """
-        Wait until the backlog has at most `goal` writes. Return False if it stalls for `patience_s`, or at the time
-        `end`.
+        Wait until at most `goal` writes are pending. Return False after a stall of `patience_s`, or at the time `end`.
         """
         while len(self._backlog) > goal and self._thread_id != _get_ident():
             if monotonic() >= min(self._moved_at + patience_s, end):
