@@ -204,7 +204,13 @@ class Observer(Protocol):
     """Watches the servers of one run, without changing the run."""
 
     def reached(self, faults: Mapping[str, int], outcomes: Mapping[str, int], rows: Iterable[str]) -> dict[str, int]:
-        """Return how often each situation occurred, given the run's faults, its answers, and the rows of its checks."""
+        """
+        Return how often each situation occurred in the run.
+
+        :param faults: the number of faults, by kind.
+        :param outcomes: the number of answers and errors, by name.
+        :param rows: the rows of tests/pitfalls.md that the run's checks have seen.
+        """
 
 
 class Simulation:

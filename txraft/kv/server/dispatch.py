@@ -25,7 +25,11 @@ SCRIPTS_ARE_OFF = Refused(b"ERR scripts are switched off on this server (kv_scri
 
 
 def wrong_count(session: Session, command: Command, count: int) -> Refused:
-    """Return the error for a wrong number of arguments. A bad SELECT also blocks the session, and EXEC aborts."""
+    """
+    Return the error for a wrong number of arguments.
+
+    For SELECT, also block the session's later commands. For EXEC, also discard the transaction.
+    """
     if command.name == "select":
         session.block = WRONG_DATABASE
     if command.name == "exec":

@@ -187,7 +187,9 @@ class RequestSplitter:
         return len(data), self._feed(data[start:], requests)
 
     def _feed(self, data: bytes, requests: list[Request]) -> bool:
-        """Feed `data` to hiredis, and append the parsed requests. Return True if it contained anything else."""
+        """
+        Feed `data` to hiredis, and append the parsed requests. Return True if it found anything but Redis requests.
+        """
         values: list[Any] = []
         is_stray = False
         try:

@@ -159,7 +159,11 @@ class Pipeline(PortWaiter):
             batch.max_requests = 0
 
     def go_on(self, received_bytes: int = 0) -> None:
-        """Submit the queued requests, and send the replies that are ready. `received_bytes` is their wire size."""
+        """
+        Submit the queued requests, and send the replies that are ready.
+
+        :param received_bytes: the size on the wire of the requests that were just added.
+        """
         if self._lone is not None and not self._is_lone_at_node:
             self._is_lone_at_node, self._lone_bytes = True, received_bytes
             self._connection.pending_bytes += received_bytes
@@ -299,7 +303,11 @@ class Pipeline(PortWaiter):
         return asked.addCallbacks(lambda result: [request.finish(result)], request.fail)
 
     def _query_in_turn(self, query: bytes) -> Deferred[Any]:
-        """Evaluate a query in the first reactor turn with time left. The node has confirmed that it is up to date."""
+        """
+        Evaluate a query in the first reactor turn that has time left.
+
+        The node must already have confirmed that its state is current, as for `_read_on`.
+        """
         ready: Deferred[Any] = Deferred()
         ready.addCallback(lambda _: self._host.failure or self._query(query))
         if self._turn.is_over():
@@ -409,7 +417,9 @@ class Pipeline(PortWaiter):
         self._answered([failure.value] * len(batch.requests), batch)
 
     def _start_one_by_one(self, batch: Batch) -> None:
-        """Resubmit a batch's requests separately, because the node refuses a whole batch if one is too large."""
+        """
+        Resubmit a batch's requests one by one, because the node refuses the whole batch if any request is too large.
+        """
         send = self._host.propose if batch.kind is Kind.WRITE else self._host.read
         outcomes = DeferredList([send(request) for request in batch.requests], consumeErrors=True)
         outcomes.addCallback(lambda pairs: [result if good else result.value for good, result in pairs])

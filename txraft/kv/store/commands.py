@@ -131,7 +131,10 @@ class Kind(Enum):
     WRITE = "write"
     """Proposed to the cluster."""
     READ = "read"
-    """Answered by the leader's state machine, after the leader has confirmed that it still leads."""
+    """
+    A linearizable query. This server's own state machine answers it, once the node has confirmed that its state is
+    current.
+    """
     SEARCH = "search"
     """A read that scans many keys. It runs in slices, and is never batched with other requests."""
     LOCAL = "local"

@@ -115,7 +115,11 @@ def pack_keyed(op: Op, key: bytes, rest: bytes, value: bytes = b"") -> bytes:
 
 
 MAX_OVERHEAD_BYTES = 9
-"""The maximum encoding overhead of a command with one key and one value."""
+"""
+The encoding overhead that is allowed for when the key and value limits are checked against `max_command_bytes`.
+
+It covers SET, SET_WITH, SET_NEW and APPEND. SET_EXPIRING and CALL need a few bytes more.
+"""
 
 
 def pack_set(key: bytes, value: bytes) -> bytes:

@@ -179,7 +179,11 @@ def _check_conditions(options: Sequence[bytes]) -> set[bytes]:
 
 
 def _expire(name: str, unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], object]:
-    """Build the handler for EXPIRE key time [NX | XX | GT | LT] or a variant. No deadline counts as an infinite TTL."""
+    """
+    Build the handler for EXPIRE key time [NX | XX | GT | LT], or for a variant such as PEXPIREAT.
+
+    For GT and LT, a key without a deadline is treated as having an infinite TTL.
+    """
 
     def expire(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         key, amount, *options = arguments

@@ -69,7 +69,11 @@ def check_machine_memory(state: Any, max_bytes: int) -> None:
 
 
 class CLocale:
-    """A context manager that selects the "C" locale in this thread, so that Lua's number format, for one, is fixed."""
+    """
+    A context manager that selects the "C" locale in this thread.
+
+    Otherwise Lua would use the process's locale, for example to parse and format numbers.
+    """
 
     def __enter__(self) -> None:
         self._use, plain = _locales()

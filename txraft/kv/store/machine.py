@@ -162,9 +162,10 @@ _SETS = frozenset((Op.SET, Op.SET_WITH, Op.SET_NEW, Op.SET_EXPIRING))
 _QUICK = _SETS | {Op.DELETE, Op.INCREMENT}
 _QUICK_COMMANDS, _QUICK_STATE_BYTES = 16, 32 << 20
 """
-The largest batch and state for which `are_quick` can be true.
+The largest batch, in commands, and the largest state, in bytes, for which `are_quick` can be true.
 
-In a larger batch, the cost of the commit notice is insignificant. A state of this size has at most 220,000 keys.
+For quick commands, the leader saves the separate message that tells followers of the commit. In a larger batch, that
+saving is insignificant. A state of this size has at most 220,000 keys.
 """
 
 _FEW_KEYS, _LARGE_BYTES, _STEP_BYTES = 20_000, 16 << 10, 1 << 20

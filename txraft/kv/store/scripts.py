@@ -43,7 +43,11 @@ MAX_SCRIPT_BYTES = 4 * 1024 * 1024
 """The limits of the script cache: the number of scripts, and their total size."""
 
 MAX_WORK = 64 * 1024 * 1024
-"""In version 2, the limit on the bytes of all requests and replies of a script's commands, plus 1000 per command."""
+"""
+In version 2, the limit on the total bytes of the requests and replies of a script's commands.
+
+Each command is charged 1000 bytes extra.
+"""
 
 _COMMAND_WORK = 600
 _ARGUMENT_WORK = 60

@@ -130,7 +130,11 @@ def _intersection(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]
 
 
 def _difference(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]]) -> Iterable[bytes]:
-    """Return the `members` that are in none of `others`. Each set costs its size or that of `members`, if smaller."""
+    """
+    Return the `members` that are in none of `others`.
+
+    The cost for each other set is proportional to its size or to that of `members`, whichever is smaller.
+    """
     left = dict.fromkeys(members)
     for other in others:
         for member in left.keys() & other.keys():

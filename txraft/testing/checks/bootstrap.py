@@ -55,7 +55,7 @@ def require_noticed(cluster: Cluster, second: Membership) -> bool:
 
     The connection is made from a server whose membership still names the lone server's old data directory. That server
     must be entitled to speak for its cluster: it is the leader, or a member that hasn't heard from a leader for a long
-    time and knows of no longer log. Return whether there is such a server.
+    time and doesn't know of any server with a longer log. Return whether there is such a server.
 
     :raises InvariantBroken: the lone server keeps running.
     """

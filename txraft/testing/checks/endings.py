@@ -194,7 +194,9 @@ class Endings:
 
     def _require_equal_replicas(self) -> None:
         """
-        Check that the servers' own replica comparison finds their states equal. Retry, as its child may be killed.
+        Check that the servers' own replica comparison finishes, and finds their states equal.
+
+        The comparison is retried, because the simulated child process that computes a digest may die at any time.
         """
         for _ in range(CHECKS):
             outcomes = self._wait_for(self._cluster.elect(self._leader_within_s).replicas.check(), 2 * REPORT_TIMEOUT_S)
@@ -271,7 +273,12 @@ class Endings:
         self._require_removed_know()
 
     def _transfer_to_a_new_server(self) -> None:
-        """Add any non-members, and often make one of them the leader, so that the stopped server doesn't know it."""
+        """
+        Add any non-members, and often transfer leadership to one of them.
+
+        The server that `_remove_a_stopped_server` has stopped then has to learn of its removal from a leader that it
+        doesn't know.
+        """
         newcomers = tuple(self._non_members())
         if newcomers:
             self._require_change(Change(voters=newcomers), "a new server was not added in time")
@@ -525,10 +532,10 @@ class Endings:
 
     def _leave_one_bridge(self, majority: Sequence[str], outside: Sequence[str]) -> None:
         """
-        Connect the majority to the other servers by a single link, which goes to their leader if they have one.
+        Connect the majority to the outside servers by a single link, which goes to the leader if the leader is outside.
 
-        The disks of the remaining outside servers are dead. A leader among them gets responses from a quorum but can't
-        commit anything, so it must step down. Pitfalls D14, E14.
+        All outside servers except the one on that link get dead disks. An outside leader then gets responses from a
+        quorum but can't commit anything, so it must step down. Pitfalls D14, E14.
         """
         cluster, leader = self._cluster, self._cluster.leader()
         leader_id = leader.settings.server_id if leader is not None else ""

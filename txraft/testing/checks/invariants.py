@@ -374,7 +374,10 @@ class ClusterInvariants:
         self._configurations = no_configurations()
         """The committed configurations."""
         self._catch_ups: dict[tuple[str, int], int] = {}
-        """By server id and data directory: the highest index of a catch-up configuration that the server has had."""
+        """
+        By server id and data directory: the highest index of a configuration entry in that server's log that lists the
+        server as catching up to become a voter.
+        """
 
     @property
     def leader_count(self) -> int:
@@ -397,10 +400,10 @@ class ClusterInvariants:
 
     def catch_up_end(self, raft: Raft) -> int | None:
         """
-        Return the index of the committed entry that ended or replaced a server's last catch-up before becoming a voter.
+        Return the index of the committed entry that ended or replaced a server's most recent catch-up phase.
 
-        Return None if the server's data directory has never held an entry for its own catch-up, or if the catch-up is
-        still in progress.
+        A new server catches up with the log before it becomes a voter. Return None if the server's data directory has
+        never held an entry for its own catch-up, or if the catch-up is still in progress.
         """
         began = self._catch_ups.get((raft.server_id, raft.incarnation))
         if began is None or began >= len(self._committed):
@@ -642,7 +645,10 @@ class ClusterInvariants:
 
     def _is_excused(self, raft: Raft, server_id: str) -> bool:
         """
-        Return whether the leader may overestimate a peer's log, because the peer lost data. Re-adding it ends this.
+        Return whether the leader `raft` may overestimate a peer's log, because the peer lost entries that it had
+        acknowledged.
+
+        This no longer applies once a wiped peer has been added to the cluster again.
         """
         if server_id not in self._seen or raft.term > self._seen[server_id].lost_in_term:
             return False

@@ -64,7 +64,10 @@ class Joins:
 
     def _needs_operator(self, server_id: str) -> bool:
         """
-        Return whether an operator must add the server: the end of its catch-up is compacted, and the leader says so.
+        Return whether a server legitimately can't join by itself, so that an operator must add it.
+
+        That is the case if the leader has compacted the entry that shows how the server's earlier catch-up ended, and
+        the server's status shows the leader's advice to run `raftctl add`.
         """
         node = self._cluster.node(server_id)
         leader = self._cluster.leader()

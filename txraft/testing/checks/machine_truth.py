@@ -90,7 +90,9 @@ class Histories:
         require(is_kept, "a snapshot of another history replaced committed entries", server_id)
 
     def are_one(self, digest: bytes, other: bytes) -> bool:
-        """Return whether one of two histories is a prefix of the other. Always true unless `has_checksums`."""
+        """
+        Return whether one of two histories is a prefix of the other. If `has_checksums` is false, always return True.
+        """
         return not self.has_checksums or self._leads_to(digest, other) or self._leads_to(other, digest)
 
     def _leads_to(self, earlier: bytes, later: bytes) -> bool:

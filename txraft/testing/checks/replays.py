@@ -273,7 +273,8 @@ def obey() -> None:
 
     # Ctrl-C also reaches this child process. Ignore it, and exit when the input ends.
     signal.signal(signal.SIGINT, signal.SIG_IGN)
-    # The machine may print something, so redirect standard output to standard error, and reply on a duplicate of it.
+    # The machine may print something, so reply on a duplicate of standard output, and redirect the original to standard
+    # error.
     answers = os.fdopen(os.dup(1), "w")
     os.dup2(2, 1)
     for line in sys.stdin:

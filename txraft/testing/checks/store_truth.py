@@ -200,7 +200,11 @@ class TrueSegments:
         return header.first_index <= snapshot.meta.last_index + 1 or header.begins_anew
 
     def opened(self, kept: Sequence[Snapshot]) -> None:
-        """Note which snapshots found at startup have no log after them. A crash can bring back a deleted snapshot."""
+        """
+        Record which of the snapshots found at startup are older than the start of the log on disk.
+
+        A crash can bring back a deleted snapshot, without the entries that followed it.
+        """
         self._useless = {snapshot for snapshot in kept if not self._reaches_back_to(snapshot)}
 
     def written(self) -> None:

@@ -508,7 +508,10 @@ class Faults:
         network.on_commit = strike
 
     def _leave_alone(self, server_id: str, role: str, other_id: str) -> None:
-        """If `server_id` has become leader, cut it off from all servers except `other_id`, until it steps down."""
+        """
+        If `server_id` has become leader, cut it off from all servers except `other_id`, long enough for it to step
+        down.
+        """
         if role != "leader" or server_id == other_id:
             return
         self._cluster.watch_roles(None)

@@ -34,7 +34,9 @@ from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
 MAX_FAILURES = 100
-"""The limit on raising commands per run that are checked for state changes, since each check costs two snapshots."""
+"""
+At most this many commands per run that raise an exception are checked for state changes. Each costs two snapshots.
+"""
 
 KEEPS_CHANGES = "# keeps changes"
 CHANGED_AND_RAISED = "changed the state and then raised an exception"

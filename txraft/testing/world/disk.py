@@ -197,7 +197,8 @@ class FakeDisk:
 
     def halt_at(self, number: int | None, then: Callable[[], object] = lambda: None, under: str = "") -> None:
         """
-        Make the process die in a later system call, so that it and all later calls raise `Halted`. Then call `crash`.
+        Make the process die in a later system call: that call and all later calls raise `Halted`, until you call
+        `crash`.
 
         :param number: which call: 1 is the next one, whatever its name. None cancels the halt.
         :param then: called when the first call raises.

@@ -55,7 +55,11 @@ class FakeWriter:
         return done
 
     def wait(self) -> None:
-        """Finish a single short job synchronously, in no simulated time. See `IWriter`. Instant jobs use the clock."""
+        """
+        If the only pending job is short, finish it now, without any simulated time passing. See `IWriter`.
+
+        A job with a duration of 0 is left to its timer.
+        """
         if len(self._jobs) == 1 and 0 < self._job_seconds < MAX_WAIT_S and self._is_untouched:
             assert self._call is not None
             self._call.cancel()
