@@ -155,7 +155,7 @@ def test_mistakes_are_named_and_change_nothing(site):
     status, _, err = site.raftctl("call balance bob")
     assert (status, err.startswith("balance raised KeyError: 'bob'."), "test_application.py:" in err) == (1, True, True)
     assert "Nothing was changed." in err
-    assert "before the exception stays" in site.raftctl("call mails.renew 1 1 -1")[2]
+    assert "before the exception are kept" in site.raftctl("call mails.renew 1 1 -1")[2]
     error = json.loads(site.raftctl("call balance bob --json")[1])["error"]
     assert (error["exception"], error["attributes_json"]) == ("KeyError", "{}")
 
@@ -352,7 +352,7 @@ def test_other_state_machines_get_a_clear_answer():
     _, admin = started(size=1)
     for path, body in REQUESTS.items():
         error = admin.post(path, body).json["error"]
-        assert (error["code"], "is no txraft.Machine" in error["message"]) == ("not_typed", True)
+        assert (error["code"], "is not a txraft.Machine" in error["message"]) == ("not_typed", True)
 
 
 def test_database_shows_its_tables_and_a_failed_command_is_said_to_be_undone(monkeypatch):

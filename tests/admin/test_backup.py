@@ -286,7 +286,7 @@ def test_a_reader_that_has_ended_fails_the_backup():
     os.close(reading)
     with io.FileIO(writing, "w") as stream:
         status, _, err = saved(OneServer(), FileSystem(), "-", stream=stream)
-    assert (status, "its reader has ended" in err) == (1, True)
+    assert (status, "its reader has exited" in err) == (1, True)
 
 
 def test_on_windows_einval_means_that_the_reader_has_ended_but_only_for_a_pipe(tmp_path, monkeypatch):
@@ -295,7 +295,7 @@ def test_on_windows_einval_means_that_the_reader_has_ended_but_only_for_a_pipe(t
 
     reading, writing = os.pipe()
     os.close(reading)
-    for file, why in ((writing, "its reader has ended"), (tmp_path / "file", "Invalid argument")):
+    for file, why in ((writing, "its reader has exited"), (tmp_path / "file", "Invalid argument")):
         with io.FileIO(file, "w") as stream, monkeypatch.context() as patch:
             patch.setattr(os, "write", write)
             status, _, err = saved(OneServer(), FileSystem(), "-", stream=stream)

@@ -109,7 +109,7 @@ def test_what_only_a_migration_imports_stays_where_it_is(project):
         (["bank:Bank", "bank_v1.py"], {}, "there is no package bank_v1"),
         (["bank.py"], {}, "is not MODULE:CLASS"),
         (["bank:Bonk"], {}, "has no attribute 'Bonk'"),
-        (["txraft.parts:Locks"], {}, "no subclass of txraft.Machine in your files"),
+        (["txraft.parts:Locks"], {}, "isn't a subclass of txraft.Machine in your files"),
         (["bank:Bank"], {"bank.py": bank(top="import ns.a\nimport ns"), "ns/a.py": ""}, "bank.py:3: `import ns` would"),
     ],
 )
@@ -134,7 +134,7 @@ def test_a_copy_in_a_data_directory_is_never_imported(tmp_path, monkeypatch, cap
 def test_a_copy_with_another_fingerprint_is_deleted(project, capsys):
     project.write({"bank.py": bank() + "Bank.__qualname__ = 'Bank' + __name__[4:]"})
     assert main(["copy-code", "bank:Bank"]) == 1
-    assert "another fingerprint" in capsys.readouterr().err
+    assert "fingerprint differs from" in capsys.readouterr().err
     assert not (project.directory / "bank_v1.py").exists()
 
 
@@ -473,7 +473,7 @@ def test_the_code_of_a_reloading_server_is_not_called_active(project, capsys):
     project.write({"bank.py": bank("pass")})
     project.forget()
     assert main(["copy-code", "bank:Bank", "deployed"]) == 0
-    assert "--reload, so keep the copy if your files are production's" in capsys.readouterr().err
+    assert "--reload, so keep the copy if your files match production" in capsys.readouterr().err
 
 
 def test_edited_files_are_copied_with_a_warning_unless_a_server_is_named(project, capsys):

@@ -261,7 +261,7 @@ class PlanTests(OperatingTestCase):
             ("b", member("b:1"), 0, "from a:1 to b:1"),
             ("b:1", member("b:1", lag=12), 0, "b:1 lacks 12 entries"),
             ("c", member("b:1"), 1, "REFUSED: c:1 is not a member of this cluster."),
-            ("b", member("b:1", role="learner"), 1, "REFUSED: b:1 is not a voter, but: learner."),
+            ("b", member("b:1", role="learner"), 1, "REFUSED: b:1 is not a voter; its role is learner."),
             ("b", member("b:1", link="refused"), 1, "REFUSED: the leader cannot reach b:1: refused."),
             ("b", member("b:1", silent_s=3.04, is_silent=True), 1, "b:1 has not answered the leader for 3.0 s"),
             ("b", member("b:1", lag=None), 1, "REFUSED: the leader does not answer."),

@@ -366,7 +366,7 @@ def test_a_note_of_outcomes_protects_the_entries_of_its_own_log(config, monkeypa
 def test_the_command_refuses_what_is_no_entry(config, capsys, text):
     with pytest.raises(SystemExit, match="2"):
         main(["recover", "--config", str(config), "--skip-failing", text])
-    assert f"'{text}' is no entry" in capsys.readouterr().err
+    assert f"'{text}' is not an entry number" in capsys.readouterr().err
 
 
 def test_the_command_changes_nothing_if_no_entry_fails(config, capsys):

@@ -143,7 +143,7 @@ def test_a_request_that_no_frozen_server_has_got_has_done_nothing(name: str) -> 
     servers = Servers(frozen, frozen)
     problem = problem_of(servers.outcome(REQUESTS[name](servers.client), 12))
     assert (problem.code, servers.requests_at(A), servers.requests_at(B)) == ("no_answer", [], [])
-    assert "Nothing was done. The server took the connection" in problem.sentence
+    assert "Nothing was done. The server accepted the connection" in problem.sentence
 
 
 @pytest.mark.parametrize("name", ["call", "add", "snapshot"])

@@ -84,7 +84,7 @@ class History(TypedDict):
 class Why(TypedDict):
     server_id: str
     waiting_for: list[str]
-    notes: Annotated[list[str], about("advice that says nothing about this server's health")]
+    notes: Annotated[list[str], about("advice that doesn't affect this server's health")]
 
 
 class Entry(TypedDict):
@@ -119,7 +119,7 @@ class FoundLines(TypedDict):
     is_done: Annotated[bool, about("false: ask for the next page, also if this one is empty")]
     commit_index: Index
     has_leader: bool
-    lacks_before: Annotated[Index, about("if not 0, this server lacks wanted entries, and has begun at this index")]
+    lacks_before: Annotated[Index, about("if not 0, earlier entries are missing here, and the page starts at it")]
 
 
 class Showing(TypedDict):
@@ -244,7 +244,7 @@ class Run(Row):
     ended_s: float | None
     status: Annotated[int | None, about("the exit status; null until the end is recorded")]
     succeeded_s: Annotated[float | None, about("the end of the last run with status 0")]
-    is_running: Annotated[bool, about("it has no end, and its owner holds the lock of this name")]
+    is_running: Annotated[bool, about("it hasn't ended, and its owner holds the lock of this name")]
 
 
 class Lock(Row):
@@ -297,7 +297,7 @@ class ListedJob(TypedDict):
     attempt: Annotated[int, about("how many of its attempts have begun")]
     attempts: int
     due_s: Annotated[float | None, about("in how many seconds a waiting job is due; negative if overdue")]
-    worker: Annotated[str | None, about("of a running job")]
+    worker: Annotated[str | None, about("the worker, if the job is running")]
     payload: NotRequired[Annotated[str, about(f"up to {MAX_SHOWN} characters; only with payloads=true")]]
     key: NotRequired[Annotated[str | None, about("only with payloads=true")]]
 
@@ -314,13 +314,13 @@ class Queued(TypedDict):
 
 class Settled(TypedDict):
     count: int
-    skipped: Annotated[list[int], about("ids of no job in that state, or whose key another job has now")]
+    skipped: Annotated[list[int], about("ids with no job in that state, or whose key another job has now")]
 
 
 class Grant(TypedDict):
     token: Annotated[int | None, about("the fencing token; null: ask again")]
     owner: str | None
-    pause_ms: Annotated[int, about("wait so long before you ask again; 0 unless very many callers wait")]
+    pause_ms: Annotated[int, about("wait this long before you ask again; 0 unless very many callers wait")]
 
 
 class Renewal(TypedDict):
@@ -329,7 +329,7 @@ class Renewal(TypedDict):
 
 class Period(TypedDict):
     is_turn: bool
-    is_recorded: Annotated[bool, about("the cluster keeps the last run, and takes /v1/locks/finish")]
+    is_recorded: Annotated[bool, about("the cluster records runs, and accepts /v1/locks/finish")]
     is_pending: NotRequired[Annotated[bool, about("with after_failure: the last run may still fail")]]
     is_held: NotRequired[Annotated[bool, about("with after_failure: the lock of this name is held")]]
 
@@ -337,7 +337,7 @@ class Period(TypedDict):
 # The admin port adds these fields to the three responses above. The client port doesn't.
 class LockAnswer(TypedDict):
     cluster_id: str
-    admin_addresses: Annotated[list[str], about("those of all members; each can answer the next request")]
+    admin_addresses: Annotated[list[str], about("all members' admin ports; any can answer the next request")]
 
 
 class Acquired(LockAnswer, Grant):
@@ -388,7 +388,7 @@ class Method(TypedDict):
 Methods = TypedDict(
     "Methods",
     {
-        "name": Annotated[str, about("that of the class")],
+        "name": Annotated[str, about("the name of the class")],
         "doc": str,
         "version": Index,
         "parts": Annotated[dict[str, str], about("the class of each part, by path")],
@@ -405,7 +405,7 @@ class Called(TypedDict):
 class Watched(TypedDict):
     result_json: Annotated[str | None, about("as for a call; null if the result is still the same")]
     digest: Annotated[str, about("send it as seen in the next request")]
-    pause_ms: Annotated[int, about("wait so long before you ask again; 0 unless very many callers wait")]
+    pause_ms: Annotated[int, about("wait this long before you ask again; 0 unless very many callers wait")]
 
 
 class StateValue(TypedDict):
@@ -421,7 +421,7 @@ class StateItem(StateValue):
 class StatePage(StateValue):
     items: list[StateItem]
     offset: Index
-    index: Annotated[Index, about("the last entry that this state has")]
+    index: Annotated[Index, about("the index of the last entry applied to this state")]
 
 
 class SqlTable(TypedDict):
@@ -456,16 +456,15 @@ class SqlWritten(TypedDict):
         Annotated[
             dict[str, dict[str, Index]],
             about(
-                "all rows that are inserted, updated or deleted, as counted just before the entry; absent if counting "
-                "has failed, or if the entry has got another number for changed; empty after a real run that can't "
-                "change other rows than those of changed"
+                "inserted, updated and deleted rows per table, counted in a trial run. Absent if counting failed or "
+                "the real run's `changed` differed. Empty after a real run if `changed` already covers all rows"
             ),
         ]
     ]
     skipped_cascades: NotRequired[
-        Annotated[list[SkippedCascade], about("since foreign keys were off; absent if counting has failed")]
+        Annotated[list[SkippedCascade], about("skipped as foreign keys were off; absent if counting failed")]
     ]
-    index: Annotated[int | None, about("of the entry; null for a dry run, and while a member has release 0.5")]
+    index: Annotated[int | None, about("the entry's index; null for a dry run, or while a member runs 0.5")]
     changes_schema: bool
     removed: Annotated[list[str], about("the tables, columns, indexes, views and triggers that are dropped or renamed")]
     trial_ms: Annotated[Index, about("the processor time of the trial; each server pauses for about as long")]

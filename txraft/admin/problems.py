@@ -190,11 +190,11 @@ _MAJORITY_MOVED = (
     'new addresses, use `raftctl recover`: see "Most servers have new addresses" in docs/lost-servers.md.'
 )
 
-_FROZEN = "Nothing was done. The server took the connection, but is busy or frozen."
+_FROZEN = "Nothing was done. The server accepted the connection, but is busy or frozen."
 _NO_SERVER = "Nothing was done. A load balancer closes connections if it has no server to offer."
 _MAY_HAVE_RUN = (
-    "The command may have run, or may still run, even after a query. Repeat it only if it is safe to run twice, for "
-    "example because it has an id; see docs/clients.md#repeat-a-command-safely."
+    "The command may have run, or may still run, even if a query doesn't show it yet. Repeat it only if it is safe to "
+    "run twice, for example because it has an id; see docs/clients.md#repeat-a-command-safely."
 )
 
 KINDS: dict[type[BaseException], Kind] = {
@@ -238,7 +238,7 @@ KINDS: dict[type[BaseException], Kind] = {
         "raised",
         422,
         "ERROR",
-        "What the command has changed before the exception stays.",
+        "Changes that the command made before the exception are kept.",
         ("exception", "text", "notes", "attributes_json"),
     ),
     NotShown: Kind("not_shown", 500, "ERROR", "If this was a command, it has run; don't repeat it."),

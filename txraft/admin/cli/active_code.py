@@ -87,7 +87,7 @@ class ActiveCode:
             hashes = {name: hash_of(name, data[name], code.is_alias) for name in names}
             hashes_of_0_6 = {name: hashes[name] for name in unsalted}
         except LookupError as error:
-            raise ValueError(f"can't take {error} from the source archive in {self.data_dir}; {BY_GIT}") from None
+            raise ValueError(f"{error} is missing from the source archive in {self.data_dir}; {BY_GIT}") from None
         used = own | {name: each for name, each in modules.items() if each.relative_path in names}
         # Empty modules aren't among the hashed files, but include those that the other modules need.
         reached = {name for each in used.values() for name in (*with_packages(each.name), *with_imports(each).imports)}
@@ -111,7 +111,7 @@ def find_active_code(reference: str, named: str) -> ActiveCode:
     """
     for found in active_codes(reference, named):
         return found
-    raise ValueError(f"{named} leads to no active code of {reference}. Name another server's file, or {BY_GIT}")
+    raise ValueError(f"{named}: this server has no active code of {reference}. Name another raft.conf, or {BY_GIT}")
 
 
 def active_codes(reference: str, named: str | None = None) -> Iterator[ActiveCode]:

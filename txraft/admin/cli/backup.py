@@ -129,7 +129,7 @@ def add_restore_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = "Example: raftctl restore monday.backup --config raft.conf"
     parser.add_argument("file", metavar="FILE", help="a file that `raftctl backup` has saved; it stays unchanged")
     parser.add_argument(
-        "--config", metavar="FILE", help="raft.conf of the new server; the other options replace what it says"
+        "--config", metavar="FILE", help="raft.conf of the new server; the other options override its settings"
     )
     parser.add_argument(
         "--data-dir",
@@ -170,7 +170,7 @@ async def take_snapshot(client: AdminClient, screen: Screen, member: str | None)
 
 def backup(options: argparse.Namespace) -> int:
     if options.unverified and options.before is None:
-        raise WrongUsage("--unverified is only for --before; add that, or leave it out")
+        raise WrongUsage("--unverified is only for --before; add --before, or remove --unverified")
     stream = open_stream(options.file, options.force)
     files = WindowsFiles() if IS_WINDOWS else FileSystem()
 
@@ -397,7 +397,7 @@ def restore_backup(
     return (
         f"Done: {config.data_dir} has the state at entry {saved.last_index} of cluster {saved.cluster_id}. "
         f"{config.server_id} is a new cluster of one server, {cluster_id}. Start it, then add others with "
-        "`raftctl add`. They must be empty: each further restore makes a separate cluster."
+        "`raftctl add`. Start those empty, because each restore creates a separate cluster."
     )
 
 

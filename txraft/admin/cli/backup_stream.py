@@ -155,7 +155,7 @@ class BackupStream:
         try:
             yield
         except OSError as error:
-            why = "its reader has ended" if is_broken_pipe(error, self._stream.fileno()) else error.strerror
+            why = "its reader has exited" if is_broken_pipe(error, self._stream.fileno()) else error.strerror
             raise NotSaved(f"can't write to {self._name} after {self.received} of {self.size} bytes: {why}") from None
         finally:
             for each, handler in handlers.items():

@@ -110,14 +110,14 @@ def _say_copied(copy: _Copy, modules: list[str]) -> None:
     print(f"Copied {', '.join(names)} to {_shown(copy.path)}. It has the same fingerprint, {code.fingerprint}.")
     if secrets := ", ".join(sorted(copy.secrets - copy.without_mode)):
         print(
-            f"note: the copy lacks {secrets}, which fewer users may read than the source. The copy reads the new "
-            "release's files instead, so leave them unchanged until after the switch. If a file is no secret, give it "
-            "the permissions of your source, so that it gets copied."
+            f"note: the copy lacks {secrets}: files with stricter permissions than your source count as secret. It "
+            "reads the new release's files instead, so leave them unchanged until after the switch. To have a file "
+            "copied, give it your source's permissions."
         )
     if unknown := ", ".join(sorted(copy.without_mode)):
         print(
-            f"warning: the copy lacks {unknown}. Without the original files, their permissions can't show which are "
-            "secrets. The copy reads the new release's files instead. If those differ or are missing, delete the copy, "
+            f"warning: the copy lacks {unknown}. Without the original files, there is no way to tell which are secret. "
+            "It reads the new release's files instead. If those differ or are missing, delete the copy, "
             f"{BY_GIT}"
         )
     if files and not mode_of(code.files[0].path) & 0o044:
@@ -164,7 +164,9 @@ def _compare_with_nearby(options: argparse.Namespace, code: Code | None) -> None
             file=sys.stderr,
         )
         if code and other.follows_edits:
-            print("But that has run with --reload, so keep the copy if your files are production's.", file=sys.stderr)
+            print(
+                "But that server ran with --reload, so keep the copy if your files match production.", file=sys.stderr
+            )
     elif found:
         _say_origin(found[0])
     elif code:
@@ -193,8 +195,8 @@ def run(options: argparse.Namespace) -> int:
     if obstacle:
         lacking = ", ".join(sorted(copy.dependencies.modules.keys() - modules.keys()))
         print(
-            f"note: the copy lacks {lacking}, because with "
-            f"them {obstacle}. It uses the new release's modules instead, so leave them unchanged until after the "
+            f"note: the copy lacks {lacking}, because with them "
+            f"included, {obstacle}. It uses the new release's modules instead, so leave them unchanged until after the "
             "switch. The copy may count as changed code; it then becomes active before the migration."
         )
     if earlier := copy.optional_migrations:
@@ -274,7 +276,7 @@ def _load(reference: str) -> tuple[Any, Code]:
     plugin = find_state_machine(reference)
     machine: Any = plugin.machine if isinstance(plugin, TypedPlugin) else None
     if machine is None or (code := fingerprinted(machine)) is None:
-        raise ValueError(f"{reference} is no subclass of txraft.Machine in your files, so it can't have a migration")
+        raise ValueError(f"{reference} isn't a subclass of txraft.Machine in your files, so it can't be migrated")
     return machine, code
 
 
@@ -423,7 +425,7 @@ class _Copy:
         if (fault := self._fault()) == _OTHER_FINGERPRINT:
             _delete(self.path)
             raise TxraftError(
-                f"the copy has another fingerprint than {self.code.fingerprint}, so it was deleted. A module may "
+                f"the copy's fingerprint differs from {self.code.fingerprint}, so it was deleted. A module may "
                 "change `sys.path`, or one statement may import from your code and from a library; make a copy by hand"
             )
         if fault:
@@ -556,8 +558,8 @@ def _hints(modules: dict[str, Module]) -> Iterator[str]:
     reaching = re.compile(rb"\b(__file__|import_module|__import__|resources|pkgutil)\b")
     if names := [each.name for each in modules.values() if reaching.search(each.data)]:
         yield (
-            f"note: the copy has what the import loads. If a command in {', '.join(names)} opens a file or imports a "
-            "module by name, add that yourself; see docs/migrations.md#the-copy"
+            f"note: the copy includes only what is loaded at import time. If a command in {', '.join(names)} opens a "
+            "file or imports a module by name, add that yourself; see docs/migrations.md#the-copy"
         )
 
 

@@ -88,13 +88,13 @@ def failing_entries(
         if index in found or _entry_at(recovered.runs, index)[0] not in (EntryKind.COMMAND, EntryKind.SESSION):
             raise CannotRecover(
                 f"the state machine fails at entry {index} even without a command, so in a timer: {why}. "
-                "To skip entries doesn't help; correct the state machine. Nothing was changed"
+                "Skipping entries won't help; correct the state machine. Nothing was changed"
             )
         if index <= applied_index:
             raise CannotRecover(
                 f"the state machine fails at entry {index}: {why}. But {proof} has applied that entry, and its client "
-                "may have got an answer. Run the code and libraries of that time, with enough memory, or correct the "
-                "state machine. Nothing was changed"
+                "may have got an answer. Run the code and libraries that applied it, with enough memory, or correct "
+                "the state machine. Nothing was changed"
             )
         if len(found) >= MAX_FAILING:
             raise CannotRecover(
@@ -175,7 +175,7 @@ class _EntryTimeout:
             self._told.add(index)
             self._tell(
                 f"Entry {index} has run for {NAMED_PATIENCE_S:g} s; waiting until it ends, since a server has applied "
-                "it before. If it never ends, press Ctrl-C and go back to the code of that time."
+                "it before. If it never ends, press Ctrl-C and go back to the code that applied it."
             )
             return ""
         kind, command = _entry_at(self._runs, index)

@@ -115,7 +115,7 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
     if not new:
         raise ConfigError(
             f"all these servers already have a directory in {home.absolute()}; nothing was changed. Edit their "
-            f"{DEFAULT_FILE}, or begin anew in an empty directory"
+            f"{DEFAULT_FILE}, or start over in an empty directory"
         )
     known = _files_in(home)
     others = Others(known)
@@ -146,7 +146,7 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
         *notes,
         f"Copy each directory to its host. Run {_INSTALLER.name} there as root, or just `twistd -n raftcore` in it.",
         f"There already is a cluster here, so they {joining}. Then list them in servers= on all hosts. To correct the "
-        "initial members of a cluster that has never started, begin anew in an empty directory."
+        "initial members of a cluster that has never started, start over in an empty directory."
         if known
         else f"Then look at the cluster: raftctl health --server {format_address(*first)} --tls-dir {operator}",
         *([f"Copy {client}/ to the programs that use the cluster. It is their tls_dir."] if clients else []),

@@ -93,7 +93,9 @@ def run(options: argparse.Namespace) -> int:
                 raise
             screen.say(f"It is unknown whether this has happened: {error}. It may still happen.")
             if action == "put":
-                screen.say("Another put may add a second job, unless both have the same --key and the job isn't over.")
+                screen.say(
+                    "Another put may add a second job, unless both have the same --key and the job is unfinished."
+                )
             return 1
 
     return client_port.run(options, work)
@@ -245,7 +247,7 @@ def _listing(state: str, answer: Answer) -> Iterator[str]:
     if answer["is_cut"]:
         queue = ["--queue", jobs[-1]["queue"]] if state == "failed" else []
         more = shlex.join(["--part", jobs[-1]["part"], *queue, "--after", str(jobs[-1]["id"])])
-        yield tables.printable(f"There are more. The last {'queue' if queue else 'part'} goes on with {more}")
+        yield tables.printable(f"There are more. The last {'queue' if queue else 'part'} continues with {more}")
 
 
 def _job(state: str, job: Answer) -> tuple[object, ...]:

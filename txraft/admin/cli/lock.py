@@ -80,9 +80,11 @@ def _add_times(parser: argparse.ArgumentParser) -> None:
         type=duration(0),
         default=float("inf"),
         metavar="TIME",
-        help="give up if the lock isn't free after this time, such as 90s or 5m (default: wait for ever)",
+        help="give up if the lock isn't free after this time, such as 90s or 5m (default: wait forever)",
     )
-    waiting.add_argument("--no-wait", dest="wait", action="store_const", const=0, help="give up at once, and silently")
+    waiting.add_argument(
+        "--no-wait", dest="wait", action="store_const", const=0, help="give up immediately and silently"
+    )
     parser.add_argument(
         "--once-per",
         type=duration(1),

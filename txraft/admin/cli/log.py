@@ -50,7 +50,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "alternatives",
     )
     add("-n", "--tail", type=_count, metavar="LINES", help="only the last lines")
-    add("-f", "--follow", action="store_true", help="go on with new entries; without a start, it implies --tail 10")
+    add("-f", "--follow", action="store_true", help="keep printing new entries; without a start, implies --tail 10")
     add("--full", action="store_true", help="don't shorten long calls")
     add("--all", action="store_true", help="also show txraft's routine entries: sessions, timers and comparisons")
     connection.add_server_argument(parser)

@@ -61,8 +61,8 @@ def add_remove_arguments(parser: argparse.ArgumentParser) -> None:
 
 def add_replace_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Replace servers by new ones in a single change. The old servers may be down. Each new server becomes a voter "
-        "or a learner, like the old one. It gets no vote until it has caught up."
+        "Replace servers with new ones in a single change. The old servers may be down. Each new server becomes a "
+        "voter or a learner, like the old one. It gets no vote until it has caught up."
     )
     parser.epilog = "Example: raftctl replace 10.0.0.3 10.0.0.4 --config raft.conf"
     parser.add_argument(
@@ -215,7 +215,7 @@ def _obstacle(member: Answer | None, target_id: str) -> str | None:
     if member is None:
         return f"{target_id} is not a member of this cluster"
     if member["role"] != "voter":
-        return f"{target_id} is not a voter, but: {member['role']}"
+        return f"{target_id} is not a voter; its role is {member['role']}"
     if member["lag"] is None:
         return "the leader does not answer"
     if member["link"] not in ("connected", "this server"):

@@ -68,7 +68,7 @@ def run_script(name: str, run: Callable[[], int]) -> int:
     finally:
         if stdout.error is not None:
             if not is_broken_pipe(stdout.error, stdout.fileno()):
-                why = f"can't write the output: {stdout.error.strerror}. What the command has changed stays changed"
+                why = f"can't write the output: {stdout.error.strerror}. Any changes that the command made remain"
                 print(f"{name}: {why}", file=sys.stderr)
             # Otherwise Python would fail again when it flushes stdout at exit.
             os.dup2(os.open(os.devnull, os.O_WRONLY), stdout.fileno())

@@ -19,7 +19,9 @@ async def purge(client: AdminClient, screen: Screen, server: str | None) -> int:
     left = [each["server_id"] for each in results if each["problem"] or each["set_aside"]]
     screen.answer({"servers": results}, lines)
     if left:
-        screen.say(f"Deleted data may still be on {', '.join(left)}. See to that, and run this command again.")
+        screen.say(
+            f"Deleted data may still be on {', '.join(left)}. Fix the problems above, and run this command again."
+        )
     return 1 if left else 0
 
 

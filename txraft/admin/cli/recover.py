@@ -70,8 +70,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="",
         metavar="A,B,...",
         help="members of the new cluster, host[:rpc_port],... including this server. The others must be new servers "
-        "with empty data directories. This server adds them if they run when it starts; add them with `raftctl add` if "
-        "they start later (default: this server alone)",
+        "with empty data directories. This server adds those that are running when it starts; add the others later "
+        "with `raftctl add` (default: this server alone)",
     )
     parser.add_argument(
         "--skip-failing",
@@ -88,7 +88,7 @@ def _entry_range(text: str) -> range:
     match = re.fullmatch(r"([0-9]{1,18})(?:-([0-9]{1,18}))?,?", text)
     if match is None or not 0 < int(match[1]) <= int(match[2] or match[1]):
         raise argparse.ArgumentTypeError(
-            f"{text!r} is no entry; use the number in the server's log, such as 17 or 17-20"
+            f"{text!r} is not an entry number; use the number in the server's log, such as 17 or 17-20"
         )
     return range(int(match[1]), int(match[2] or match[1]) + 1)
 
@@ -207,7 +207,7 @@ def _risks(remains: Remains, failures: Mapping[int, str]) -> Iterator[str]:
             )
     if not remains.membership.is_voter(server_id):
         yield f"{server_id} is not a voter, so it may be far behind the others."
-    yield "Old members that still run may serve clients without this server. Stop them first, for good."
+    yield "Old members that still run may serve clients without this server. Stop them first, permanently."
     yield (
         "The new cluster refuses the old members. To use such a server again, empty its data directory, "
         "start it, and add it."

@@ -49,7 +49,7 @@ def add_migrate_arguments(parser: argparse.ArgumentParser) -> None:
 def migrate(options: argparse.Namespace) -> int:
     async def work(client: AdminClient, screen: Screen) -> int:
         answer = await client.migrate()
-        text = f"The servers try the {answer['migration']} again. `raftctl why` shows how it goes."
+        text = f"The servers are retrying the {answer['migration']}. `raftctl why` shows the progress."
         screen.answer(answer, [tables.printable(text)])
         return 0
 

@@ -42,8 +42,8 @@ def add_sql_arguments(parser: argparse.ArgumentParser) -> None:
         "--time-limit",
         type=connection.seconds_in,
         metavar="SECONDS",
-        help="with --write: how much CPU time the statements may take; the servers answer nobody meanwhile (default: "
-        f"1, or {sql_writing.DRY_RUN_S} for a dry run)",
+        help="with --write: how much CPU time the statements may take; the servers are blocked while they run "
+        f"(default: 1, or {sql_writing.DRY_RUN_S} for a dry run)",
     )
     add(
         "--from",

@@ -75,7 +75,7 @@ def _read(path: str) -> str:
     try:
         data = sys.stdin.buffer.read() if path == "-" else Path(path).read_bytes()
         if data.startswith(b"SQLite format 3\0"):
-            raise WrongUsage(f"{name} is an SQLite file, and no script; read its rows with --from and --select")
+            raise WrongUsage(f"{name} is an SQLite file, not a script; read its rows with --from and --select")
         text = data.decode(next((_MARKS[mark] for mark in _MARKS if data.startswith(mark)), "utf-8-sig"))
     except OSError as error:
         raise TxraftError(f"{name} can't be read: {error.strerror}") from None
@@ -282,9 +282,9 @@ def _way_on(done: int, unsure: int, total: int, entries: str) -> Iterator[str]:
     if done:
         yield f"The first {done:,} of {_rows(total)} are written{entries}, and stay."
     if unsure:
-        yield f"Rows {done + 1:,} to {done + unsure:,} may be written, either all or none, even after a query."
+        yield f"Rows {done + 1:,} to {done + unsure:,} may be written (all or none), even if not visible yet."
     if done or unsure:
         skip = f"`LIMIT -1 OFFSET {done + unsure}` once you see them"
         either = f" if they are safe to write twice, as with unique ids, or with {skip}" if unsure else ""
-        yield f"To go on, end --select with `LIMIT -1 OFFSET {done}`{either}. If it has an OFFSET already, add to that."
-        yield "The last batch has ended like this:"
+        yield f"To resume, end --select with `LIMIT -1 OFFSET {done}`{either}. If it has an OFFSET, add to that."
+        yield "The last batch failed with this error:"

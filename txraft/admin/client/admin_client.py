@@ -251,10 +251,10 @@ class AdminClient:
             if awaited := ", ".join(each for each in rebuilding if each in up):
                 give_up_at = clock.seconds() + RETURN_S
                 if awaited != said:
-                    self._note(f"Waiting for the rebuild of {awaited}. If that lasts, ask `raftctl why` there.")
+                    self._note(f"Waiting for the rebuild of {awaited}. If this takes long, ask `raftctl why` there.")
                 said = awaited
             await deferLater(clock, PAUSE_S)
-        self._note("A server doesn't answer. The rebuild goes on by itself when that server is back.")
+        self._note("A server doesn't answer. The rebuild continues automatically when that server is back.")
 
     # -- users
 
@@ -542,7 +542,7 @@ class AdminClient:
             # server.
             if is_over or _membership_of(cluster := await self._members()) == before:
                 return [*results.values()]
-            self._note("The members have changed meanwhile, so they are purged again.")
+            self._note("The members changed during the purge, so they are purged again.")
 
     async def _purge_one(self, member: Answer, asked: str) -> Answer:
         """

@@ -247,7 +247,7 @@ ROUTES = (
     Route(
         "/v1/rebuild",
         "rebuild",
-        "Begin to replace the state of a server that differs by the majority's. The status shows the progress in "
+        "Start replacing a differing server's state with the majority's. The status shows the progress in "
         "comparison.rebuilding. Only the leader can do this.",
         answers.Rebuilding,
         lambda ops, body: ops.rebuild(**body),

@@ -137,12 +137,12 @@ class Call(_Call):
     Each argument may be in any one of the four argument fields. docs/json.md gives each type's JSON and text form.
     """
 
-    id: Annotated[str, Meta(max_length=64), about("unique; if this server gets it again, no command runs again")] = ""
+    id: Annotated[str, Meta(max_length=64), about("unique; this server won't run a command with a repeated id")] = ""
 
 
 class Watch(_Call):
     seen: Annotated[str, about("the digest in the last answer")] = ""
-    wait_ms: Annotated[int, Meta(ge=0, le=30_000), about("how long to wait for another result")] = 10_000
+    wait_ms: Annotated[int, Meta(ge=0, le=30_000), about("how long to wait for a changed result")] = 10_000
 
 
 class StatePath(Fields):
@@ -157,19 +157,19 @@ class StateRange(StatePath):
 class SqlScript(Fields):
     sql: Annotated[str, Meta(min_length=1, max_length=64 << 10), about("statements, with semicolons between them")]
     dry_run: Annotated[bool, about("only try them")] = False
-    time_limit_ms: Annotated[int, Meta(ge=1, le=86_400_000), about("of processor time, for the trial")] = TIME_LIMIT_MS
+    time_limit_ms: Annotated[int, Meta(ge=1, le=86_400_000), about("CPU time limit for the trial run")] = TIME_LIMIT_MS
     rows: Annotated[str, about("arrays of parameters, as msgpack in Base64; the only statement runs for each")] = ""
-    first_row: Annotated[int, Meta(ge=1, le=2**62), about("the number that an error gives to the first row")] = 1
+    first_row: Annotated[int, Meta(ge=1, le=2**62), about("the first row's number in error messages")] = 1
 
 
 class SqlSelect(Fields):
     sql: Annotated[str, Meta(min_length=1), about("one statement")]
     parameters: Annotated[list[int | float | str | None], about("a value for each ? in the statement")] = []
-    count: Annotated[Rows, about("the most rows")] = MAX_ROWS
+    count: Annotated[Rows, about("the maximum number of rows")] = MAX_ROWS
 
 
 class JobsPage(Fields):
-    count: Annotated[Rows, about("the most rows of each list")] = 50
+    count: Annotated[Rows, about("the maximum number of rows in each list")] = 50
 
 
 class FailedPage(JobsPage):
@@ -210,7 +210,7 @@ class Put(Fields):
 class LockRequest(Fields, kw_only=True):
     name: Name
     part: Part | UnsetType = UNSET
-    cluster_id: Annotated[str, about("that of an earlier answer; other clusters answer not_found")] | UnsetType = UNSET
+    cluster_id: Annotated[str, about("from an earlier answer; other clusters answer not_found")] | UnsetType = UNSET
 
 
 class Release(LockRequest, kw_only=True):

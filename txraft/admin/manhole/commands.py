@@ -187,7 +187,7 @@ def _command(usage: str, summary: str, *details: str) -> Callable[[Callable[...,
 
 
 _ANY_SERVER = "This works on any member.\nYou can leave out a server's port if it is the same as the leader's."
-_TAKES_TIME = "You get the prompt back at once. The result appears when there is one."
+_TAKES_TIME = "The prompt returns immediately. The result appears when the command is done."
 
 
 @attrs.frozen
@@ -430,9 +430,7 @@ class ChangeQueue:
                 # Let the previous change show its result first.
                 await deferLater(self._clock, 0)
             if is_removal and self._failures > failures_before:
-                raise BadRequest(
-                    "an earlier change has failed; check `members`, and repeat this removal if it is right"
-                )
+                raise BadRequest("an earlier change has failed; check `members`, and repeat this removal if it is safe")
             try:
                 return await self._at_new_leader(change, self._clock.seconds() + patience_s)
             except Exception:

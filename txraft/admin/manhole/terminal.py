@@ -165,7 +165,7 @@ class BoundedTerminal(HistoricRecvLine):
             self._close()
             return
         self._is_quitting = True
-        self.say("Waiting for your changes. Press Ctrl-C to leave now; they go on without you.")
+        self.say("Waiting for your changes. Press Ctrl-C to leave now; they will keep running.")
         self.runner.changes.when_done().addCallback(lambda _: self._close())
 
     def _close(self) -> None:

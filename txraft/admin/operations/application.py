@@ -89,8 +89,8 @@ class Application:
             name = self._host.status().machine.name
             advice = "redis-cli, such as with SCAN and GET" if name == "kv" else "its own client"
             raise NotTyped(
-                f"the state machine {name} is no txraft.Machine, so it has no methods to call, and no state to show "
-                f"as JSON; use {advice}"
+                f"the state machine {name} is not a txraft.Machine, so it has no methods to call, and no state to "
+                f"show as JSON; use {advice}"
             )
         await self._host.read_many(())
         return self._machine
@@ -124,7 +124,7 @@ class Application:
         if id and method.is_command:
             # A browser automatically resends a POST if a reused connection breaks.
             if id in self._ids:
-                raise CallUnknown(OutcomeUnknown(0, "its request has come twice, so the first answer may be lost"))
+                raise CallUnknown(OutcomeUnknown(0, "its request arrived twice, so the first answer may be lost"))
             self._ids.append(id)
         try:
             outcome = await (self._host.propose(call) if method.is_command else for_caller(self._host.read(call)))

@@ -532,7 +532,7 @@ class Operations:
         if not last and len(users) == 1 and users.get(name) is not None:
             raise UserRefused(
                 f"the user {name} is the last one, and without users, every client can do everything. If you want "
-                "that, say so with --last"
+                "that, add --last"
             )
         return self._change_user(UserChange(ChangeKind.REMOVE, name))
 
@@ -605,8 +605,8 @@ class Operations:
             return []
         return [
             "with auto_join=yes, a removed server that is wiped and started becomes a voter and an operator "
-            f"again. To prevent that, list {' and '.join(removed)} in refused.txt, in the tls_dir of each "
-            "member. If the servers share a certificate, or have none, restart them with auto_join=no instead."
+            f"again. To prevent that, list {' and '.join(removed)} in refused.txt in each member's tls_dir. Without a "
+            "certificate per server, restart the members with auto_join=no instead."
         ]
 
     async def _absent_among_added(self, change: Change, now: Constitution) -> dict[str, str]:

@@ -181,7 +181,7 @@ class Sql:
             tried = msgspec.msgpack.decode(answer, type=type(tried))
         if tried.is_late:
             raise BadRequest(
-                f"the script needs more than {limit_s:g} s, in which the servers would answer nobody. Allow that with "
+                f"the script needs more than {limit_s:g} s, and would block all servers for that long. Allow that with "
                 "--time-limit SECONDS, or use a narrower WHERE on an index"
             )
         if tried.problem:
