@@ -222,7 +222,7 @@ def test_a_single_voter_adds_two_at_once():
     cluster = begun(size=1)
     cluster.start("s2")
     assert stays(cluster)
-    assert "two at once" in says(cluster, "s2")
+    assert "adds servers in pairs" in says(cluster, "s2")
     cluster.crash("s2")
     cluster.start("s3")
     assert stays(cluster)

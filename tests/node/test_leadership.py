@@ -227,7 +227,7 @@ def test_a_server_that_leads_while_it_replays_transfers_the_leadership():
         first, second, third = leaders_during(cluster, 1)
     assert (first, second) == ("s1", "s2")
     assert third != "s2"
-    assert [event["why"] for event in events if "successor" in event] == ["it still replays the log"]
+    assert [event["why"] for event in events if "successor" in event] == ["it is still replaying the log"]
 
 
 def test_a_leader_transfers_only_when_it_has_had_no_space_for_ten_election_timeouts():
@@ -260,7 +260,7 @@ def test_the_cluster_is_not_healthy_until_a_restarted_server_has_caught_up():
         if goal // 2 < raft.applied_index:
             [problem] = cluster.verdict(other).problems
             assert (problem.code, problem.server_ids) == ("replaying", (slow,))
-            assert problem.sentence.startswith(f"On {slow}: This server replays the log")
+            assert problem.sentence.startswith(f"On {slow}: This server is replaying the log")
             assert cluster.verdict(other).failures_survived == 1
         cluster.run(0.05)
     cluster.run(1)

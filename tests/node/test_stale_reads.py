@@ -14,6 +14,7 @@ from txraft.typed.state_machine import TypedStateMachine
 
 BALANCE = encode_call(Bank.balance, ("ann",), {})
 ANY_AGE = 1e9
+NOT_CAUGHT_UP = "this server hasn't caught up with a leader yet"
 
 
 def started(size=3, **settings):
@@ -123,8 +124,8 @@ def test_a_restarted_server_refuses_until_it_has_caught_up(has_snapshot):
     deposit(cluster, 1)
     cluster.network.partition([restarted], [leader_id, other])
     cluster.start(restarted)
-    refusals = ["this server restores its state from a snapshot"] * has_snapshot
-    assert answers_of(cluster, restarted, 1) == [*refusals, "this server has yet to catch up with a leader"]
+    refusals = ["this server is restoring its state from a snapshot"] * has_snapshot
+    assert answers_of(cluster, restarted, 1) == [*refusals, NOT_CAUGHT_UP]
     cluster.network.heal()
     assert answers_of(cluster, restarted, 1)[1:] == [21]
 
@@ -140,15 +141,15 @@ def test_a_server_refuses_while_a_snapshot_replaces_its_state_and_until_it_has_t
     cluster.network.heal()
     node = cluster.node(away)
     assert cluster.run_until(lambda: node.snapshots.receiver.is_restoring)
-    assert read(cluster, away) == "this server restores its state from a snapshot"
+    assert read(cluster, away) == "this server is restoring its state from a snapshot"
     assert cluster.run_until(lambda: node._server.is_replaying)
-    assert answers_of(cluster, away, 1) == ["this server has yet to catch up with a leader", 123]
+    assert answers_of(cluster, away, 1) == [NOT_CAUGHT_UP, 123]
 
 
 def test_an_empty_server_never_answers_from_the_initial_state():
     cluster = Cluster(0, machine=lambda: TypedStateMachine(Bank), passive=1)
     cluster.start()
-    assert [read(cluster, each) for each in cluster.founders] == ["this server has yet to catch up with a leader"] * 3
+    assert [read(cluster, each) for each in cluster.founders] == [NOT_CAUGHT_UP] * 3
     assert read(cluster, "s4") == "this server is not a member of a cluster"
     deposit(cluster, 20)
     cluster.elect().change_membership(Change(learners=("s4",)))

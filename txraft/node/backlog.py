@@ -100,7 +100,7 @@ class Backlog:
         began_at, first_lag = self._lags[0]
         ended_at, lag = self._lags[-1]
         if lag >= first_lag:
-            return " It gains nothing on the leader."
+            return " It isn't catching up with the leader."
         return f" The rest takes about {math.ceil(lag * (ended_at - began_at) / (first_lag - lag))} s."
 
     def reasons(self, raft: Raft) -> Iterator[Reason]:

@@ -254,14 +254,14 @@ class Succession:
         if raft is None:
             return
         if self._server.is_replaying and raft.is_restored and raft.leader_id is not None:
-            sentence = "This server replays the log, and can't serve until it has caught up."
+            sentence = "This server is replaying the log, and can't serve until it has caught up."
             yield Reason(reason_codes.REPLAYING, f"{sentence} {_applied(raft)}{self._backlog.forecast()}", is_out=True)
         if isinstance(leader := raft.role, Leader):
             # The leader also reports this for its followers. A follower's own health report arrives after its first
             # Raft response, and the cluster must not look healthy in between.
             for server_id, peer in sorted(leader.progress.items()):
                 if peer.readiness == Readiness.REPLAYING and not self._server.is_down(leader, server_id):
-                    sentence = f"{server_id} restores its state or replays the log, and can't serve until that is done."
+                    sentence = f"{server_id} is restoring its state or replaying the log, and can't serve yet."
                     yield Reason(reason_codes.REPLAYING, sentence, server_id, is_out=True)
         yield from self._backlog.reasons(raft)
         last = self.speed.last_transfer
@@ -339,10 +339,10 @@ class Succession:
         """Return why this server must not stay the leader; empty if it may."""
         server = self._server
         if self._is_leaving:
-            return "it stops"
+            return "it is stopping"
         if server.is_replaying and not server.restrictions:
             # After a restart of all servers, a short replay isn't worth another election.
-            return "it still replays the log" if self._backlog.is_behind else ""
+            return "it is still replaying the log" if self._backlog.is_behind else ""
         if not server.may_lead:
             return "it can't serve clients"
         is_full = now - self._had_space_at >= NO_SPACE_TIMEOUTS * server.settings.max_election_timeout / 1000

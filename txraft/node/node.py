@@ -741,7 +741,10 @@ class Node(Service):
         self._mark_drained()
 
     def _not_barred(self, failure: Failure) -> None:
-        _log.error("don't restart this server, or it loses its history: {why}", why=failure.getErrorMessage())
+        _log.error(
+            "don't restart this server, or it loses its history; blocking its next start failed: {why}",
+            why=failure.getErrorMessage(),
+        )
 
     def _mark_drained(self) -> None:
         if not self._drained.called:

@@ -66,7 +66,7 @@ class TokenFloor:
         if (entry := self._machine.floor_entry(server.identity.cluster_id)) is not None:
             leader.append_unreserved(EntryKind.COMMAND, entry)
             leader.fence_reads()
-            self._log.info("this cluster was restored or recovered: tokens and job ids go on from the time of day")
+            self._log.info("this cluster was restored or recovered: tokens and job ids continue from the current time")
         server.is_recovering = False
         raft.end_recovery()
         server.hold_time(raft, self, False)

@@ -61,7 +61,7 @@ def check_memory(root: Path = Path("/")) -> list[Reason]:
         return []
     sentence = (
         f"This process uses {used >> 20} MiB of memory, {percent} % of the {limit >> 20} MiB that {name} allows. "
-        "At the limit it dies. Give it more memory, or delete data."
+        "It will crash at the limit. Give it more memory, or delete data."
     )
     return [Reason(reason_codes.MEMORY_LIMIT, sentence)]
 

@@ -67,7 +67,7 @@ class ReplayWatch:
         if first < last:
             self._log.warn(
                 "the last start of this server ended while the state machine applied entries {first} to {last}; "
-                "it applies them one by one now, so that the next start can name the entry",
+                "applying them one by one now, so that the next start can identify the failing entry",
                 first=first,
                 last=last,
             )

@@ -86,8 +86,8 @@ def overload(server: LocalServer, admission: Admission, busy_share: float) -> It
         mostly = f", mostly with `{method}`" if (method := admission.busiest()) else ""
         # The sentence includes the advice, because a peer running release 0.8 has no advice for this code.
         sentence = (
-            f"There is too much work, and callers give up in the queue. The state machine is busy "
-            f"{100 * busy_share:.0f} % of the time{mostly}. Make fewer calls, or make them quicker."
+            f"This server is overloaded: calls time out in its queue. The state machine is busy "
+            f"{100 * busy_share:.0f} % of the time{mostly}. Make fewer calls, or make them faster."
         )
         yield _waits(reason_codes.OVERLOADED, sentence)
 
@@ -178,7 +178,7 @@ def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus, private: str) -> 
         sentence = _full_log(snapshots, "This leader refuses commands", "a leader") + transfer_note
         yield Reason(reason_codes.LOG_FULL, sentence, is_out=True)
     elif raft.holds.entries:
-        sentence = _full_log(snapshots, "This server takes no more entries", "a follower twice")
+        sentence = _full_log(snapshots, "This server takes no more entries", "a follower twice the limit of")
         yield Reason(reason_codes.LOG_FULL, sentence, is_out=True)
     if snapshots.failure:
         sentence = f"This server needs a snapshot and can't receive it: {snapshots.failure}."
@@ -262,7 +262,7 @@ def _why_no_campaign(raft: Raft) -> str:
         return "it has no vote"
     if not raft.is_restored:
         return "its state machine is not restored yet"
-    return f"its log does not say yet that {raft.server_id} has this data directory"
+    return f"its log doesn't record this data directory for {raft.server_id} yet"
 
 
 def _asked(raft: Raft, transport: ITransport) -> str:
@@ -342,7 +342,7 @@ def _leading(server: LocalServer, raft: Raft, leader: Leader, upgrades: Upgrades
         if raft.membership.is_voter(server_id) and progress.state is ReplicationState.SNAPSHOT:
             sentence = (
                 f"{server_id} is far behind and needs a snapshot. Until it has caught up, it can't take the place of a "
-                "server that fails. `raftctl why` says there what it lacks."
+                "server that fails. Run `raftctl why` on that server for details."
             )
             yield Reason(reason_codes.FAR_BEHIND, sentence, server_id, is_out=True)
     if raft.membership.is_changing:

@@ -336,9 +336,9 @@ class ClusterIdentity:
         answers = self._answers(self._transport.identities())
         if exists := self._describe(answers, *_MAY_HAVE_DATA):
             sentence = (
-                f"This server is empty, and bootstraps no cluster: {exists}. To add it to an existing cluster, run "
-                "`raftctl add` on a member. If it was a member, run `raftctl remove` first. If you have deleted that "
-                "cluster on purpose, restart this server."
+                f"This server is empty, and won't bootstrap a cluster: {exists}. To add it to the existing cluster, "
+                "run `raftctl add` on a member, after `raftctl remove` if it was a member. If you deleted that cluster "
+                "on purpose, restart this server."
             )
             return Reason(reason_codes.NOT_A_MEMBER, sentence, is_out=True)
         sentence = "This server is empty, and bootstraps a new cluster in a moment."

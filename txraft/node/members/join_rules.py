@@ -216,7 +216,7 @@ def why_waiting(membership: Membership, applicant: Applicant, silent_s: Mapping[
     if failure or applicant.met_at < applicant.met_since + STEADY_S:
         return failure
     if len(membership.voters) == 1:
-        return "a single voter adds servers only two at once; start another one, or run `raftctl add`"
+        return "a single voter only adds servers in pairs; start a second new server, or run `raftctl add`"
     if silent_s.get(applicant.server_id, inf) < MAX_GAP_S:
         return f"another server still answers as {applicant.server_id}; stop one of the two"
     return ""

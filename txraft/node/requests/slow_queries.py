@@ -144,7 +144,9 @@ class SlowQueries:
         :param min_limit_s: allow this much time, even if `query_timeout` is lower.
         """
         if self._forker is None:
-            return fail(_error("was interrupted, and this host can't fork for it; add an index or a LIMIT", statement))
+            return fail(
+                _error("was too slow, and this server can't fork to finish it; add an index or a LIMIT", statement)
+            )
         index = self._server.raft.applied_index if self._server.raft else 0
         fitting = [*(each for each in self._running if each.index == index), *self._waiting]
         run = next((each for each in fitting if key is not None and each.key == key), None)
@@ -174,7 +176,7 @@ class SlowQueries:
             run = self._waiting.pop(0)
             raft = self._server.raft
             if (refusal := self._why_not_serving()) is not None or raft is None or not raft.is_restored:
-                self._end(run, refusal or Stopped("this server restores its state from a snapshot"))
+                self._end(run, refusal or Stopped("this server is restoring its state from a snapshot"))
                 continue
             assert self._forker is not None
             self._running.append(run)

@@ -147,9 +147,9 @@ class StaleReads:
         if raft.is_outside:
             raise Stopped("this server is not a member of a cluster")
         if not raft.is_restored or self._receiver.is_restoring:
-            raise Stopped("this server restores its state from a snapshot")
+            raise Stopped("this server is restoring its state from a snapshot")
         if not self._server.may_answer_stale or self._age.current_at_ms == _NEVER:
-            raise Stopped("this server has yet to catch up with a leader")
+            raise Stopped("this server hasn't caught up with a leader yet")
         if (age_ms := self._age_ms) > max_age_ms:
             raise Stopped(
                 f"this server was last up to date with a leader {age_ms / 1000:.3f} s ago, "

@@ -54,7 +54,7 @@ class Obstacle:
 
 BUSY = Obstacle("it was busy with another snapshot")
 """A snapshot is being taken, or the newest one already has the current state. This delays every timed snapshot."""
-WRITING = Obstacle("a snapshot is being written that gives way to no other")
+WRITING = Obstacle("another snapshot is being written")
 ABORTING = Obstacle("the file of an aborted snapshot is being deleted")
 FAILED_LATELY = Obstacle("a snapshot has failed in the last 30 s, or just now if the log is at its limit")
 FAILED_JUST_NOW = Obstacle("a snapshot has just failed")

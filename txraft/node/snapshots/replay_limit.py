@@ -71,5 +71,5 @@ class ReplayLimit:
         if self._taker.replay_s <= self._taker.due_s():
             return f"a state of this size is saved only after {self._taker.due_s():.0f} s of work"
         if is_sending(raft):
-            return "this server is sending the last one to another"
+            return "this server is sending the last one to a peer"
         return "it must wait for a check at which the replicas agree"
