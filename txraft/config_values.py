@@ -396,14 +396,14 @@ def parse_path(text: str) -> str:
     :raises ValueError: `text` is empty or not a usable path, or there is no such home directory.
     """
     if text in ("None", "null"):
-        raise ValueError(f"is what a template writes for a missing value; write the path, or ./{text}")
+        raise ValueError(f"looks like a template's missing value; write the real path, or ./{text} if you mean it")
     path = os.path.expanduser(_parse_text(text))
     if path.startswith("~"):
         raise ValueError("begins with a home directory that doesn't exist; write the whole path")
     try:
         os.fsencode(path)
     except UnicodeEncodeError:
-        raise ValueError("has a character that this locale lacks; set LANG=C.UTF-8") from None
+        raise ValueError("has a character that this locale can't encode; set LANG=C.UTF-8") from None
     return path
 
 

@@ -94,7 +94,7 @@ class ITimedStateMachine(Interface):
 
     next_timer_ms = Attribute(
         "The elapsed time at which `advance` next has something to do; None: never. Must be quick to read, because the "
-        "leader does so at every tick. When that time has come, the leader appends an entry, also if no client sends a "
+        "leader reads it at every tick. When that time comes, the leader appends an entry, even if no client sends a "
         "command."
     )
 
@@ -132,8 +132,8 @@ class IComparedMachine(Interface):
     """
 
     digest_method = Attribute(
-        "A text that says how `digest` works, such as '1'. Change it whenever the same state gets another digest. "
-        "Servers with different texts aren't compared, so a rolling upgrade raises no false alarm."
+        "A string that identifies the algorithm of `digest`, such as '1'. Change it whenever the same state gets a "
+        "different digest. Servers with different strings aren't compared, so a rolling upgrade raises no false alarm."
     )
 
     def digest(progress: Callable[[int], None]) -> Mapping[str, bytes]:

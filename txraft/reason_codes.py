@@ -80,15 +80,16 @@ EARLY_WRITE = _code("early_write")
 MIGRATION_FAILED = _code("migration_failed")
 TIMER_FAILED = _code(
     "timer_failed",
-    "It fails on all servers. Correct the state with a command, or deploy corrected code. The log has "
-    "the text of an exception.",
+    "It fails on all servers. Correct the state with a command, or deploy corrected code. If it raised an exception, "
+    "the server's log has the details.",
 )
 
 # -- disks and snapshots
 
 DISK_FULL = _code("disk_full")
 RECENTLY_REPLACED = _code(
-    "recently_replaced", "Restart no other server until you know why. Check that data_dir is on a lasting volume."
+    "recently_replaced",
+    "Don't restart other servers until you know why. Check that data_dir is on a persistent volume.",
 )
 LOG_FULL = _code("log_full", "Find out why snapshots are slow or fail, or raise snapshot_log_limit.")
 SNAPSHOT_FAILED = _code("snapshot_failed", "Correct the cause. The server tries again by itself.")
@@ -99,10 +100,10 @@ REPLAYING = _code("replaying", follows_from_down=True, still_votes=True, is_pass
 
 # -- waits
 
-SLOW_DISK = _code("slow_disk", "Look for what else uses that disk, and for its errors in the system's log.")
-SLOW_MACHINE = _code("slow_machine", "Look for slow commands, and for what else uses that server's processor.")
+SLOW_DISK = _code("slow_disk", "Look for other I/O on that disk, and for disk errors in the system log.")
+SLOW_MACHINE = _code("slow_machine", "Look for slow commands, and for other processes using that server's CPU.")
 OVERLOADED = _code("overloaded")
-LAGGING = _code("lagging", "Look at the disk, the processor and the network of that server.")
+LAGGING = _code("lagging", "Check that server's disk, CPU and network.")
 UNCOMMITTED = _code("uncommitted", follows_from_down=True)
 READS_WAIT = _code("reads_wait", follows_from_down=True)
 MEMBERSHIP_CHANGE = _code("membership_change")

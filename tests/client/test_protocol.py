@@ -650,7 +650,7 @@ def test_the_error_names_a_server_that_says_nothing() -> None:
 
 
 def test_a_python_list_of_servers_is_refused_with_an_example() -> None:
-    with pytest.raises(TypeError, match="use a text, such as"):
+    with pytest.raises(TypeError, match="use a string, such as"):
         ClientProtocol(ClientSettings(["10.0.0.1"]), random.Random())  # type: ignore[arg-type]
 
 

@@ -144,7 +144,7 @@ class Exchange(BaseExchange):
             self.send_event(b"event: problem\ndata: %b\n\n" % body)
             self.end_stream()
         elif self.may_have_run and status not in _MAY_BE_DONE:
-            why = f"a server may have executed the command, and a further attempt has failed with the status {status}"
+            why = f"a server may have executed the command, and a retry failed with status {status}"
             self.fail(Problem(Kind.OUTCOME_UNKNOWN, why))
         else:
             head = self.connection.head(status, media_type, headers)
@@ -343,7 +343,7 @@ class HttpConnection(Connection):
             return
         request.pieces.clear()
         if request.is_complete:
-            raise Problem(Kind.NOT_DONE, f"this server has {MAX_LONG_BODIES} long requests, its limit")
+            raise Problem(Kind.NOT_DONE, f"this server has reached its limit of {MAX_LONG_BODIES} large requests")
 
     def _too_large(self) -> Problem:
         limit = self.limits.request_bytes
@@ -426,7 +426,7 @@ class HttpConnection(Connection):
     def refuse(self) -> None:
         """Reject this connection with 503, because there are too many connections or the server is stopping."""
         factory = self.factory
-        why = "is stopping" if factory.is_finishing else f"has {factory.accepted} connections, its limit"
+        why = "is stopping" if factory.is_finishing else f"has reached its limit of {factory.accepted} connections"
         self._is_lingering = not factory.is_finishing and len(factory.connections) - factory.accepted <= MAX_LINGERING
         self.end_with(Problem(Kind.NOT_DONE, f"this server {why}"))
 

@@ -52,7 +52,7 @@ class BaseExchange:
         """
         values = self.headers.get(name)
         if values is not None and len(values) > 1:
-            raise Problem(Kind.BAD_REQUEST, f"the header {name.decode()} is there twice")
+            raise Problem(Kind.BAD_REQUEST, f"the header {name.decode()} is given twice")
         return values[0] if values else None
 
     def attempt(self, step: Callable[..., object], *arguments: object) -> None:

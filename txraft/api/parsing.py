@@ -57,7 +57,7 @@ class Request:
         except HttpParserUpgrade:
             # Java and `curl --http2` offer an upgrade to HTTP/2, and continue with HTTP/1.1 if it is ignored.
             if parser.get_method() == b"CONNECT":
-                raise Problem(Kind.BAD_REQUEST, "this port is no proxy; use GET or POST") from None
+                raise Problem(Kind.BAD_REQUEST, "this port isn't a proxy; use GET or POST") from None
         headers: dict[bytes, list[bytes]] = {}
         for name, value in self._lines:
             headers.setdefault(name.title(), []).append(value.strip(b" \t"))

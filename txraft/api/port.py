@@ -184,7 +184,7 @@ class Api:
         exchange.on_users = None
         stranger, credentials = logins.present(), exchange.header(b"Authorization")
         if stranger is not None and exchange.needs_login:
-            raise NotLeader(None, why="the standby has yet to learn who the users are")
+            raise NotLeader(None, why="the standby's list of users isn't up to date yet")
         if credentials is None or stranger is ANYBODY:
             if stranger is None:
                 raise Problem(Kind.LOGIN_NEEDED, HttpConnection.how_to_log_in)
@@ -303,7 +303,7 @@ class Api:
         if exchange.method == b"POST" and user.may_write and self._machine.switching.switched_index:
             key = key_of(exchange)
             if key is not None and self._host.has_key(user.name, key):
-                why = "a command with this key was executed, but this request doesn't fit the class since its migration"
+                why = "a command with this key was executed, but this request doesn't match the migrated class"
                 raise Problem(Kind.ANSWER_NOT_KEPT, f"{why}: {misfit}")
 
 

@@ -234,7 +234,7 @@ def _guarded(function: Callable[[], object]) -> None:
     try:
         function()
     except Exception:
-        _log.exception("the client's thread has met an error, and goes on")
+        _log.exception("unexpected error in the client's background thread, which keeps running")
 
 
 class Bell:

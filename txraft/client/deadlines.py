@@ -61,8 +61,8 @@ def within(method: F, timeout: float | timedelta) -> F:
     if attrs.has(type(function)) and callable(getattr(function, "method", None)):
         return cast(F, attrs.evolve(function, method=within(function.method, seconds)))
     raise TypeError(
-        f"{method!r} isn't a command or query; pass one of the class or of an object from `connect`, without calling "
-        'it, as in within(bank.deposit, 2)("ann", 5)'
+        f"{method!r} isn't a command or query; pass a method of the class or of an object from `connect`, without "
+        'calling it, as in within(bank.deposit, 2)("ann", 5)'
     )
 
 

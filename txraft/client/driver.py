@@ -27,7 +27,7 @@ from txraft.typed.model.numbering import Numbering, marked
 from txraft.typed.model.parts import layout_of, original, why_hidden
 from txraft.typed.values.generics import class_of
 
-FORKED = "this client or server belongs to the process that this one was forked from; make a client here"
+FORKED = "this client or server belongs to the process that this one was forked from; create a new client here"
 
 OnOutcome = Callable[[bytes | Exception], None]
 Start = Callable[[ClientProtocol, float], int]

@@ -65,7 +65,7 @@ class ServerChoice:
 
     def __init__(self, servers: str, rng: random.Random, encrypts: bool = False, spreads: bool = False) -> None:
         if not isinstance(servers, str):
-            raise TypeError(f"servers is {servers!r}; use a text, such as '10.0.0.1:29921,10.0.0.2:29921'")
+            raise TypeError(f"servers is {servers!r}; use a string, such as '10.0.0.1:29921,10.0.0.2:29921'")
         self._configured = [format_address(*parse_address(each.strip(), DEFAULT_PORT)) for each in servers.split(",")]
         rng.shuffle(self._configured)
         self._rng = rng

@@ -94,7 +94,7 @@ def with_bound(query: Method, bound_ms: int) -> Method:
 
 def _no_query(query: object) -> TypeError:
     return TypeError(
-        f"{query!r} isn't a query; pass one of the class, such as Bank.balance, or one of an object from `connect`"
+        f"{query!r} isn't a query; pass a query of the class, such as Bank.balance, or of an object from `connect`"
     )
 
 

@@ -29,7 +29,7 @@ def set_tls(factory: Any, mode: str) -> None:
     if not hasattr(factory, "buildProtocol") or isinstance(factory, type):
         raise TypeError(f"set_tls needs the port's factory, such as a Site, and not {factory!r}")
     if mode not in ("mutual", "server", "off"):
-        raise ValueError(f"{mode!r} is no TLS mode for a plugin's port; use mutual, server or off")
+        raise ValueError(f"{mode!r} isn't a TLS mode for a plugin's port; use mutual, server or off")
     factory._txraft_tls = mode
 
 
