@@ -25,7 +25,7 @@ def codes(verdict):
 @pytest.mark.parametrize(
     ("size", "summary"),
     [
-        (1, "Healthy: the only voter is up. The cluster survives no failure; that takes three voters."),
+        (1, "Healthy: the only voter is up. The cluster can't survive a failure; that requires three voters."),
         (3, "Healthy: all 3 voters are up. The cluster survives 1 more failure."),
         (5, "Healthy: all 5 voters are up. The cluster survives 2 more failures."),
     ],

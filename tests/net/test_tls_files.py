@@ -86,7 +86,7 @@ NO_AUTHORITY = Made("plain", ROOT, is_authority=False)
         (leaf(usages=[Usage.SERVER_AUTH]), {}, "tls.crt lacks the extended key usage clientAuth"),
         (leaf(usages=[Usage.CLIENT_AUTH]), {}, "tls.crt lacks the extended key usage serverAuth"),
         (leaf(days=(1, 9)), {}, "tls.crt isn't valid before"),
-        (leaf(days=(-9, -1)), {}, "renew it with the tool that has made it"),
+        (leaf(days=(-9, -1)), {}, "renew it with the tool that issued it"),
         (leaf(EXPIRED), {"chain": [EXPIRED]}, "the certificate of the authority CN=old has expired"),
         (leaf(NO_AUTHORITY), {"chain": [NO_AUTHORITY]}, "the authority CN=plain: invalid ca"),
         (leaf(curve=ec.SECP256K1), {}, "tls.crt can't be used for TLS 1.3"),

@@ -396,7 +396,7 @@ def test_a_server_that_starts_during_a_long_verify_names_no_pid(tmp_path, monkey
     files.close(files.lock(path))
     readers = [reading.lock(path), reading.lock(path)]
     with pytest.raises(
-        StorageError, match=r"a command such as `raftctl verify` reads this data; wait until it has ended$"
+        StorageError, match=r"a command such as `raftctl verify` is reading this data; wait for it to finish$"
     ):
         files.lock(path)
     for handle in readers:

@@ -202,14 +202,15 @@ class Config:
         or_off(milliseconds(plausible_ms=100), off=0),
         None,
         "Keeps restarts short: the server takes a timed snapshot when a replay of its log would take longer than this, "
-        "and ten times as long as a snapshot. 0 turns that off. If it isn't set, typed classes and the built-in "
-        "machines use 3s, unless you have raised snapshot_log_bytes, snapshot_ratio or log_keep_entries. For a plugin, "
-        "set it once you have tested `snapshot` and `restore`.",
+        "and also ten times as long as taking a snapshot. 0 turns that off. If it isn't set, typed classes and the "
+        "built-in machines use 3s, unless you have raised snapshot_log_bytes, snapshot_ratio or log_keep_entries. For "
+        "a plugin, set it once you have tested `snapshot` and `restore`.",
     )
     snapshot_ratio: int = key(
         whole(1, 1000),
         "1",
-        "See snapshot_log_bytes. Raise it to write a large state less often. The log then needs more memory and disk "
+        "How many times larger than the last snapshot the log must grow before the next snapshot; see "
+        "snapshot_log_bytes. Raise it to write a large state less often. The log then needs more memory and disk "
         "space. A machine with a Database ignores it.",
     )
     snapshot_log_limit: int = key(
@@ -416,17 +417,17 @@ class Config:
     check_percent: int = key(
         whole(0, 50),
         "2",
-        "How much of a server's time the comparison of replicas may take, in percent. Raise it to compare a large "
-        "state more often. For a plugin without digests, each percent allows 50 kB a second of timed snapshots. 0 "
-        "turns these off, and replicas are then compared only by `raftctl check` and in deployments. The leader's "
-        "value counts.",
+        "The percentage of a server's time that comparing replicas may take. Raise it to compare a large state more "
+        "often. For a plugin without digests, each percent allows 50 kB a second of timed snapshots. With 0, there are "
+        "no automatic checks, and replicas are compared only by `raftctl check` and in deployments. The leader's value "
+        "applies.",
     )
     accept_changed_code: str | None = key(
         FINGERPRINT,
         None,
-        "Makes a server accept a replay that nothing can confirm, after its code or environment has changed. "
-        "Acknowledged results can change. Copy the value from the server's refusal: a fingerprint, perhaps with @ and "
-        "an entry. It covers only the commands that are in the log at this start.",
+        "Lets a server replay its log after its code or environment has changed, even if the results can't be "
+        "verified. Acknowledged results can change. Copy the value from the server's error message: a fingerprint, "
+        "perhaps followed by @ and a log index. It covers only the commands that are in the log at this start.",
     )
     api_port: int | None = key(
         PORT_OR_OFF,
@@ -462,7 +463,7 @@ class Config:
     max_command_bytes: int = key(
         size(1),
         "1 MiB",
-        "The longest command. Longer ones are refused. Raise it if you store larger values.",
+        "The maximum size of a command. Larger ones are refused. Raise it if you store larger values.",
         section="Limits",
     )
     max_append_bytes: int = key(
@@ -471,8 +472,8 @@ class Config:
     max_message_bytes: int = key(
         size(8192, 1 << 30),
         "16 MiB",
-        "The longest message between servers. It must be larger than max_command_bytes and max_append_bytes. If "
-        "another server sends a longer one, this server closes the connection.",
+        "The maximum size of a message between servers. It must be larger than max_command_bytes and max_append_bytes. "
+        "If another server sends a larger one, this server closes the connection.",
     )
     max_inflight_bytes: int = key(
         size(1024),
@@ -503,7 +504,7 @@ class Config:
         "off",
         "Lets the leader answer queries without asking a majority, which saves each query a round trip. Try 100ms. A "
         "new leader then waits 1.25 times this long before it answers. Leave it off on virtual machines whose clock "
-        "stops during a pause or a migration, since a query could return old data there. The leader's value counts.",
+        "stops during a pause or a migration, since a query could return old data there. The leader's value applies.",
     )
     query_timeout: int = key(
         MILLISECONDS,
@@ -520,9 +521,9 @@ class Config:
     max_session_answers: int = key(
         whole(1, 10**6),
         "1000",
-        "How many answers a session may keep. A client may number its commands at most this far ahead of the first one "
-        "without an answer. Every server keeps the answers in memory and in its snapshots. All answers together take "
-        "at most 1 GiB.",
+        "How many answers a session may keep for retries. A client may be at most this many commands ahead of its "
+        "oldest unanswered one. Every server keeps the answers in memory and in its snapshots. All answers together "
+        "take at most 1 GiB.",
     )
     forward_timeout: int = key(
         MILLISECONDS,

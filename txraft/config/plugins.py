@@ -230,8 +230,8 @@ def doubts_on_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, st
     for name in sorted(listed - given) if declared_keys(plugin) is None else ():
         if meant := _meant(name, given - listed, prefix):
             yield (
-                f"service_keys has {name}, but the settings have {meant}, which is stored. If they are the same key, "
-                "correct the typo in the plugin or in the settings."
+                f"service_keys has {name}, but the settings have {meant}, whose value is stored on disk. If they are "
+                "the same key, correct the typo in the plugin or in the settings."
             )
 
 

@@ -305,7 +305,7 @@ class DevCluster:
         terminal = self._terminal if len(self._processes) == 1 else None
         match message:
             case [Message.SLOW, stack] if process.server is self._processes[0].server:
-                self._say(f"raftctl: the import takes long. If it hangs, correct it and save. It is at:\n{stack}")
+                self._say(f"raftctl: the import is slow. If it hangs, correct the code and save it. It is at:\n{stack}")
             case [Message.PAUSE] if self._may_prompt:
                 process.is_paused = terminal is not None and terminal.has_input
                 process.answer(process.is_paused)

@@ -70,9 +70,9 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=int,
         default=BASE_PORT,
         metavar="PORT",
-        help="port for clients of the first server; the next servers use the next ports. Ports between servers are 100 "
-        "higher, admin ports 200 higher (default: 8877). For calls over HTTP, a typed class gets the first free ports "
-        "from 8080 on, or with this option, from PORT + 300 on; --set api_port= sets another first port, or off",
+        help="the first server's client port (default: 8877); the other servers count up from it. RPC ports are 100 "
+        "higher, admin ports 200 higher. A typed class's HTTP ports are the first free ones from 8080, or from "
+        "PORT + 300 if you change PORT; --set api_port= sets a different first port, or off",
     )
     parser.add_argument(
         "--tls",

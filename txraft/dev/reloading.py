@@ -88,7 +88,7 @@ class ReloadingCluster(DevCluster):
     def _report(self, error: NotServing) -> None:
         is_declined = isinstance(error, _Declined)
         self._say(f"raftctl: {error}" if is_declined else f"raftctl: the new code can't serve:\n{error}")
-        state = "the old code serves on" if self._is_serving else "no server runs"
+        state = "the old code is still serving" if self._is_serving else "no server is running"
         self._say(f"raftctl: {state}" + ". Correct the code, and save it" * (not is_declined))
         if not self._is_serving:
             self._say("raftctl: if a server advises `--set`, press Ctrl-C, and add that option to `raftctl dev`")
@@ -299,7 +299,7 @@ class ReloadingCluster(DevCluster):
         self._say("\n    ".join(["raftctl: this edit would drop data:", *(f"{k}: {v}" for k, v in losses.items())]))
         terminal, lines = self._terminal, list[str]()
         if terminal is None or not terminal.has_input:
-            raise _Declined("the data stays. To drop it, run `raftctl dev` in a terminal")
+            raise _Declined("the data was kept. To drop it, run `raftctl dev` in a terminal")
         while not (lines or self._changes()):
             # A breakpoint may take over the terminal in the meantime; then ask again afterwards.
             if not (terminal.waits_for(lines.append) or any(each.is_paused for each in self._processes)):
@@ -308,7 +308,7 @@ class ReloadingCluster(DevCluster):
         if self._changes():
             return False
         if lines[0].strip().lower() not in ("y", "yes"):
-            raise _Declined("the data stays. Undo the edit, or write a migration. Another save asks again")
+            raise _Declined("the data was kept. Undo the edit, or write a migration. Save again to be asked again")
         self._began = self._reactor.seconds()
         return True
 
@@ -364,7 +364,7 @@ class ReloadingCluster(DevCluster):
             super()._server_ended(process)
 
     async def _leave(self) -> None:
-        self._say("raftctl: its servers have ended. The next change of the code starts them again")
+        self._say("raftctl: its servers have ended. The next code change starts them again")
 
 
 def _need_of(loaders: Sequence[ServerProcess]) -> str:

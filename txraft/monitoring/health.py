@@ -214,7 +214,7 @@ class Health:
             ):
                 return problem.sentence
         is_ready = self._has_caught_up and self.node.inspector.is_fit_for_clients()
-        return "" if is_ready else "This server has yet to catch up with the leader."
+        return "" if is_ready else "This server hasn't caught up with the leader yet."
 
     def _track_leader(self, status: NodeStatus, leaders: ServerReport | None, now: float) -> None:
         if status.leader_id is None:

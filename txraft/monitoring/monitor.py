@@ -137,7 +137,7 @@ class Monitor(Periodic):
         except Exception:
             # A program's own check may raise. That would stop the loop, and with it all reports.
             if not self._has_failed:
-                self._log.failure("cannot look at the cluster's health")
+                self._log.failure("cannot check the cluster's health")
             self._has_failed = True
         else:
             self._has_failed = False

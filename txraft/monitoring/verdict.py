@@ -20,8 +20,8 @@ from txraft.reason_codes import meaning_of
 
 HEALTHY, DEGRADED, UNAVAILABLE = STATES = ("healthy", "degraded", "unavailable")
 
-_NO_SPARE = "The cluster survives no failure; that takes three voters."
-_CHECK_DISK = "It runs, but waits for a write. Check its disk."
+_NO_SPARE = "The cluster can't survive a failure; that requires three voters."
+_CHECK_DISK = "It is running, but a write is blocked. Check its disk."
 
 
 @attrs.frozen

@@ -148,7 +148,9 @@ def _load(certificate: str, key: str, authorities: str, files: Sequence[str]) ->
     try:
         own_key = load_pem_private_key(key.encode(), None)
     except TypeError:
-        raise ValueError(f"{files[1]} has a password; `openssl pkey -in {files[1]}` prints it without") from None
+        raise ValueError(
+            f"{files[1]} has a password; `openssl pkey -in {files[1]}` prints the key without it"
+        ) from None
     except (ValueError, UnsupportedAlgorithm):
         raise ValueError(f"{files[1]} has no private key in PEM format") from None
     trusted = _certificates(authorities, files[2])
@@ -225,4 +227,4 @@ def _missing_usage(certificate: x509.Certificate) -> str:
 
 def how_to_renew(certificate: x509.Certificate, server_id: str) -> str:
     """Return the command or tool that renews a server's certificate, as a phrase for use in a message."""
-    return f"`raftctl certs {server_id}`" if is_by_raftctl(certificate) else "the tool that has made it"
+    return f"`raftctl certs {server_id}`" if is_by_raftctl(certificate) else "the tool that issued it"

@@ -80,7 +80,7 @@ _WHY_NO_CLIENT = (
     ("did not return a certificate", "it shows no certificate: make one with `raftctl certs --client NAME`"),
     ("wrong version", "it doesn't encrypt: give it a certificate of `raftctl certs --client NAME`"),
     ("http request", "it sends plain HTTP: use https and a certificate of `raftctl certs --operator NAME`"),
-    ("unsupported protocol", "it doesn't know TLS 1.3"),
+    ("unsupported protocol", "it doesn't support TLS 1.3"),
     ("unknown ca", "it doesn't accept this server's certificate: give it the cluster's ca.pem"),
 )
 """Pairs of a substring of an OpenSSL error message and its explanation when the peer is a client or an operator."""

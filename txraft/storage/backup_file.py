@@ -26,8 +26,8 @@ _OTHER_FILES = {
     # Exclude backups, which start with a zero byte and may have any text at this offset.
     rb"[^\0].{256}ustar": "is a tar archive; unpack it first, with `tar xf`",
     rb"age-encryption|-----BEGIN (AGE|PGP)|Salted__|\x8c.\x04|(\x84.|\x85..)\x03": "is encrypted; decrypt it first",
-    rb"SQLite format 3": "is an SQLite file, and no backup; `raftctl import` makes a backup from it",
-    rb'\{\s*"error"': "has an error message of the admin port, and no backup; read it, and take the backup again",
+    rb"SQLite format 3": "is an SQLite file, not a backup; `raftctl import` makes a backup from it",
+    rb'\{\s*"error"': "contains an error from the admin port, not a backup; read it, and take the backup again",
     rb"\Z": "is empty; the command that wrote it has probably failed",
 }
 """Error texts for files that users mistake for a backup, by a regular expression for their first bytes."""

@@ -39,4 +39,4 @@ def refuse_if_barred(files: IFileSystem, data_dir: str) -> None:
     path = os.path.join(data_dir, NAME)
     with closing_handle(files, files.open(path)) as handle:
         reason = files.pread(handle, 0, _MAX_BYTES).decode(errors="replace").strip("\0\n") or "no reason was stored"
-    raise StorageError(f"{path}: this server doesn't start while this file exists. It had stopped: {reason}")
+    raise StorageError(f"{path}: this server doesn't start while this file exists. It stopped because: {reason}")

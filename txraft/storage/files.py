@@ -252,7 +252,7 @@ class FileSystem:
                 raise StorageError(f"{directory}: in use by another process{pid and ', pid '}{pid}; {self._if_locked}")
             if time.monotonic() >= deadline:
                 raise StorageError(
-                    f"{directory}: a command such as `raftctl verify` reads this data; wait until it has ended"
+                    f"{directory}: a command such as `raftctl verify` is reading this data; wait for it to finish"
                 )
             time.sleep(_READERS_POLL_S)
 

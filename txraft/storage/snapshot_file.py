@@ -498,7 +498,7 @@ class SnapshotFileReader:
         data = self.read(self._offset, READ_BYTES)
         if not self._offset and not _MAGIC.startswith(data[HEADER_BYTES : HEADER_BYTES + len(_MAGIC)]):
             raise damaged(
-                self._path, f"offset {HEADER_BYTES} lacks txraft's mark. It may be no backup or snapshot at all"
+                self._path, f"no txraft signature at offset {HEADER_BYTES}. It may not be a backup or snapshot at all"
             )
         self._offset += len(data)
         if data:

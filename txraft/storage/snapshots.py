@@ -321,7 +321,7 @@ class SnapshotDirectory:
         :raises DamagedSnapshot: the file is damaged, or isn't for `meta`. Nothing has changed.
         """
         if meta.extra and self._history is not None and self._history.is_held:
-            raise StorageError("`raftctl backup --before` was running, and might have needed the one before it")
+            raise StorageError("`raftctl backup --before` was running, and might have needed the previous snapshot")
         path = self.temporary_path(meta)
         snapshot = verify(self._files, path)
         if snapshot.meta != meta:

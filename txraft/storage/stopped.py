@@ -259,7 +259,7 @@ class StoppedServer:
                 path,
                 what,
                 f"{path}: has an entry of term {last_term}, but the term in {self.paths.core_map_file} is {term}. "
-                f"These files are not from the same moment",
+                f"These files are from different points in time",
             )
         return Finding(path, what)
 

@@ -18,7 +18,7 @@ from types import FrameType, ModuleType
 from typing import Any
 
 ADVICE = (
-    "a breakpoint is skipped. For a prompt in a command, query or timer, run `raftctl dev --nodes 1` in a terminal, "
+    "a breakpoint is skipped. To debug a command, query or timer, run `raftctl dev --nodes 1` in a terminal, "
     "with another --dir if yours has more servers"
 )
 

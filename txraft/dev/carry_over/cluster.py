@@ -102,9 +102,11 @@ class CarryOver:
             self._install(state, path, end.meta, servers)
         notes = [f"{name} is now {value!r} where it had no value" for name, value in state.filled.items()]
         if undone and undone.losses and not is_unchanged:
-            notes.append("the dropped data stays dropped, since the new code has served calls")
+            notes.append("the dropped data wasn't restored, since the new code has already served calls")
         if state.may_repeat_migration:
-            notes.append("warning: a lower version undoes no migration. If one runs again, it converts the data twice")
+            notes.append(
+                "warning: lowering the version doesn't undo a migration. If it runs again, it converts the data twice"
+            )
         return Carried(state.losses, end.meta.last_index + 1, backup, notes)
 
     def _end_of(self, server: StoppedServer) -> _End:
@@ -132,7 +134,7 @@ class CarryOver:
         while (frame := worker.receive())[0] is not Kind.END:
             pass
         if (answer := msgspec.msgpack.decode(frame[1]))["state"] != "ready":
-            raise TxraftError(f"the old code can't repeat its last calls: {answer['problem']}")
+            raise TxraftError(f"the old code can't replay the end of its log: {answer['problem']}")
         return os.path.join(scratch, BACKUP)
 
     def _carry(self, path: str, stack: ExitStack) -> CarriedState:
@@ -142,7 +144,7 @@ class CarryOver:
         with open_backup(path) as reader:
             first = reader.next_chunk() or b""
             if (active := heads.decode(first).in_force) is None or active.level < Feature.EXACT_TYPED_STATE:
-                raise TxraftError("it is of txraft 0.2; first run the old code once")
+                raise TxraftError("it was written by txraft 0.2; first run the old code once")
             machine = lineage_of(self._machine).class_for(active.schemas)
             chunks = itertools.chain([first], iter(reader.next_chunk, None))
             return stack.enter_context(closing(CarriedState(machine, chunks, self._initial, self._directory)))
