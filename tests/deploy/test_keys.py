@@ -386,7 +386,8 @@ def test_the_change_that_ends_the_counting_of_a_key_warns_by_its_name(code, chan
     (warning,) = warnings_of(world, **change)
     assert "have differed in the key limit, so" in warning and "No command may depend" in warning
     assert "`service_keys`" in warning and "9000" not in warning
-    assert "may have diverged" in warning and "rebuild --keep" in warning and "odd number" in warning
+    assert "may have diverged" in warning and "rebuild --keep" in warning
+    assert "docs/plugin-keys.md#keys-that-differ-between-hosts" in warning
 
 
 def test_a_key_that_has_always_differed_causes_no_further_warning_of_a_change():

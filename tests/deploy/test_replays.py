@@ -457,7 +457,7 @@ def test_a_replay_that_differs_takes_the_state_of_a_server_whose_replay_does_not
     changed |= {"s1", "s2"}
     restart(world, world.ids, capped)
     assert world.sell(0, "s1") == 20
-    assert sum("another state than before the restart" in formatEvent(event) for event in logged) == 2
+    assert sum("the state differs from before the restart" in formatEvent(event) for event in logged) == 2
     world.check(capped)
     assert verdict(world, "s1").state == "healthy"
 
@@ -471,4 +471,4 @@ def test_changed_code_refuses_if_the_replay_of_the_kept_code_differs(monkeypatch
     changed.add("s1")
     world.start("s1", third)
     world.wait(lambda: world.node("s1").failure)
-    assert "another state than it gave the first time" in str(world.node("s1").failure)
+    assert "a different state than the first time" in str(world.node("s1").failure)

@@ -49,7 +49,9 @@ def order_of_receipts(world):
 # -- a crash
 
 
-@pytest.mark.parametrize(("environment", "words"), [(RAISES, "other calls raise"), (OTHER_RESULT, "other results")])
+@pytest.mark.parametrize(
+    ("environment", "words"), [(RAISES, "different calls raise"), (OTHER_RESULT, "different results")]
+)
 @pytest.mark.parametrize("before", ["nothing", "snapshot", "digest"])
 def test_unchanged_code_notices_if_the_last_call_replays_differently(environment, words, before):
     world = shop(1, check_percent=5 * (before == "digest"))
@@ -182,7 +184,7 @@ def test_changed_code_refuses_if_other_calls_raise_and_the_evidence_outlives_tha
     for _ in range(2):
         crash(world, ["s1"], reordered, RAISES)
         world.wait(lambda: world.node("s1").failure, 5)
-        assert "other calls raise" in str(world.node("s1").failure)
+        assert "different calls raise" in str(world.node("s1").failure)
     crash(world, ["s1"], reordered)
     assert world.sell(0) == 20 and not world.alarms()
 
@@ -191,7 +193,7 @@ def test_changed_code_warns_if_only_results_differ():
     world = shop(1)
     world.sell(20)
     crash(world, ["s1"], reordered, OTHER_RESULT)
-    assert world.sell(0) == 40 and "other results" in world.alarms()[0]
+    assert world.sell(0) == 40 and "different results" in world.alarms()[0]
 
 
 def test_a_server_keeps_its_note_and_takes_no_snapshot_until_it_has_compared():
@@ -261,7 +263,7 @@ def test_a_standby_that_has_missed_the_last_note_does_not_silence_the_alarm():
     world.sell(20)
     world.run(0.1)
     world.kill("s3")
-    world.wait(lambda: "gone on without verifying" in world.refusal("s1"), 10)
+    world.wait(lambda: "continued without verifying" in world.refusal("s1"), 10)
 
 
 def test_an_election_does_not_end_the_hand_over_of_the_last_old_server():
@@ -289,7 +291,7 @@ def test_a_child_compares_with_the_digest_of_another_server():
     world.run(4)
     world.kill("s3")
     world.wait(lambda: "past_unconfirmed" in world.reasons("s1"), 5)
-    assert "another state" in world.reasons("s1")["past_unconfirmed"].sentence
+    assert "a different state" in world.reasons("s1")["past_unconfirmed"].sentence
 
 
 @pytest.mark.parametrize("end", ["stop", "kill"])

@@ -95,7 +95,7 @@ def test_a_server_serves_after_the_slice_that_completes_a_switch_without_waiting
 
 
 @pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.parametrize(("environment", "words"), [(RAISES, "other calls raise"), (DEARER, "in receipts, total")])
+@pytest.mark.parametrize(("environment", "words"), [(RAISES, "different calls raise"), (DEARER, "in receipts, total")])
 def test_a_wrong_start_refuses_and_the_next_one_has_each_write(size, environment, words):
     world = shop(size)
     world.sell(20)

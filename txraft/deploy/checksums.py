@@ -106,8 +106,8 @@ class Mismatch(NamedTuple):
         last = self.last_index
         entries = f"entry {last}" if first == last else f"entries {first} to {last}"
         if self.parts:
-            return f"calls leave another state than before the restart, in {', '.join(self.parts)}, after {entries}"
-        what = "other calls raise an exception" if self.is_of_exceptions else "calls have other results"
+            return f"the state differs from before the restart, in {', '.join(self.parts)}, after {entries}"
+        what = "different calls raise exceptions" if self.is_of_exceptions else "calls return different results"
         return f"{what} than the first time, in {entries}"
 
 

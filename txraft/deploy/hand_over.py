@@ -327,10 +327,10 @@ class HandOver:
                 self._readable_index = raft.applied_index
                 Deferred.fromCoroutine(take_final_snapshot(raft)).addBoth(self._on_saved)
             case State.SENDING_AND_COMPARING:
-                _log.info("the snapshot travels slowly, so this server also compares the states")
+                _log.info("the snapshot transfer is slow, so this server also compares the states")
                 self._replicas.append_check(raft).addErrback(lambda _: None)
             case State.COMPARING_INSTEAD:
-                _log.warn("no standby has got a snapshot, so this server compares the states instead")
+                _log.warn("no standby has received the snapshot, so this server compares the states instead")
             case State.LEAVING:
                 if not seen.may_leave:
                     _log.warn(texts.NO_SUCCESSOR)

@@ -260,7 +260,7 @@ class Migrations:
             entry = switching.end(index, problem=_differing(digests))
         elif left or self._work is None:
             names = ", ".join(left or [leader.raft.server_id])
-            _log.warn("the {title} is put off: {names} stopped or has other code", title=switching.title, names=names)
+            _log.warn("the {title} is postponed: {names} stopped or has other code", title=switching.title, names=names)
             self._begin_at = self._clock.seconds() + self._pause_s
             self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
             entry = switching.end(index)

@@ -453,7 +453,7 @@ class PluginRelay:
 
     def _warn(self, error: Exception) -> None:
         is_raised = not isinstance(error, CannotTravel)
-        why = f"query has raised {type(error).__name__}" if is_raised else f"result can't travel: {error}"
+        why = f"query has raised {type(error).__name__}" if is_raised else f"result can't be sent: {error}"
         if why not in self._warned:
             self._warned.add(why)
             _log.warn(

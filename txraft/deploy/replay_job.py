@@ -193,4 +193,4 @@ def report_on(state: TrackedState, alive: Callable[[], None], scans: bool = Fals
 
 def _require_digest(state: TrackedState, expected: Report, alive: Callable[[], None]) -> None:
     if parts := differing_parts(report_on(state, alive), [expected]):
-        raise WrongVersion(f"it gives another state than it gave the first time, in {', '.join(parts)}. {CAUSES}")
+        raise WrongVersion(f"it computes a different state than the first time, in {', '.join(parts)}. {CAUSES}")

@@ -58,7 +58,7 @@ class Stopping:
         try:
             await self._store.note_served(self._deployments.served_index)
         except StorageError as error:
-            _log.warn("cannot record that this server has stopped in order: {why}", why=error)
+            _log.warn("cannot record that this server has stopped cleanly: {why}", why=error)
 
     async def save_state(self) -> None:
         """

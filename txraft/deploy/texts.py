@@ -33,16 +33,16 @@ FOR_CLIENTS = {
 """Maps a health reason code to the explanation that clients get for why no server is answering."""
 
 STANDBY_AS_LEADER = (
-    "it is on standby: its code differs from the active code, and `raftctl why` on that server says in what. Undo the "
+    "it is on standby: its code differs from the active code (`raftctl why` on that server shows how). Undo the "
     "change there, or deploy it on all servers"
 )
 
-HANDING_OVER = "This is the last server with the old code, and it stops. Commands wait until a standby has its state."
-LAST_OLD_SERVER = "this is the last server with the active code; it lets the others confirm their states"
-NO_SUCCESSOR = "stopping although no other server is ready to take over; `raftctl health` shows how they go on"
+HANDING_OVER = "The last server with the old code is stopping. Commands wait until a standby has its state."
+LAST_OLD_SERVER = "this is the last server with the active code; it waits for a standby to confirm its state"
+NO_SUCCESSOR = "stopping although no other server is ready to take over; check the others with `raftctl health`"
 LAST_CONFIRMED_STATE = (
-    "the changed code of the other servers gives another state, so the cluster serves nothing until this server is "
-    "back. Keep its data, and start it with the old code or the new one"
+    "the other servers' changed code computes a different state, so the cluster is unavailable until this server is "
+    "back. Keep its data, and restart it with either the old or the new code"
 )
 
 OTHER_LIBRARIES = (
@@ -53,8 +53,8 @@ OTHER_REPLAY = "A command may read the environment, a file or a clock. No other 
 NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
 SAME_OUTCOMES = f"{NO_REPLAY} Their results were the same, but nothing confirms the state."
 CHILD_DIFFERS = (
-    "even with this server's code, a child process computes another state. A child only calls the plugin's `build`, so "
-    "set up all that commands use there, and not in the service or the program"
+    "a child process computes a different state even with this server's code. A child only calls the plugin's `build`, "
+    "so set up everything that commands use in `build`, not in the service or the program"
 )
 NEEDS_OPT_IN = (
     "A change of this plugin's code can change acknowledged results, since the cluster isn't known to have begun with "
@@ -121,9 +121,8 @@ def failed(facts: Facts, changed: str, error: MachineError) -> Reason:
     raised = f" ({place})" if (place := redacted(error.__cause__)) else ""
     meanwhile = "Another server answers its clients" if peer_codes.is_served(facts) else "It answers no clients"
     sentence = (
-        f"This server's changed code{changed} has failed before it became active: {error}{raised}. The server's log "
-        f"has the traceback. {meanwhile}. Until it restarts, this server doesn't count towards the majority that the "
-        "new code needs. Install the active code here, or deploy corrected code. See "
+        f"This server's changed code{changed} has failed before it became active: {error}{raised}. {meanwhile}. Read "
+        "the traceback in its log, then install the active code here, or deploy a fix. See "
         "docs/plugin-deployments.md#a-release-that-fails."
     )
     return Reason(reason_codes.CODE_DIFFERS, sentence, is_out=True)
@@ -207,8 +206,8 @@ def _other_libraries(own: Mapping[str, str], others: Mapping[str, str]) -> Itera
 def _standby(found: Found, risk: str) -> str:
     advice = f" Stop the last old server with SIGTERM: its crash could change results, because {risk}." if risk else ""
     differs = (
-        f" It computes another state, in {', '.join(found.parts)}. No client sees that: this server takes the active "
-        "code's state when the last old server stops."
+        f" It computes a different state, in {', '.join(found.parts)}. Clients never see that state, and the active "
+        "code's state replaces it when the last old server stops."
     )
     return (
         f"This server's code differs from the active code{found.changes}, so another server answers its clients."
@@ -235,9 +234,9 @@ def _confirming(facts: Facts, found: Found) -> str:
         )
     if facts.replay is Replay.OTHER_RESULTS and _down(facts) and not peer_codes.is_served(facts):
         return (
-            f"The code has changed{found.changes}, and a replay with the source archive gives other results than "
+            f"The code has changed{found.changes}, and a replay with the source archive gives different results than "
             f"the first time. To keep the original results, start {', '.join(_down(facts))} with the old code and "
-            f"environment. After {recovery.RESULTS_WAIT_S:g} s, the cluster goes on with a warning."
+            f"environment. After {recovery.RESULTS_WAIT_S:g} s, the cluster continues with a warning."
         )
     if facts.replay is Replay.RUNNING and not peer_codes.is_served(facts):
         return (
@@ -248,7 +247,7 @@ def _confirming(facts: Facts, found: Found) -> str:
         return (
             f"The code has changed{found.changes}, and the old code can't replay the last commands here. To keep their "
             f"results, start {', '.join(_down(facts))} as it was. After {recovery.RESULTS_WAIT_S:g} s, the cluster "
-            "goes on with a warning."
+            "continues with a warning."
         )
     awaited = "its code is active" if not facts.unconfirmed else "another server has confirmed its state"
     return f"The code has changed{found.changes}. This server gives clients no results until {awaited}."
@@ -264,19 +263,18 @@ def _undecided(facts: Facts, keys: Sequence[str]) -> str:
 
 def minority_keys(keys: Sequence[str]) -> str:
     return (
-        f"No majority of the voters has the active value of {_keys(keys)}, so commands may run with a typo. Compare "
-        f"the hosts' settings. Correct each wrong value, and then restart that server. {_KEYS_PAGE}"
+        f"No majority of the voters has the active value of {_keys(keys)}, so the cluster may be using a mistyped "
+        f"value. Compare the hosts' settings. Correct each wrong value, and then restart that server. {_KEYS_PAGE}"
     )
 
 
 def _difference(found: Found) -> str:
     return (
-        f"This server's changed code{found.changes} gives another state than the active code, in "
-        f"{', '.join(found.parts)}. No client has seen that state. But this server couldn't take over after a crash, "
-        f"because {found.why_no_copy}. If this host is new or has missed a deployment, install the active code here. "
-        "If its code is meant to become active, deploy to the other servers although this one isn't ready, and stop "
-        "the last old server with SIGTERM, so that it passes its state on. See "
-        "docs/deploy-reference.md#if-the-source-archive-cant-run."
+        f"This server's changed code{found.changes} computes a different state, in {', '.join(found.parts)}. No "
+        f"client has seen it, but this server couldn't take over after a crash, because {found.why_no_copy}. If this "
+        "host is new or missed a deployment, install the active code here. To deploy this code, continue the rollout "
+        "anyway, and stop the last old server with SIGTERM. "
+        "See docs/deploy-reference.md#if-the-source-archive-cant-run."
     )
 
 
@@ -301,15 +299,15 @@ def _awaiting_libraries(facts: Facts, found: Found) -> str:
     return (
         f"The libraries have changed{found.changes}, and no running server has a confirmed state, so nothing is "
         f"served. Start {', '.join(_down(facts)) or 'a server'} with the old libraries. After "
-        f"{recovery.LIBRARY_WAIT_S / 60:g} minutes, the cluster goes on without them, which can change acknowledged "
-        f"results. {_PAGE}"
+        f"{recovery.LIBRARY_WAIT_S / 60:g} minutes, the cluster continues without them, which can change "
+        f"acknowledged results. {_PAGE}"
     )
 
 
 def _refusal(facts: Facts, found: Found) -> Reason:
     others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
     if (facts.may_accept or facts.accepted_entry) and not recovery.is_accepted(facts):
-        others += "The present value of accept_changed_code doesn't cover these entries. "
+        others += "The current value of accept_changed_code doesn't cover these entries. "
     value = facts.code.fingerprint + (f"@{index}" if (index := recovery.entry_to_accept(facts)) else "")
     flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
     if facts.dispute is not None and peer_codes.is_served(facts):
@@ -323,10 +321,10 @@ def _refusal(facts: Facts, found: Found) -> Reason:
 
 def _left_behind(dispute: Mismatch, flag: str) -> str:
     return (
-        f"In a replay of the log, {dispute}. The other servers have gone on without verifying these entries, so check "
-        "their data. If it is wrong, end all servers with `kill -9`, since a clean stop would save that state. Then "
-        "start them with the environment and the files from before the crash, and accept that replay as they say. If "
-        f"their data is right, restart this server with {flag}. See docs/deploy-reference.md#what-a-replay-can-hide."
+        f"In a replay of the log, {dispute}. The other servers continued without verifying these entries, so check "
+        "their data. If it is wrong, `kill -9` all servers (a clean stop would save it), restart them as before the "
+        f"crash, and accept that replay as their messages say. If it is correct, restart this server with {flag}. "
+        "See docs/deploy-reference.md#what-a-replay-can-hide."
     )
 
 
@@ -338,11 +336,10 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
         cause = f"If nothing has changed, move the timed snapshot {found.removable_snapshot} away, and restart. "
         start = "If it refuses again, put that file back. Then, or if something has changed, start"
     return (
-        f"In a replay of the log, {facts.dispute or found.difference}. No running server is known to have the right "
-        f"state, so this one serves nothing. No data is lost. {others}{cause}{start} each server as before the crash: "
-        "with the same environment variables, working directory, files and libraries. To change those, stop it with "
-        "Ctrl-C or SIGTERM first. If you can't restore them, a command reads the date, or the previous start was the "
-        f"wrong one, restart with {flag}. That can change acknowledged results. {_REFUSAL_PAGE}"
+        f"In a replay of the log, {facts.dispute or found.difference}. This server serves nothing. No data is "
+        f"lost. {others}{cause}{start} each server with the environment, working directory, files and libraries from "
+        f"before the crash. If that fails, or the previous start was the wrong one, restart with {flag}, which can "
+        f"change acknowledged results. {_REFUSAL_PAGE}"
     )
 
 
@@ -353,18 +350,17 @@ def _other_code(facts: Facts, found: Found, others: str, flag: str) -> str:
     if found.why_no_replay and found.fatal_index:
         entry = f"entry {found.fatal_index}"
         return (
-            f"The code has changed{found.changes}, and {found.why_no_replay.rstrip('.')}. So this server serves "
-            f"nothing. No data is lost. {others}If {entry} has stopped or hung the servers, and you have corrected "
-            f"that, restart this server with {flag}. The new code then applies {entry} and the later ones, and all "
-            f"earlier results stay. But if a server has got past {entry}, that can change acknowledged results. In "
-            "that case, start the old code once, and stop it when it serves. See docs/troubleshoot.md."
+            f"The code has changed{found.changes}, and {found.why_no_replay.rstrip('.')}. This server serves nothing. "
+            f"No data is lost. {others}If {entry} stopped all servers and you have fixed that, restart with {flag}. "
+            f"The new code then applies {entry} and later ones, and all earlier results stay. If a server got past "
+            f"{entry}, that can change acknowledged results, so run the old code once instead. "
+            "See docs/troubleshoot.md#the-state-machine-stops-every-server."
         )
     return (
-        f"The code has changed{found.changes}, and had to apply commands that the old code may have acknowledged. "
-        f"{result}, so this server serves nothing. No data is lost. {replay}{others}Start the old code once, with its "
-        f"old {old} and environment, and stop it with Ctrl-C or SIGTERM when it serves. Then start the new code. "
-        "To keep what the new code computes, "
-        f"although that can change acknowledged results, restart with {flag}. {_REFUSAL_PAGE}"
+        f"The code has changed{found.changes}, and has replayed the old code's commands. {result}, so this server "
+        f"serves nothing. No data is lost. {replay}{others}Start the old code once, with its old {old} and "
+        "environment, and stop it cleanly when it serves. Then start the new code. As a last resort, which can change "
+        f"acknowledged results, restart with {flag}. {_REFUSAL_PAGE}"
     )
 
 
@@ -418,11 +414,10 @@ def uncounted_keys(keys: Sequence[str]) -> str:
     Return the warning that changes of these plugin settings aren't tracked, since the hosts have differed in them.
     """
     return (
-        f"The servers have differed in {_keys(keys)}, so each one uses its own value, and a change doesn't count as a "
-        "deployment until an odd number of members all have the same value. No command may depend on such a key. If "
-        "one does, the replicas may have diverged: make the key equal on all servers, restart them, and run "
-        "`raftctl rebuild --keep SERVER` with a server that had the right value. "
-        f"If none does, list the key in the plugin's `service_keys`, which ends this warning. {_KEYS_PAGE}"
+        f"The servers have differed in {_keys(keys)}, so each uses its own value. No command may depend on such a "
+        "key. If one does, the replicas may have diverged: correct the key, restart, and run "
+        "`raftctl rebuild --keep SERVER` with a server that had the right value. Otherwise, list the key in the "
+        "plugin's `service_keys`. See docs/plugin-keys.md#keys-that-differ-between-hosts."
     )
 
 
@@ -434,7 +429,7 @@ def libraries_never_alike(facts: Facts) -> str:
     for name, each in facts.others.items():
         if each.code.fingerprint == own.fingerprint and each.code.libraries not in (None, own.libraries):
             return (
-                f"{name} has other libraries than this server: "
+                f"{name} has different libraries than this server: "
                 f"{', '.join(_other_libraries(each.code.libraries or {}, own.libraries or {}))}. An update of a "
                 "library counts as a deployment only after all members have had the same versions"
             )

@@ -170,8 +170,8 @@ class Child:
             yield self._socket
         except TimeoutError:
             raise self._failure(
-                f"it showed no progress for {self._socket.gettimeout():g} s while {self._doing}; if that is slow and "
-                "not endless, raise snapshot_child_timeout"
+                f"it showed no progress for {self._socket.gettimeout():g} s while {self._doing}; if it is merely "
+                "slow, raise snapshot_child_timeout"
             ) from None
         except (OSError, ValueError):
             raise (ChildFailed("it was cancelled") if self._is_closed else self._failure(self._why_gone())) from None
