@@ -35,8 +35,8 @@ def around_node(
     node.timed_start.build = lambda: build_with(plan.plugin, plan.config.machine_options)
     describe = call_in if extras_of(machine).running_class is not None else lambda kind, data: None
     if not (codes := codes_of(plan.plugin, machine)):
-        # Even without code to archive, a release that ends the protection may have to replay the commands of the
-        # previous, protected release.
+        # Create the service even without code to archive. If this version of the plugin is no longer protected, the
+        # server may still need an older source archive to replay the commands of the previous, protected version.
         node.kept_code = service = SourceArchive(reactor, plan.config, b"", {}, lambda: node.failure is None, describe)
         _include_in_purges(service, node)
         return [], [service]

@@ -251,7 +251,11 @@ def _update_advice(error: Exception, plan: Plan) -> None:
 
 
 def with_collector(server: Server, config: Config, reactor: Any, by_default: bool) -> Sequence[Part]:
-    """Return the server's services, plus a garbage `Collector` if `gc_freeze` is on. If unset, it is `by_default`."""
+    """
+    Return the server's services, preceded by a garbage `Collector` if the key `gc_freeze` is on.
+
+    :param by_default: the value to use if the configuration doesn't set `gc_freeze`.
+    """
     if not (by_default if config.gc_freeze is None else config.gc_freeze):
         return server.parts
     forker = Forker(reactor, COUNTING_S) if can_fork() else None
@@ -634,9 +638,10 @@ def make_node(
 
 def max_replay_time(config: Config, machine: IStateMachine) -> int | None:
     """
-    Return the configured `max_replay_time` in milliseconds, or its default for this machine. None means no limit.
+    Return the configured `max_replay_time` in milliseconds, or its default for this machine. None or 0 means no limit.
 
-    A user's plugin has no default limit, because its `snapshot` may be a stub, and its `apply` may have side effects
+    There is no default limit if the operator has raised a key that asks for a longer log, such as `log_keep_entries`.
+    Nor is there one for a user's plugin, because its `snapshot` may be a stub, and its `apply` may have side effects
     that a snapshot transfer would skip.
     """
     if config.max_replay_time is not None:

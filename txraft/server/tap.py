@@ -152,8 +152,8 @@ class Options(usage.Options):
         Return extra directories to search for the state machine: `twistd --rundir`, and that of the configuration file.
         """
         found = [] if (rundir := self._rundir()) is None else [rundir]
-        # Don't import code from beside an embedded server's settings file. Root may check that file, and the server's
-        # user can write to its directory.
+        # Don't import code from beside an embedded server's settings file. Root may run `--check-config` on that file,
+        # and the server's user can write to its directory.
         if self["config"] and os.path.basename(self["config"]) != embedded.FILE:
             found.append(os.path.dirname(self["config"]))
         return [os.path.abspath(each) for each in found]

@@ -113,7 +113,7 @@ class Connection:
         self.hooked = self._verb = self._refusal = ""
         self.error_offset = 0
         self._called: set[str] = set()  # The functions that the most recently compiled statement calls.
-        self._written: set[str] = set()  # The tables that it may write.
+        self._written: set[str] = set()  # The tables that the most recently compiled statement may write.
         self.rules = rules_of(1 if machine is None else machine._txraft_revision)
         self._schema_verbs = SCHEMA_VERBS if self.rules.allows_reindex else SCHEMA_VERBS - {"reindex"}
         self._is_now_constant = self._has_changed_schema = False

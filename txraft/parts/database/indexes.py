@@ -39,7 +39,8 @@ def computing(connection: Connection, only_partial: bool = False) -> dict[str, l
     """
     Return the names of the indexes that depend on computed values, by table.
 
-    These are the indexes on an expression or a virtual column, and the partial indexes (those with a WHERE).
+    These are the indexes on an expression or a virtual column, and the partial indexes (those with a WHERE). With
+    `only_partial`, only the partial indexes are returned.
     """
     found: dict[str, list[str]] = {}
     for table in schema.tables(connection):

@@ -286,7 +286,11 @@ class Store:
                 self._transaction.limit(self.connection, self.max_bytes)
 
     def sizes(self) -> dict[str, float]:
-        """Return the used `bytes`, the limit `max_bytes` and, outside of a command, the file size `file_bytes`."""
+        """
+        Return the used `bytes`, the limit `max_bytes` and, outside of a command, the file size `file_bytes`.
+
+        The result is empty if the database isn't open, or has failed.
+        """
         if self._connection is None or self.trouble is not None:
             return {}
         _require_stack(CALLBACK_FRAMES)

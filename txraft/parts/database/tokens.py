@@ -62,7 +62,7 @@ def canonical(sql: str) -> str:
     """
     Normalize SQL, so that the result doesn't depend on whitespace, comments, case or the quoting of names.
 
-    Schemas store the result, so its format must never change.
+    String literals are left unchanged. Schemas store the result, so its format must never change.
     """
     text = ""
     for word in map(_unquoted, words(sql)):

@@ -124,8 +124,8 @@ class Trial(Store):
             if isinstance(sql, Keys):
                 keys = sql
             elif keys is Keys.OFF:
-                # Don't report the skipped cascade of a DROP TABLE here, but only if the script has turned foreign keys
-                # on.
+                # Skip DDL: a DROP TABLE that doesn't cascade is worth reporting only if the script has turned foreign
+                # keys on.
                 if not scripts.changes_schema(steps):
                     self._before_unenforced(connection, line, sql)
             elif words(sql)[:2] == ["drop", "table"] and _needs_keys_off(connection, sql):

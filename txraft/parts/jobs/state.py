@@ -141,7 +141,7 @@ class Jobs(Machine, Generic[T]):
     __prefetched: set[int]  # Running jobs whose lease may expire without using an attempt.
     __singles: set[int]  # Jobs whose lease has expired once while prefetched. They are never batched again.
     __cancelled: dict[str, int]  # By queue: how many cancelled jobs are still in its heap.
-    __quiet: dict[str, timedelta]  # By queue: the time since which it has had neither a job nor a claim.
+    __quiet: dict[str, timedelta]  # By queue: the time since which the queue has had neither a job nor a claim.
     __has_roll_calls: bool  # False while queues from revision 1 may still be missing their roll call timer.
     __skipped_ids: int
     __batches: dict[str, list[int]]  # By worker: its jobs after the first one.

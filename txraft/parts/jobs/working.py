@@ -466,9 +466,10 @@ class _Loop(Generic[T]):
 
     async def _leave_unread(self, error: Exception) -> None:
         """
-        Give back a job whose payload this worker can't read.
+        Release a claimed job whose payload this worker can't read.
 
-        The attempt fails, unless the cause is that the active class has a different payload type.
+        Normally the attempt fails. If the active class has a different payload type, the job is instead given back to
+        its queue, and the attempt doesn't count.
         """
         was_known, self._has_other_class = self._has_other_class, not await self.remote.is_active(self._jobs.put)
         if not self._has_other_class:

@@ -184,7 +184,9 @@ class Hold:
 
     def _keep(self) -> None:
         """
-        Start renewing the lease until the `with` body ends. If the lock is lost, cancel the body and call `on_lost`.
+        Start renewing the lease until the `with` body ends.
+
+        If the lock is lost, `on_lost` is called and, under asyncio, the body is cancelled.
         """
         start, self._expect_no_news = leases.starter(), leases.expect_news()
 

@@ -30,7 +30,9 @@ SECOND = timedelta(seconds=1)
 GRACE = timedelta(minutes=1)
 REPLAN = timedelta(minutes=1)
 """
-The retry delay after failing to compute a cron slot. By then, the leader may have changed, or have the zone's file.
+The retry delay after the leader has failed to compute a cron slot.
+
+By then, another server may be the leader, or a missing time zone file may have been installed.
 """
 
 MAX_SCHEDULES = 1000

@@ -185,7 +185,8 @@ class ReplayPlan:
                 break
             self._record_run(run)
             progress(run.last_index)
-            # The first activation also covers the entries before it.
+            # If the starting snapshot names no code version, keep reading up to the first activation, which also
+            # applies to the entries before it.
             if self.entry and self.can_verify and (self.ranges[0].code or not self._request.code):
                 return
         self._end_round()

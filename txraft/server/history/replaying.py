@@ -62,8 +62,9 @@ class Replayer:
     :ivar create: returns a writer for a new snapshot file, given its path and metadata.
     :ivar progress: called with the current step, such as "replaying", and the log index reached so far.
     :ivar verified_index: the entry at which the state is known to be right; 0 if the backup isn't verified.
-    :ivar proved_index: the backup's last entry up to which a digest or a snapshot proves the state; 0: none. A later
-        digest proves less, since the entries before it may have deleted the wrong data.
+    :ivar proved_index: the last entry within the backup at which a digest or a snapshot confirms the state; 0 if there
+        is none. A digest after the backup's end is weaker evidence, since the entries in between may have deleted
+        the data that was wrong.
     :ivar problem: why the backup isn't verified.
     """
 

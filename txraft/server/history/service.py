@@ -246,7 +246,8 @@ class HistoryService(MultiService):
                 return False
             last_index = node.raft.log.last_index if node.raft else 0
             if (index or 0) > last_index + 1 or is_far:
-                # The target lies beyond any possible check, and the replay plan will refuse it.
+                # The requested index or time is too far ahead for any replica comparison to cover it. The replay plan
+                # will refuse it.
                 return False
             rounds = (table.last.previous, table.last.current) if table.last else ()
             checks = [each.at for each in rounds if each and each.compared]

@@ -34,7 +34,7 @@ from txraft.util.decorators import undecorated
 from txraft.util.real_time import monotonic
 
 LOOK_S = 0.25
-"""The interval between the reactor's heartbeats, and between the watchdog's checks."""
+"""How often the reactor records that it is still responsive, and how often the watchdog thread checks that."""
 SLOW_S = 1.0
 """An entry that takes longer than this is logged when it finishes."""
 WARN_S = 5.0

@@ -32,7 +32,11 @@ from txraft.server.process import logs, outlets
 log = Logger()
 
 YIELD_S = 0.5
-"""After C code has held the GIL for this much CPU time, a timer signal makes it yield, as a regex match does."""
+"""
+After C code has held the GIL for this much CPU time, a timer signal is sent, so that the watchdog thread can run.
+
+This works only for C code that checks for signals, such as regular expression matching.
+"""
 DUMP_S = 5.0
 """
 If C code still holds the GIL after this much CPU time, despite the `YIELD_S` signal, the stack is dumped to stderr.
