@@ -89,7 +89,7 @@ class IndexCheck(Periodic):
         sentence = (
             f"An index is stale in the table {', '.join(self._stale)}, as can happen after updating SQLite or the C "
             "library. Queries may miss rows, and UNIQUE may accept duplicates. "
-            "When all servers are updated, run `raftctl sql --write REINDEX`; "
+            "Finish that update on all servers, and then run `raftctl sql --write REINDEX`; "
             "see docs/database.md#update-sqlite."
         )
         return [Reason(reason_codes.STALE_INDEX, sentence)] if self._stale else []
