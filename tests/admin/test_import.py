@@ -239,7 +239,7 @@ def test_a_file_that_changes_meanwhile_is_refused(monkeypatch, capsys):
     ("damage", "message"),
     [
         (lambda data: b"", "is empty"),
-        (lambda data: b"id,name\n4,ann\n", "is no SQLite file; to make one from CSV"),
+        (lambda data: b"id,name\n4,ann\n", "is not an SQLite file; to make one from CSV"),
         (lambda data: data[:-100], "is cut off"),
         (lambda data: data[:8192], "can't be read"),
         (lambda data: data[:4096] + b"\xee" * 4096 + data[8192:], "can't be read"),
@@ -255,8 +255,8 @@ def test_a_file_that_is_no_intact_database_is_refused(directory, capsys, damage,
     ("mistake", "status", "message"),
     [
         ({"file": "nothing"}, 1, "nothing can't be read: No such file"),
-        ({"file": "."}, 1, "is no regular file"),
-        ({"file": "old.backup"}, 1, "is a backup, and no SQLite file"),
+        ({"file": "."}, 1, "is not a regular file"),
+        ({"file": "old.backup"}, 1, "is a backup, not an SQLite file"),
         ({"backup": "old.backup"}, 1, "old.backup exists"),
         ({"backup": "club.sqlite"}, 1, "club.sqlite exists"),
         ({"backup": "nowhere/new"}, 1, "its directory doesn't exist, or you may not write"),
@@ -273,7 +273,7 @@ def test_a_wrong_argument_is_named(capsys, mistake, status, message):
 
 def test_an_sqlite_file_in_the_place_of_a_backup_is_named(capsys):
     assert (run("--base", "club.sqlite"), raftctl.main(["export", "club.sqlite", "new.backup"])) == (1, 1)
-    assert capsys.readouterr().err.count("club.sqlite is an SQLite file, and no backup") == 2
+    assert capsys.readouterr().err.count("club.sqlite is an SQLite file, not a backup") == 2
 
 
 READERS = [
@@ -290,7 +290,7 @@ def test_a_link_to_a_backup_is_read_and_any_other_file_is_named(capsys, reading)
     others = {"gzip": gzip.compress(data), "xz": lzma.compress(data), "bzip2": bz2.compress(data), "is empty": b""}
     for kind in ("tar", "zip"):
         others[f"{kind} archive"] = pathlib.Path(shutil.make_archive("a", kind, base_dir="club.backup")).read_bytes()
-    for said, content in (others | {"may be no backup": b"something else entirely"}).items():
+    for said, content in (others | {"may not be a backup": b"something else entirely"}).items():
         pathlib.Path("other").write_bytes(content)
         assert (raftctl.main(reading("other")), said in capsys.readouterr().err) == (1, True), said
     os.mkfifo("fifo")
@@ -304,7 +304,7 @@ def test_a_link_to_a_backup_is_read_and_any_other_file_is_named(capsys, reading)
 
 def test_an_export_with_swapped_names_does_not_advise_to_remove_the_backup(capsys):
     assert run() == 0
-    for first, said in {"out": "out", "club.sqlite": "no backup", "club.backup": "the backup itself"}.items():
+    for first, said in {"out": "out", "club.sqlite": "not a backup", "club.backup": "the backup itself"}.items():
         assert raftctl.main(["export", first, "club.backup"]) == 1
         error = capsys.readouterr().err
         assert said in error and "remove" not in error
@@ -351,7 +351,7 @@ def import_values(column, values):
         ("whole", ["12345678901234567890", "12345678901234567891", "1e999", "1e" + "9" * 30], "loses digits"),
         ("real", [2**53 + 1, str(2**53 + 1)], "loses digits"),
         ("price", ["1234567890123456.78", "1e-400"], "loses digits"),
-        ("whole", ["1,200", "", "0x10", "1_000", "\x1b[2J", b"7"], "is no number"),
+        ("whole", ["1,200", "", "0x10", "1_000", "\x1b[2J", b"7"], "is not a number"),
         ("whole", ["01234", "+4930123456"], "loses its leading"),
         ("text", [0.1 + 0.2, 1 / 3], "may lose digits"),
         ("text", [ID.hex, str(ID).upper(), f"{{{ID}}}", ID.bytes], "looks like a UUID"),

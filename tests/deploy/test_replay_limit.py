@@ -499,7 +499,7 @@ def test_a_server_that_replays_says_how_long_that_will_last(is_gaining):
     if not is_gaining:
         world.cluster.servers[late].apply_seconds = 0.5
         world.work(5)
-        assert world.sentences(late, "replaying")[0].endswith("It gains nothing on the leader.")
+        assert world.sentences(late, "replaying")[0].endswith("It isn't catching up with the leader.")
         return
     world.run(6)
     told_s = int(re.search(r"The rest takes about (\d+) s\.", world.sentences(late, "replaying")[0])[1])

@@ -31,4 +31,4 @@ def test_a_standby_that_differs_is_ready_only_if_it_has_a_copy_of_the_active_cod
     assert health.ready()
     assert readiness(50, 1)[-20:] == [""] * 20
     answers = readiness(30, 5000)
-    assert {*answers} == {""} if has_copies else "gives another state" in answers[-1]
+    assert {*answers} == {""} if has_copies else "a different state" in answers[-1]

@@ -172,4 +172,4 @@ def test_a_closed_pipe_is_no_error_to_report_unless_it_cuts_a_backup(cluster):
     said = {line: cluster.piped("closed pipe", line).stderr for line in lines}
     assert said == dict.fromkeys(lines, b"")
     done = cluster.piped("closed pipe", "backup -")
-    assert (done.returncode, b"its reader has ended" in done.stderr) == (1, True), done
+    assert (done.returncode, b"its reader has exited" in done.stderr) == (1, True), done

@@ -66,7 +66,7 @@ def test_a_rolling_restart_neither_passes_nor_chooses_a_follower_that_replays(tm
         replaying.kill()
         (replaying.directory / "slow").touch()
         replaying.start(stack)
-        wait_until(lambda: "replays the log" in raftctl(first, "health").stdout, "the cluster tells of the replay")
+        wait_until(lambda: "replaying the log" in raftctl(first, "health").stdout, "the cluster tells of the replay")
         assert [raftctl(server, "health").returncode for server in servers] == [1, 1, 1]
 
         term = last_term_as_leader(replaying)

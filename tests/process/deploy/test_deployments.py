@@ -241,7 +241,7 @@ def test_a_change_of_a_busy_command_and_its_rollback_need_no_guard(tmp_path, sta
             load.goes_on()
             server.start(source)
             if server is servers[0]:
-                server.wait_for("It computes another state, in balances")
+                server.wait_for("It computes a different state, in balances")
                 wait_until(lambda: "computes another state" in servers[1].raftctl("members").stdout, "members say so")
             server.wait_until_ready()
             wait_until(lambda: server.health().startswith("Healthy"), "healthy")  # noqa: B023
@@ -353,7 +353,7 @@ def test_a_replay_that_differs_takes_another_servers_state_or_refuses(tmp_path, 
         server.start()
         wait_until(lambda: server.get("/livez")[0] == 200, "it runs")  # noqa: B023
     if count == 1:
-        assert first.process.wait(60) != 0 and "leave another state" in first.output
+        assert first.process.wait(60) != 0 and "the state differs" in first.output
         set_limit(first)
         first.start()
         assert balance(first) == 20

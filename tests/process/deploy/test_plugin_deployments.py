@@ -245,7 +245,7 @@ def test_an_older_cluster_and_an_unreadable_snapshot_get_advice(start):
     cluster.order()
     host.stop()
     host.start(release(members="Book.restore = None"))
-    host.wait_for("let `restore` read that format")
+    host.wait_for("make `restore` read that format")
     check = [*TWISTD, "raftcore", "-c", "../raft.conf", "--set", "state_machine=shop:Shop", "--check-config"]
     assert "Add `protected = True`" in run(check, host.directory / "app").stdout
 

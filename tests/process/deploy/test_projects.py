@@ -249,7 +249,7 @@ def test_a_command_that_no_replay_can_repeat_only_warns(running, value):
     cluster = running(release, 1)
     wait_until(lambda: json.loads(cluster.hosts[0].get("/v1/status")[1])["comparison"]["equal"], "there is a digest")
     cluster.crash(release)
-    assert cluster.outcome().alarms == {"past_changed"} and "another state" in cluster.logged_alarms()[0]
+    assert cluster.outcome().alarms == {"past_changed"} and "the state differs" in cluster.logged_alarms()[0]
 
 
 @pytest.mark.parametrize("event", ["crash", pytest.param("rolling_restart", marks=SOAK)])

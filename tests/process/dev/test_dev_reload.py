@@ -31,7 +31,7 @@ class Tally(Machine):
         self.total += 1
         return self.total
 """
-TAKEN, REFUSED = "raftctl: reloaded in", "the old code serves on"
+TAKEN, REFUSED = "raftctl: reloaded in", "the old code is still serving"
 
 
 def tally(step=1, imports="", more=""):
@@ -268,7 +268,7 @@ def test_a_failed_migration_is_no_reload(tmp_path, stack, nodes):
     dev.sees(TAKEN)
     assert dev.call("add") == 55
     dev.save("tally.py", tally())
-    assert "undoes no migration" in dev.sees(TAKEN)
+    assert "doesn't undo a migration" in dev.sees(TAKEN)
     assert dev.call("add") == 56
 
 
@@ -310,7 +310,7 @@ def test_old_code_that_stops_at_an_entry_is_not_started_again(tmp_path, stack):
         dev.call("add")
     dev.sees("its servers have ended")
     dev.save("tally.py", tally(5))
-    [setting] = re.findall(r"--set (accept_changed_code=\w+)", dev.sees("no server runs"))
+    [setting] = re.findall(r"--set (accept_changed_code=\w+)", dev.sees("no server is running"))
     dev.stop()
     assert (tmp_path / "raft-dev/n1/server.log").read_text().count("listening on") == 2
     dev.start("--reload", "--set", setting)
