@@ -22,7 +22,11 @@ from txraft.typed.versions.scripts import script_in
 _SECRET = re.compile(r"(password|passwd|passphrase|secret|token|(api|secret|private)[-_]?key)(_hash)?$", re.IGNORECASE)
 
 _Place = tuple[str, kinds.Type | None]
-"""A candidate field name and type for a value, used to decide whether it's a secret. A union gives several."""
+"""
+A possible field name and type of a value, used to decide whether the value is a secret.
+
+A value inside a union type has several such pairs.
+"""
 
 
 class Spelling:

@@ -212,7 +212,7 @@ def wrap(method: Method, call: bytes) -> bytes:
 
 
 def unwrap(data: bytes) -> bytes:
-    """Extract the call from the envelope that `wrap` adds for large integers. Empty if `data` is no such envelope."""
+    """Extract the call from the envelope that `wrap` adds for big integers. Return b"" if `data` isn't wrapped."""
     try:
         tag, call = _WRAPPER.decode(data)
     except ValueError:
@@ -567,7 +567,7 @@ def probe_of(method: Method) -> Method:
     """
     Return a dummy query that a client sends to find out whether the active version has `method`.
 
-    The query has the tag of the method's shortest call, and no arguments. The servers never run it. It raises
+    The query has the tag of the method's shortest call, and no arguments. The servers never run it: sending it raises
     `UpgradePending` if the active version doesn't have that call, and a different error otherwise.
     """
 

@@ -5,9 +5,9 @@ Each entry adds a number that depends only on its index and its outcomes. The su
 the same on every server, regardless of how it batched the entries. Servers store and exchange the sums, so never change
 the formulas.
 
-For an exception, only the unqualified class name is hashed. Its message and line numbers change with harmless edits,
-and its module may be called `__main__`. For a result, the byte order is ignored, because `list(a_set)` has a different
-order in each process.
+For an exception, only the unqualified class name is hashed, because its message and line numbers change with harmless
+edits, and its module may be called `__main__`. A result's checksum is the same for any permutation of its bytes,
+because `list(a_set)` has a different order in each process.
 """
 
 from __future__ import annotations

@@ -153,7 +153,8 @@ def _warn(text: str) -> None:
 
 
 def _encodes_as(codec: Codec, value: object, data: bytes) -> bool:
-    # A `__post_init__` may have stored anything. The bytes also differ if an `int` has become a `float`.
+    # Encoding may fail, because a `__post_init__` may have stored anything. If the bytes differ, compare the decoded
+    # values, because an `int` may merely have become a `float`.
     again = result_or(None, lambda: codec.encode_exactly(value))
     return again is not None and (again == data or result_or(False, lambda: bool(_untyped(again) == _untyped(data))))
 
@@ -272,7 +273,7 @@ class ResultCodec(Codec):
         self._count += 1
         # Scanning for subclass instances takes longer than encoding, so scan the first results and then only a sample.
         level = [value] if self._wider and (self._count <= 100 or self._count % 101 == 0) else []
-        # An unset field must not change the outcome.
+        # The scan is only for a warning, so a record with an unset field must not make the call fail.
         with contextlib.suppress(AttributeError):
             while level:
                 for kind in self._wider.keys() & map(type, level):

@@ -105,5 +105,5 @@ def literal_in(text: str) -> list[Any]:
     """Parse a string as a number or a boolean. Return a list with that value, or an empty list."""
     if NUMBER.fullmatch(text) and len(text) <= MAX_DIGITS:
         return [int(text) if text.lstrip("+-").isdigit() else Decimal(text)]
-    # With a capital, as `requests` and `urlencode` write them.
+    # Also accept the capitalized forms, which `requests` and `urlencode` write.
     return [text in ("true", "True")] if text in ("true", "false", "True", "False") else []

@@ -225,7 +225,7 @@ def _scalar(kind: Any, is_input: bool) -> Schema:
         case kinds.DecimalType() if not is_input:
             return {"type": "string", "description": "A decimal number."}
     if not pattern_of(kind):
-        # Such as `msgspec.Raw`.
+        # The type has no JSON representation, like `msgspec.Raw`. No input is valid, and a result may be anything.
         return {"not": {}} if is_input else {}
     schema = {"type": "string", **_text(kind)}
     if isinstance(kind, BYTES):
@@ -255,7 +255,9 @@ def _default(value: object, kind: kinds.Type) -> Schema:
 
 def _choices(values: list[Any]) -> Schema:
     """
-    Return a schema that allows exactly these values, with one `enum` per type, as code generators need for classes.
+    Return a schema that allows exactly these values.
+
+    It has a separate `enum` for each JSON type, because a code generator turns each `enum` into a class.
     """
     by_type: dict[str | None, list[Any]] = {}
     for each in values:

@@ -24,7 +24,11 @@ PREVIEW = 200
 """The maximum number of characters in the preview of a value."""
 
 _FEW = 1000
-"""The size above which a dict counts as large: keys are first looked up directly, and a page converts only its own."""
+"""
+The number of items above which a dict counts as large, so that browsing avoids converting all its keys to JSON.
+
+A lookup in a large dict first tries the key directly, and a page converts only the keys that it shows.
+"""
 _SKIPS = 50
 """
 A ratio for cost estimates.

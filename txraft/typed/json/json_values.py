@@ -34,7 +34,7 @@ NOT_FINITE = ("NaN", "Infinity", "-Infinity")
 """The strings that represent non-finite floats, which JSON numbers can't express."""
 
 MAX_DIGITS = 4300
-"""The maximum number of digits in a number. Python refuses to parse longer integers, which takes quadratic time."""
+"""The maximum number of digits in a number. Python rejects longer integers, because parsing takes quadratic time."""
 
 _BATCH = 1000
 _MICROSECOND = dt.timedelta(microseconds=1)

@@ -70,7 +70,11 @@ def varying_fields(machine: Any, active: Mapping[str, Schema]) -> Iterator[Misfi
 
 @functools.cache
 def incomplete_calls(migration: Migration) -> list[str]:
-    """Return the commands to whose argument records a migration adds a field with a non-deterministic default."""
+    """
+    Return the commands whose old calls would be decoded differently on each server after this migration.
+
+    That happens if the new class adds a field with a non-deterministic default to a record in the command's arguments.
+    """
     before, found = layout_of(migration.old).methods, []
     for name, method in layout_of(migration.new).methods.items():
         if name in before and is_command(method):

@@ -51,7 +51,7 @@ class Hook:
         """
         Attach this hook to a method, and return the method.
 
-        :raises TypeError: the method doesn't take exactly one argument besides `self`, or is async or a generator.
+        :raises TypeError: the method can't be called with one argument besides `self`, or is async or a generator.
         """
         name = getattr(method, "__qualname__", repr(method))
         lazy = inspect.iscoroutinefunction, inspect.isgeneratorfunction, inspect.isasyncgenfunction

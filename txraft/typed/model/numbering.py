@@ -48,7 +48,11 @@ def marked(call: bytes, mark: int) -> bytes:
 
 
 def renumbered(old: Any, new: Any) -> list[str]:
-    """Return the methods whose arguments or results use an enum whose values differ between two machine classes."""
+    """
+    Return the methods whose arguments or results use an enum in which a member's value has changed.
+
+    `old` and `new` are the two machine classes to compare. Added and removed members don't count.
+    """
     before, after = layout_of(old).methods, layout_of(new).methods
     return [name for name in after if name in before and _differ(_enums_of(before[name]), _enums_of(after[name]))]
 

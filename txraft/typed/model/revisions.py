@@ -25,7 +25,11 @@ from collections.abc import Iterable
 from txraft.core.levels import Feature
 
 REVISION = "txraft-parts"
-"""The key for the revision in `Schema.constants` and in a machine id's list of parts. It's no valid part name."""
+"""
+The key for the revision in `Schema.constants` and in a machine id's list of parts.
+
+It isn't a valid identifier, so it can't clash with a part's name.
+"""
 
 OF_0_5 = 3
 """The revision of txraft's parts in release 0.5. Upgrades and migrations use it while a member runs that release."""

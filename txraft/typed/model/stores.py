@@ -138,7 +138,11 @@ class Store(Nested, Protocol):
         """Take the content out of this store and return it, so that another store can `install` it."""
 
     def freeze(self) -> DatabaseImage:
-        """Return a cheap read-only snapshot of the content. A child that is forked now can read it while it exists."""
+        """
+        Return a cheap read-only snapshot of the database's content.
+
+        A child process that is forked now can read this content for as long as the caller keeps the snapshot.
+        """
 
     def digests(self, progress: Callable[[int], None]) -> dict[str, bytes]:
         """Return a digest of each table."""

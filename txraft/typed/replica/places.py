@@ -15,7 +15,11 @@ from txraft.typed.replica.running import RunningVersion
 
 @attrs.frozen
 class _Front:
-    """A callable that returns which waiting clients are next at a job queue or lock. Equal for the same queue."""
+    """
+    A callable that returns which waiting clients are next at one job queue or lock.
+
+    Instances for the same queue or lock compare equal.
+    """
 
     replica: Any
     version: RunningVersion

@@ -45,7 +45,9 @@ if TYPE_CHECKING:
 
 METHOD = "typed 2"
 """
-Identifies the digest algorithm. Change it whenever a value's digest changes, or rolling upgrades raise false alarms.
+Identifies the digest algorithm.
+
+Change it whenever any value's digest changes. Otherwise, a rolling upgrade would falsely report differing replicas.
 """
 
 Progress = form.Progress

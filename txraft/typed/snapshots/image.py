@@ -627,7 +627,9 @@ class Reader:
 
     def _class(self, family: str, name: str) -> Any:
         """
-        Look up a class by its name in the snapshot. None means it was removed, so its objects become plain values.
+        Look up a class by its name in the snapshot.
+
+        Return None if this server's version doesn't have the class. Its objects are then restored as plain values.
         """
         kind = self._classes.find(family, name)
         if kind is None and not self._may_lack_classes:

@@ -218,7 +218,11 @@ def _pack_long(value: object) -> bytes:
 
 
 class _Long:
-    """Wraps an integer of more than 64 bits for the encoder. Unlike the msgpack extension it becomes, it's hashable."""
+    """
+    Wraps an integer of more than 64 bits until the encoder turns it into a msgpack extension.
+
+    Unlike the extension object, this wrapper is hashable, so it can be a dict key.
+    """
 
     def __init__(self, value: int) -> None:
         self.value = value

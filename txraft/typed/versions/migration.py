@@ -353,7 +353,9 @@ def _orphans_in(machine: Any) -> dict[Any, int]:
 
 def _marked(machine: type) -> list[Any]:
     """
-    Return a class's `@migration` methods. If it defines any, ignore its bases' ones, which lead to earlier versions.
+    Return a class's `@migration` methods.
+
+    Inherited migrations count only if the class defines none itself, because they lead to earlier versions.
     """
     for each in machine.__mro__:
         if found := [value for value in vars(each).values() if inspect.isfunction(value) and _is_marked(value)]:
