@@ -22,7 +22,7 @@ The limit is three election timeouts instead, if that is longer.
 """
 
 FORECAST_S = 10
-"""The remaining replay time is estimated from the progress during the last this many seconds."""
+"""The length of the window, in seconds, over which progress is measured to estimate the remaining replay time."""
 
 
 class Backlog:

@@ -58,7 +58,11 @@ _running: set[int] = set()
 
 
 def has_children() -> bool:
-    """Return whether a child without a memory limit (not `Bounded`) is running. It may need as much as this process."""
+    """
+    Return whether a forked child without a memory limit (not `Bounded`) is running.
+
+    Such a child may need as much memory as this process.
+    """
     return bool(_running)
 
 
@@ -116,7 +120,10 @@ class Forker:
     """An `IForker` for POSIX. It kills a child that reports nothing for `silence_s` seconds."""
 
     def __init__(self, reactor: Any, silence_s: float, kept: Collection[int] = ()) -> None:
-        """:param kept: the file descriptors that stay open in each child, evaluated at each fork. All are above 2."""
+        """
+        :param kept: the file descriptors that stay open in each child; all are above 2. The collection is read at each
+            fork, so it may change.
+        """
         self._kept = kept
         self._reactor = reactor
         self._silence_s = silence_s

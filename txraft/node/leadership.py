@@ -1,5 +1,5 @@
 """
-Decides which server should lead. An election picks any server with a complete log; transfers then pick the best.
+Decides which server should lead, and transfers leadership to it. An election alone picks any up-to-date voter.
 
 Each server tells its leader whether it is ready (see `backlog`), and its priority. Only a ready voter can be a
 successor (`Leader.successors`). The leader transfers leadership for the first of these reasons that applies:
@@ -62,7 +62,11 @@ SHOWN_S = 60.0
 """How long `raftctl why` keeps reporting a leadership transfer away from a slow leader."""
 
 Preference = Callable[[], Collection[str] | None]
-"""A function that returns the ids of the preferred leaders, or None for no preference. Called ten times a second."""
+"""
+A function that returns the ids of the preferred leaders, or None for no preference.
+
+A leader calls it about ten times a second.
+"""
 
 
 class Succession:

@@ -449,5 +449,9 @@ class LocalServer:
         return self.clock.seconds() + self.settings.forward_timeout / 1000
 
     def is_waiting(self, raft: Raft) -> bool:
-        """Return whether this server is waiting to bootstrap a cluster: it is empty, listed, and knows no leader."""
+        """
+        Return whether this server is waiting to bootstrap a cluster.
+
+        That is the case while its log is empty, it is in the bootstrap list, and it knows no leader.
+        """
         return bool(self.identity.wish) and raft.log.last_index == 0 and raft.leader_id is None

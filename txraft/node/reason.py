@@ -42,7 +42,11 @@ class Reason:
 
 
 Check = Callable[[], Iterable[Reason]]
-"""A health check function in `RaftNode.checks`. It is called several times a second, so it must be fast."""
+"""
+A health check function in `RaftNode.checks`.
+
+It is called several times a second while the server is running, so it must be fast.
+"""
 
 
 def private_span(text: str, private: str) -> slice:

@@ -1,5 +1,5 @@
 """
-The kinds of `Report`, the message that carries all non-Raft communication between servers.
+The kinds of `Report`, the generic message that servers use for features outside of Raft, such as health and pings.
 
 `proto/raft.proto` explains each kind: its encoding, what depends on it, and what happens if a report is lost.
 """

@@ -20,7 +20,7 @@ SLOW_PERIODS = 3
 
 FACTOR = 4
 """
-A leader counts as slow if it is at least this many times slower than its followers.
+A leader counts as slow if its disk writes or its commands take at least this many times as long as on other servers.
 
 Identical disks can differ by a factor of 2, since an entry may have to wait for the previous write.
 """

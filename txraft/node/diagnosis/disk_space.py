@@ -36,7 +36,7 @@ class DiskSpace:
 
     def update(self, raft: Raft) -> None:
         """
-        Log when the disk fills up or recovers, poll for free space while it is full, and notify the core of space.
+        Poll a full disk for free space, and notify the core once there is some. Log when it fills up or recovers.
         """
         problem: str = self._store.full
         if raft.is_disk_full and not problem:

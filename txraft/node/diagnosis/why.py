@@ -116,7 +116,11 @@ def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[
 
 
 def _is_current_follower(raft: Raft) -> bool:
-    """Return whether this is a follower that has all of its leader's committed entries, and one of the current term."""
+    """
+    Return whether this server is an up-to-date follower.
+
+    Such a follower has every entry that its leader has reported as committed, and an entry of the current term.
+    """
     role = raft.role
     return (
         isinstance(role, Follower) and 0 < role.leader_commit <= raft.commit_index and raft.log.last_term == raft.term
@@ -384,7 +388,11 @@ def count_down(membership: Membership, down: int) -> str:
 
 
 def silent_voters(raft: Raft) -> list[str]:
-    """Return the voters that the leader hasn't heard from for an election timeout. Followers get its list."""
+    """
+    Return the voters that the leader hasn't heard from for an election timeout.
+
+    On a follower, this is the list that the leader last sent.
+    """
     silent = raft.role.silent_voters if isinstance(raft.role, Leader | Follower) else ()
     return [server_id for server_id in silent if raft.membership.is_voter(server_id)]
 

@@ -1,4 +1,4 @@
-"""Applies committed entries in time slices, so that a slow state machine never delays heartbeats."""
+"""Applies committed entries in time slices, so that a long backlog of commands doesn't delay heartbeats."""
 
 from __future__ import annotations
 

@@ -73,7 +73,7 @@ After that, newer requests may overtake older ones. If the abandoned request is 
 OLDEST_EVERY = 10
 """Even while a caller's newest requests are preferred, at least one in this many turns goes to its oldest."""
 GIVEN_UP_S = 0.2
-"""An abandoned request counts as a sign of overload only if it had waited at least this long."""
+"""An abandoned request counts as a sign of overload only if it had waited in the queue for at least this long."""
 
 TICK_S = 0.02
 """How often a non-empty queue checks whether there is a leader, and whether commands are being held back."""

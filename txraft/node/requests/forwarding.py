@@ -269,9 +269,9 @@ class Inbox:
 
     def answers(self, sender: str, message: Propose) -> list[Proposed]:
         """
-        Return the responses to resend for a duplicate message: the stored ones for its id and all later ids.
+        Return the responses to resend for a message that `accept` rejected: those stored for its id and later ids.
 
-        If the message asks about a `Propose` that never arrived, return NOT_RECEIVED.
+        If the message has no commands, and asks about a `Propose` that never arrived, return NOT_RECEIVED.
         """
         stream = self._streams[sender, message.stream]
         if message.id > stream.last_id and not message.runs:

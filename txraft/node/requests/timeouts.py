@@ -38,7 +38,11 @@ from txraft.node.requests.waiters import OnlyHere, Waiter
 UNMEASURED_US = 5000
 """The estimated run time of a command or query before any has been measured."""
 RECENT_S, RECENT_COUNT = 0.1, 10
-"""The run time estimate is a moving average over this many seconds of calls, or this many calls if that is fewer."""
+"""
+The window of the moving average that estimates a request's run time.
+
+It covers the most recent calls that took `RECENT_S` seconds in total, but at most `RECENT_COUNT` calls.
+"""
 
 SHORT_S = 0.6
 """

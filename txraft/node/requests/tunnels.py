@@ -230,7 +230,7 @@ class Tunnels:
     @property
     def are_usable(self) -> bool:
         """
-        Whether this server's links to its peers are still active. During shutdown, they are while requests are pending.
+        Whether tunnels can be used: this server is running, or is stopping but still answering pending requests.
         """
         return self._server.live is not None
 

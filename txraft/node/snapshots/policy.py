@@ -103,7 +103,11 @@ LOG_SIZE = Cause(delays=(WRITING, ABORTING, FAILED_LATELY))
 """The cause for a snapshot when the log has grown enough, or no longer reaches back to an intact snapshot."""
 
 DISK_FULL = Cause(on_failure=OnFailure.IGNORE)
-"""The cause for a snapshot when the disk has just filled up. It frees space if the state has shrunk since the last."""
+"""
+The cause for a snapshot when the disk has just filled up.
+
+The new snapshot frees space if the state has shrunk since the previous one.
+"""
 
 REQUEST = Cause()
 """The cause for a snapshot that an operator or a program requests, directly or for a backup or a purge."""

@@ -74,7 +74,11 @@ SMALL_BYTES = 256 << 10
 """A server that can't fork takes timed snapshots only of states up to this size, since writing blocks the server."""
 
 DISK_BYTES_PER_S = 5_000_000
-"""The write rate assumed for a timed snapshot's minimum cost, so that frequent snapshots don't wear out a fast disk."""
+"""
+A timed snapshot is assumed to cost at least its size divided by this rate, in seconds.
+
+That limits how often timed snapshots are taken, so that they don't wear out a fast disk.
+"""
 
 DATABASE_BYTES_PER_S = 100_000_000
 """Replaces `DISK_BYTES_PER_S` for a `Database`, whose size would otherwise allow replays of many minutes."""
@@ -389,7 +393,9 @@ class SnapshotTaker:
 
     async def _take(self, attempt: Attempt, way: SnapshotWay) -> Snapshot:
         """
-        Write the snapshot using `way`. The metadata is recomputed, since entries may be applied during a failed way.
+        Write the snapshot using `way`.
+
+        The metadata is computed here, since entries may have been applied during an earlier attempt that failed.
         """
         attempt.way = way
         attempt.saved_s = self.replay_s

@@ -90,7 +90,9 @@ class _Outgoing:
 @attrs.define(eq=False)
 class SnapshotSender:
     """
-    Sends the newest snapshot to the servers that need it, one transfer per server. Transfers end with leadership.
+    Sends the newest snapshot to the servers that need it, with at most one transfer per server.
+
+    All transfers are cancelled when this server stops leading.
 
     :ivar sent_count: how many snapshots were delivered to other servers.
     :ivar _renew: called to take a new snapshot when the newest turns out to be damaged.
@@ -340,7 +342,7 @@ class SnapshotReceiver:
 
     def completed(self, snapshot: Snapshot) -> Deferred[Snapshot]:
         """
-        Restore the state from a durably received snapshot, unless this server has since committed all its entries.
+        Restore the state from a durably received snapshot, unless this server's commit index has since reached it.
         """
         self.received_count += 1
         self._said_at = -SAID_AGAIN_S
