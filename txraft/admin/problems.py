@@ -83,8 +83,8 @@ class Forbidden(TxraftError):
     """
     The request isn't permitted.
 
-    For example, it may come from another site's page, has an unknown host name, needs more than the monitoring token,
-    or has the certificate of a server that isn't a member.
+    For example, it might have come from another site's page, its Host header is unknown, the monitoring token is
+    insufficient for it, or its certificate belongs to a server that isn't a member.
     """
 
 

@@ -101,8 +101,9 @@ class ImportRewriter:
 
     def _require_apart(self, node: ast.stmt, bound: str) -> None:
         """
-        Raise `ValueError` if an import that isn't rewritten would bind `bound` to the current package, not the copied
-        one.
+        Raise `ValueError` if an import that can't be rewritten binds the name of a copied package, `bound`.
+
+        The copy would then use the project's current package instead of the old one. Optional imports are exempt.
         """
         if bound in self._packages and node not in self._optional:
             raise ValueError(

@@ -41,10 +41,14 @@ PATIENCE_S = 60.0
 """An entry that runs longer than this counts as hanging. Applies only if the operator hasn't named any entries."""
 
 NAMED_PATIENCE_S = 10.0
-"""The timeout for an entry that the operator has named as hanging. Unnamed entries then have no timeout."""
+"""
+The timeout for an entry that the operator has named as hanging, and for later entries that repeat its command.
+
+If any entry is named, all other entries have no timeout.
+"""
 
 STILL_RUNS = "it needs more than"
-"""The prefix of the failure reason for an entry that timed out, and so may merely be slow."""
+"""The prefix of the failure reason for an entry that timed out. Such an entry may be slow rather than hanging."""
 
 _LOOK_S = 0.1
 

@@ -167,7 +167,11 @@ def _files_in(home: pathlib.Path) -> list[pathlib.Path]:
 
 
 def _certificates_of(options: argparse.Namespace) -> tuple[pathlib.Path, pathlib.Path]:
-    """Return the certificate directories of the operator and the client. A default name yields to an explicit one."""
+    """
+    Return the certificate directories of the operator and the client.
+
+    If one default name collides with the name given for the other role, a different default is used.
+    """
     operator = options.operator or ("operator" if options.client != "operator" else "admin")
     client = options.client or ("client" if operator != "client" else "program")
     if operator == client:

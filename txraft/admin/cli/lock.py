@@ -269,8 +269,10 @@ class _LockedRun:
 
     async def _take(self) -> int | tuple[int, float]:
         """
-        Acquire the lock, and return its fencing token and the time of the request. Return an exit status if it isn't
-        acquired.
+        Acquire the lock, and return its fencing token and the time of the request.
+
+        Return an exit status instead if the lock stays busy, or if the command has already run in this --once-per
+        period.
         """
         options, patience_s = self._options, self._options.timeout
         # Claim the period first, so that waiting for a long previous run doesn't delay the start of the period.

@@ -177,7 +177,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
 
 def _run(arguments: Sequence[str] | None) -> int:
     options = parse(arguments)
-    # If `arguments` was passed, the caller is a program that keeps running afterwards.
+    # Freeze the garbage collector's objects only in raftctl's own process. A caller that passes `arguments` is a
+    # program that keeps running afterwards.
     if arguments is None:
         keep_until_exit()
     try:

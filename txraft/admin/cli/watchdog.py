@@ -95,7 +95,7 @@ def raise_signal(number: int) -> None:
         # The command's core dump is the interesting one, and ours could replace it.
         resource.setrlimit(resource.RLIMIT_CORE, (0, 0))
         _prctl(_PR_SET_DUMPABLE, 0)
-    # The action of SIGKILL can't be set.
+    # Setting a handler fails for SIGKILL, which always has its default action.
     with contextlib.suppress(OSError):
         signal.signal(number, signal.SIG_DFL)
     mask = signal.pthread_sigmask(signal.SIG_UNBLOCK, [number])

@@ -206,11 +206,11 @@ class AdminPorts:
 
     async def _prefer_gateway(self, failover: AnyServer | TheLeader, roll_call: RollCall, may_return: bool) -> bool:
         """
-        Redirect `failover` away from an advertised port that has never responded, if a gateway (balancer or tunnel)
-        has.
+        Avoid sending a request to a member's advertised port that has never responded, if a gateway has responded.
 
-        Return whether that was the case. Behind a gateway, the members' own addresses may be unreachable, so they are
-        probed only during the pause before the next attempt at the gateway.
+        A gateway is a load balancer or a tunnel, behind which the members' own addresses may be unreachable. So they
+        are probed only for `PAUSE_S`. `failover` then moves to a member that responded and has a leader, or else back
+        to a gateway. Return False if this rule doesn't apply, in which case `failover` is unchanged.
 
         :param may_return: if False, raise `Unreachable` instead of going back to a gateway, so that `failover` can give
             up.

@@ -42,7 +42,9 @@ With this many, a random balancer misses a given server about once in 100,000 se
 
 BROKEN_TRIES = 3
 """
-Give up after this many consecutive connections close without a response, as a balancer's do if its server is down.
+Give up after this many consecutive connections fail without a valid response.
+
+A single failure isn't enough, because a load balancer closes a connection if the server that it chose is down.
 """
 
 

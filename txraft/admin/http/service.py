@@ -236,8 +236,9 @@ class AdminResource(Resource):
 
     def is_serving(self, connection: Any) -> bool:
         """
-        Return whether this connection has a pending request. Unauthorized requests are refused immediately, so never
-        count.
+        Return whether this connection has a pending request.
+
+        An unauthorized request is refused immediately, so it is never pending.
         """
         return self.request_of(connection) is not None
 

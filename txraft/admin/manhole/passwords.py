@@ -81,10 +81,10 @@ class LoginRefused(TxraftError):
 
 class Lockout:
     """
-    Locks a user out for a while after several wrong passwords in a row. During the lockout, even the right one is
-    refused.
+    Locks a user out for a while after several wrong passwords in a row.
 
-    Unknown names are locked out, too. Otherwise an attacker could find out which users exist.
+    During the lockout, even the correct password is refused. Unknown names are locked out, too. Otherwise an attacker
+    could find out which users exist.
     """
 
     def __init__(self, clock: IReactorTime) -> None:

@@ -190,8 +190,8 @@ class Coordination:
             raise BadRequest("send either ids, or all=true; queue is only for all=true, and force only for ids")
         requests = self._requests("Jobs")
         if force:
-            # Don't infer the part from which one has these ids: the jobs may have just finished in the part that the
-            # caller means.
+            # Don't infer the part from the ids: these jobs may have just finished in the part that the caller means,
+            # and another part may have jobs with the same ids.
             return await self._each(requests.path_of("Jobs", part), action, ids, True)
         failing = await self._failing(part, queue)
         if all:
