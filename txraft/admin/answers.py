@@ -119,7 +119,7 @@ class FoundLines(TypedDict):
     is_done: Annotated[bool, about("false: ask for the next page, also if this one is empty")]
     commit_index: Index
     has_leader: bool
-    lacks_before: Annotated[Index, about("if not 0, earlier entries are missing here, and the page starts at it")]
+    lacks_before: Annotated[Index, about("if not 0, the page starts at this index; this server lacks earlier ones")]
 
 
 class Showing(TypedDict):

@@ -96,7 +96,7 @@ async def _cancel(client: AdminClient, screen: Screen, ids: dict[str, list[int]]
     except TxraftError:
         bar.clear()
         screen.say(f"Cancelled {bar.done - len(skipped):,} of {_jobs(total)}. Repeat the command for the rest.")
-        screen.say("The last batch failed with this error:")
+        screen.say("The last batch ended with this error:")
         raise
     finally:
         bar.clear()

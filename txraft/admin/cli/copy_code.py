@@ -110,14 +110,14 @@ def _say_copied(copy: _Copy, modules: list[str]) -> None:
     print(f"Copied {', '.join(names)} to {_shown(copy.path)}. It has the same fingerprint, {code.fingerprint}.")
     if secrets := ", ".join(sorted(copy.secrets - copy.without_mode)):
         print(
-            f"note: the copy lacks {secrets}: files with stricter permissions than your source count as secret. It "
-            "reads the new release's files instead, so leave them unchanged until after the switch. To have a file "
-            "copied, give it your source's permissions."
+            f"note: the copy lacks {secrets}: files with stricter permissions than your source count as secret. The "
+            "copy reads the new release's files instead, so leave them unchanged until after the switch. To have a "
+            "file copied, give it your source's permissions."
         )
     if unknown := ", ".join(sorted(copy.without_mode)):
         print(
             f"warning: the copy lacks {unknown}. Without the original files, there is no way to tell which are secret. "
-            "It reads the new release's files instead. If those differ or are missing, delete the copy, "
+            "The copy reads the new release's files instead. If those differ or are missing, delete the copy, "
             f"{BY_GIT}"
         )
     if files and not mode_of(code.files[0].path) & 0o044:

@@ -146,7 +146,7 @@ def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
     lines = tables.table(("table", "rows"), [*counts.items()])
     if copying.lacking:
         lines.append(
-            f"The file lacks {', '.join(copying.lacking)}. Missing tables stay empty; columns get their default."
+            f"The file lacks {', '.join(copying.lacking)}. Such tables stay empty; such columns get their default."
         )
     return lines
 

@@ -70,7 +70,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default="",
         metavar="A,B,...",
         help="members of the new cluster, host[:rpc_port],... including this server. The others must be new servers "
-        "with empty data directories. This server adds those that are running when it starts; add the others later "
+        "with empty data directories. This server adds them if all are running when it starts; otherwise, add them "
         "with `raftctl add` (default: this server alone)",
     )
     parser.add_argument(

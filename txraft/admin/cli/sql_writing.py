@@ -287,4 +287,4 @@ def _way_on(done: int, unsure: int, total: int, entries: str) -> Iterator[str]:
         skip = f"`LIMIT -1 OFFSET {done + unsure}` once you see them"
         either = f" if they are safe to write twice, as with unique ids, or with {skip}" if unsure else ""
         yield f"To resume, end --select with `LIMIT -1 OFFSET {done}`{either}. If it has an OFFSET, add to that."
-        yield "The last batch failed with this error:"
+        yield "The last batch ended with this error:"

@@ -72,7 +72,7 @@ class _MonitorScreen(Screen):
     def failed(self, error: TxraftError) -> None:
         self.say(str(error))
         if has_timed_out(error):
-            self.say("The server accepted the connection, so it may be busy with a long command. Check its log.")
+            self.say("The server accepted the connection, so it may be busy with a long command, which its log names.")
         # Omit the standard advice for `NoAnswer`, which is about changes to the cluster.
         elif not isinstance(error, NoAnswer):
             self.say(problem_in(error).kind.advice)
