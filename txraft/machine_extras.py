@@ -156,7 +156,9 @@ class MachineExtras:
     @property
     def last_none_index(self) -> int:
         """
-        The index of the last entry at which a call returned None or a timer fired. `outcomes` barely verifies those.
+        The index of the last entry at which a call returned None or a timer fired; 0 if there is none.
+
+        Such an entry has no result to compare, so equal `outcomes` say little about whether it had the same effect.
         """
         return 0
 

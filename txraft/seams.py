@@ -530,7 +530,11 @@ class ITransport(Interface):
         """
 
     def join(cluster_id: str) -> None:
-        """Announce that this server now belongs to a cluster. Repeat the handshake with peers that may not be in it."""
+        """
+        Announce that this server now belongs to a cluster.
+
+        Repeat the handshake with each peer that isn't known to belong to the same cluster.
+        """
 
     def watch_claims(claimed: Callable[[str], None]) -> None:
         """

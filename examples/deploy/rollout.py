@@ -23,7 +23,7 @@ PATIENCE_S = 900
 """How long to wait before each step. Raise it for a large state."""
 POLL_S = 2
 NEEDS_THE_SWITCH = "code_differs"
-"""A problem code: such a standby votes, but isn't ready until the last server with the old code has stopped."""
+"""The problem code of a standby that votes, but isn't ready until the last server with the old code has stopped."""
 NEEDS_THE_LEADER = "link_down"
 """A problem code: two followers with a broken link between them are ready, but couldn't elect a leader on their own."""
 CAME_BACK_EMPTY = "recently_replaced"

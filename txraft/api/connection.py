@@ -44,9 +44,9 @@ It may still be reading, or it may not need the response.
 """
 AT_ONCE_S = 0.1
 """
-Replaces `STAYED_S` once the backlog of admitted work reaches `STAYED_S`.
+Replaces `STAYED_S` while the admitted requests amount to at least `STAYED_S` of work.
 
-Otherwise, clients with a short timeout would flood the log.
+Otherwise, clients with a short timeout would flood the Raft log with commands that they no longer wait for.
 """
 
 IDLE_S = 75

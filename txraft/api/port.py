@@ -124,7 +124,7 @@ class Api:
         self._host, self._machine, self._parts, self._names = host, machine, parts, names
         self._later = Turns(host).add
         self._admission = admission_of(host)
-        self._line = Line(self._admit, _refuse, is_ordered=False)  # All requests together are one caller.
+        self._line = Line(self._admit, _refuse, is_ordered=False)  # All HTTP requests count as one caller.
         self._about: MachineInfo | None = None
         self._served: dict[frozenset[str], dict[str, MethodInfo]] = {}
         self._documents: dict[tuple[frozenset[str], bool], bytes] = {}

@@ -84,7 +84,7 @@ class Background:
 
     :param known: returns one of the client's protocol objects, from which to copy the known servers.
     :ivar keeper: where `txraft.parts.leases` stores its object for this thread.
-    :ivar before_stop: coroutine functions that an embedded server awaits before it stops, to release held leases.
+    :ivar before_stop: coroutine functions that an embedded server awaits before it stops, to give back held jobs.
     """
 
     def __init__(self, settings: ClientSettings, known: Callable[[], ClientProtocol]) -> None:

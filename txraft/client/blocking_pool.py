@@ -79,7 +79,9 @@ class BlockingPool:
 
 
 class BlockingCaller:
-    """A blocking `Caller`. It can be closed from another thread."""
+    """
+    The `Caller` of a blocking `Remote`. It borrows a pooled connection for each call, and any thread may close it.
+    """
 
     is_blocking = True
     is_asyncio = False

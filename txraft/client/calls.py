@@ -35,8 +35,7 @@ def margin_s(timeout_s: float) -> float:
 @attrs.define
 class Margin:
     """
-    How long before their timeouts a client withdraws commands, so that any which a busy server admits are answered in
-    time.
+    How long before its timeout a client withdraws a command, so that the result or the refusal still arrives in time.
 
     The margin is widened only after a failure under overload. A permanently wide margin would fail a batch that needs
     0.8 s and has a timeout of 1 s.

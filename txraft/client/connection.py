@@ -241,8 +241,8 @@ class ServerConnection:
             return inf
         ask_at = self.silence.ask_at if self.silence else inf
         if (scout := self.scout) and scout.wanted and scout.welcome is None and (self.is_lagging or now >= ask_at):
-            # The current server is failing too. Finding any usable server matters more than returning to the client's
-            # own.
+            # The current server is failing too, so finding any usable server matters more than returning to the one
+            # that this client has picked.
             self._choice.avoid(scout.wanted, now, MIN_AVOID_S)
             self.scout, self.wants_better = None, self.is_lagging
         wake_at = self._scout(now) if self.wants_better else inf
@@ -282,8 +282,8 @@ class ServerConnection:
         Start tracking a silence, because an answer is overdue. Send `Hello` now, unless one is already unanswered.
         """
         self.overdue_at = inf
-        # Behind a load balancer, always ask a witness: it may have chosen a frozen server, and the members' addresses
-        # may be unreachable.
+        # With only gateways, ignore `crowded_until`: a load balancer may have chosen a frozen server, and the members'
+        # addresses may be unreachable.
         is_remote = self._choice.has_only_gateways
         may_ask = is_remote or now >= self._patience.crowded_until
         if self.welcome is not None:

@@ -64,7 +64,9 @@ class OwnReads(Protocol):
 
 class Methods(dict[Any, Callable[..., Any]]):
     """
-    A cache that maps each command or query that a user passes to its function, with this machine's path and types.
+    A cache that resolves a command or query, as a user passes it, to the function used to encode its calls.
+
+    That function has the method's path and types within this machine. Looking up anything else raises `TypeError`.
     """
 
     def __init__(self, machine: Any) -> None:

@@ -85,7 +85,7 @@ class Ready(msgspec.Struct):
 
 class ClientProtocol:
     """
-    The I/O-free state machine of a client. All times are in seconds, on a monotonic clock.
+    One client's protocol logic, without I/O. All times are in seconds, on a monotonic clock.
 
     :param rng: for pauses, and for the order in which servers are tried.
     :raises ValueError: `settings.servers` isn't a list of addresses.

@@ -61,7 +61,7 @@ class Caller(Protocol):
 
 @attrs.frozen
 class LoopCaller:
-    """The `Caller` of a client that belongs to an event loop."""
+    """The `Caller` of a client whose calls run on an event loop instead of blocking, such as `AsyncClient`."""
 
     outcome: Callable[[Callable[..., Any], Any, Any, bytes | None, float | None], Awaitable[bytes | Exception]]
     sleep: Callable[[float], Awaitable[object]]

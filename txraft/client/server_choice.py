@@ -125,7 +125,7 @@ class ServerChoice:
         if self._needs_gateway([connected, *(each for each in self._avoided if not self._may_follow(each, now))]):
             return self._next_of(self.gateways)
         others = self._reachable(members, now) or [each for each in [*self._configured, *members] if each != silent]
-        # The only address may turn out to be a gateway.
+        # As a last resort, use the silent server's address, because it may turn out to be a gateway to another server.
         return self._next_of(self._substitutes(now, connected, silent) or others or [silent])
 
     def _substitutes(self, now: float, *excluded: str) -> list[str]:

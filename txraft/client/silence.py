@@ -31,7 +31,7 @@ MEMORY_S = 10.0
 SPREAD_S = 0.1
 """The maximum random delay before step 2, so that clients don't all connect to witnesses simultaneously."""
 WITNESS_S = 0.5
-"""The connection timeout for the first witness, which may be dead too. It quadruples for each further witness."""
+"""The connection timeout for the first witness, which may be dead too. It quadruples whenever a witness times out."""
 FOLLOWER_S = 0.5
 """
 The minimum wait after step 1 before a client leaves a silent follower, since no election confirms a follower's failure.

@@ -135,8 +135,9 @@ class Connection(Protocol, TimeoutMixin):
 
     def _record_refusal(self) -> None:
         """
-        Record a refused connection, and log it if it is the first of a series. The health status shows how long they
-        last.
+        Record a connection refused at the port's limit, and log only the first refusal of a series.
+
+        The server's health status shows for how long the refusals continue.
         """
         factory = self.factory
         if not factory.txraft_refusals.go_on(False):
@@ -149,7 +150,7 @@ class Connection(Protocol, TimeoutMixin):
         factory.txraft_refusals.record()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        """The connection is closed. Answers that come later are dropped."""
+        """Clean up after the connection has closed. Replies that are sent afterwards are dropped."""
         self.is_connected = False
         self.setTimeout(None)
         if self._login is not None:

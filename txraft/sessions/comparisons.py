@@ -487,7 +487,9 @@ class ComparisonTable:
 
     def records(self) -> list[bytes]:
         """
-        Return the table's snapshot records. Before the first check there are none, since release 0.2 would reject them.
+        Return the table's snapshot records: one for the findings, and one for the active code or `NoActiveCode`.
+
+        Each is omitted while there is nothing to record, because release 0.2 would reject it.
         """
         values = {LETTER: self._findings and (self.is_stale, self._findings), CODE_LETTER: self.code or self.no_code}
         records = {letter: encode(value) for letter, value in values.items() if value is not None}

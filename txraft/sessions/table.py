@@ -321,7 +321,8 @@ class SessionTable:
             if session.checksums is not None and session.checksums[entry.sequence] != crc32(entry.command):
                 return Failure(SessionShared(id_of(entry.session), entry.sequence))
             return _outcome(kept) if kept != _PENDING else PENDING
-        # Limit the distance from `lowest`, not the number of answers, or later commands could lock out that one.
+        # Limit the distance from `lowest`, not the number of answers. Otherwise, later commands could fill the session
+        # and lock out the command with the sequence number `lowest`.
         if entry.sequence >= session.lowest + session.max_answers:
             return Failure(Overloaded("max_session_answers", session.max_answers))
         session.answers[entry.sequence] = _PENDING

@@ -64,7 +64,7 @@ ANYBODY = User("")
 
 
 class ChangeKind(IntEnum):
-    """What an entry does. These numbers are in the log on disk."""
+    """Whether a `UserChange` adds, changes or removes a user. These numbers are stored in the log on disk."""
 
     ADD = 1
     CHANGE = 2
