@@ -144,9 +144,8 @@ class SlowQueries:
         :param min_limit_s: allow this much time, even if `query_timeout` is lower.
         """
         if self._forker is None:
-            return fail(
-                _error("was too slow, and this server can't fork to finish it; add an index or a LIMIT", statement)
-            )
+            why = "was interrupted, and this server can't fork to finish it; add an index or a LIMIT"
+            return fail(_error(why, statement))
         index = self._server.raft.applied_index if self._server.raft else 0
         fitting = [*(each for each in self._running if each.index == index), *self._waiting]
         run = next((each for each in fitting if key is not None and each.key == key), None)
