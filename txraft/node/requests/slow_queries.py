@@ -251,6 +251,7 @@ class SlowQueries:
 
 
 def _error(why: str, statement: str) -> DatabaseError:
+    """Build a slow query's error. The dashboard's `tables.js` matches the prefix "the query was interrupted"."""
     return DatabaseError(f"the query {why} for `{statement}`")
 
 
