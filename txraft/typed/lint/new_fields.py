@@ -23,7 +23,7 @@ from msgspec import inspect as kinds
 
 from txraft.typed.calls.methods import is_command, signature_of
 from txraft.typed.lint.determinism import ALLOWED, outside_names
-from txraft.typed.model.parts import layout_of
+from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.random_calls import invent_value
 from txraft.typed.snapshots.digest import Fields, digest_of
 from txraft.typed.values.encoding import classes_in, parts_of, type_info
@@ -38,7 +38,7 @@ from txraft.typed.values.records import (
 )
 from txraft.typed.versions.advice import Misfit, Need
 from txraft.typed.versions.migration import Migration, lineage_of
-from txraft.typed.versions.schemas import Schema, types_in
+from txraft.typed.versions.schemas import Schema
 
 TRIALS = 8
 """A default is computed this many times, to see whether it stays the same."""

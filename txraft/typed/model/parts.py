@@ -17,7 +17,7 @@ from typing import Any
 
 import attrs
 
-from txraft.typed.calls.methods import INHERITED_IN
+from txraft.typed.calls.methods import INHERITED_IN, signature_of
 from txraft.typed.model.machine import Machine, attributes_of, is_txrafts, part_types, type_arguments
 from txraft.typed.values.generics import class_of, substitute
 from txraft.util.decorators import functions_of, undecorated
@@ -76,6 +76,12 @@ class Layout:
 def full_name(path: str, name: str) -> str:
     """Join a part's path and a name, as in `mails.put`. The root's path is empty, and adds nothing."""
     return f"{path}.{name}" if path else name
+
+
+def types_in(part: Part) -> list[Any]:
+    """Return the annotations of one part's attributes and parameters."""
+    parameters = (kind for method in part.methods.values() for kind in signature_of(method).types)
+    return [*part.attributes.values(), *parameters]
 
 
 def methods_of(machine: Any) -> list[Method]:

@@ -47,7 +47,7 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect
 
-from txraft.typed.model.parts import layout_of
+from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.snapshots.conversion import OldMember, reencoded, replace_enums
 from txraft.typed.snapshots.digest import Fields, Progress
 from txraft.typed.values.encoding import classes_in, parts_of, sorted_items
@@ -63,7 +63,6 @@ from txraft.typed.values.records import (
     is_attrs,
     record_of,
 )
-from txraft.typed.versions.schemas import types_in
 from txraft.util.real_time import dt, real_class
 
 CHUNK_BYTES = 1 << 20

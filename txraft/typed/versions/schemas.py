@@ -24,7 +24,7 @@ from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import Parameter, is_command, signature_of, tags_of
 from txraft.typed.model.machine import Machine
 from txraft.typed.model.numbering import marked
-from txraft.typed.model.parts import Part, full_name, layout_of
+from txraft.typed.model.parts import Part, full_name, layout_of, types_in
 from txraft.typed.model.parts import methods_of as methods_of
 from txraft.typed.model.revisions import OF_0_5, REVISION, revision_of
 from txraft.typed.model.stores import MAX_BYTES, SQL, constants_of, is_of_store
@@ -186,12 +186,6 @@ def without_new_revision(
 def types_of(machine: Any) -> list[Any]:
     """Return the annotations of the attributes and parameters of a machine and its parts."""
     return [kind for part in layout_of(machine).parts.values() for kind in types_in(part)]
-
-
-def types_in(part: Part) -> list[Any]:
-    """Return the annotations of one part's attributes and parameters."""
-    parameters = (kind for method in part.methods.values() for kind in signature_of(method).types)
-    return [*part.attributes.values(), *parameters]
 
 
 def _constants(types: list[Any]) -> dict[str, bytes]:
