@@ -55,8 +55,7 @@ class Config:
     """The raw text of the state machine's own settings, whose keys start with its name and `_`."""
     machine_keys: Mapping[str, Key] = attrs.field(factory=dict, repr=False)
     """
-    The keys that the state machine's plugin declares, which txraft validates. Without any, the plugin validates its
-    own.
+    The keys that the plugin declares, which txraft validates. If it declares none, it validates its settings itself.
     """
     places: dict[str, str] = attrs.field(repr=False)
     """Where each key was set, as `file:line`, `TXRAFT_KEY` or `--set key`. Keys at their default are missing."""

@@ -469,7 +469,9 @@ class DevCluster:
 
 def _serves(status: Answer, goal_index: int) -> bool:
     """
-    Return whether a server's status shows that it has applied `goal_index`, isn't a standby and isn't unconfirmed.
+    Return whether a server is ready to serve, according to its `status`.
+
+    It must have applied `goal_index`, have no problem with unconfirmed code, and know of no member that is a standby.
     """
     is_active = all(member["has_active_code"] is not False for member in status["members"])
     return (

@@ -19,7 +19,9 @@ The limit on messages that are remembered to detect duplicates from other server
 """
 COPIES_S = 5.0
 """
-A program's line that recurs after this long isn't a duplicate, since successive queries may run on different servers.
+The time window in which identical lines from the user's program on different servers count as duplicates.
+
+A later line is shown again, since it may come from a new query that ran on a different server.
 """
 
 _EVENT = re.compile(r"\d{4}-\d\d-\d\dT(?P<time>\S{8})\S* \[(?P<source>.*?)#(?P<level>[a-z]+)\] (?P<text>.*)", re.DOTALL)

@@ -99,8 +99,9 @@ class Metrics:
 
     def _of_machine(self, machine: Any, of_plugin: Mapping[str, float]) -> Iterator[Metric]:
         """
-        Yield the plugin's metrics and those from the machine's `metrics` method. An error there doesn't affect the
-        others.
+        Yield the plugin's metrics and those from the state machine's `metrics` method.
+
+        After an error in either group, both groups are omitted, but the server's own metrics are unaffected.
         """
         has_metrics = callable(getattr(machine, "metrics", None))
         if not has_metrics and not of_plugin:

@@ -269,7 +269,7 @@ class Monitor(Periodic):
         had_warned, until = self._has_warned, self._excused_until
         self._has_warned, self._excused_until = False, None
         if verdict.state == HEALTHY:
-            # Log the recovery at the same level, so that everyone who saw the warning also sees it.
+            # After a warning, log the recovery as a warning too, so that it reaches everyone who saw the problem.
             return LogLevel.warn if had_warned else LogLevel.info
         is_in_time = not had_warned and (until is None or now < until)
         if is_in_time and self._is_routine(verdict, expects_election=is_first or until is not None):

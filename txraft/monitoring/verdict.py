@@ -82,7 +82,8 @@ def voters_down(own_id: str, reports: Mapping[str, ServerReport]) -> dict[str, A
         )
         for server_id, absence in sorted(witness.down.items())
     }
-    # A server with a hanging disk can't answer the leader, which needs a write first, but it can still send reports.
+    # A server with a hanging disk seems down, since it must write before it answers the leader. But it still sends
+    # reports.
     for server_id in down.keys() & reports.keys():
         if any(map(_is_hanging_disk, reports[server_id].findings)):
             down[server_id] = Absence("its disk hangs", down[server_id].for_s, _CHECK_DISK)

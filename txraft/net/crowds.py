@@ -38,7 +38,9 @@ _log = Logger()
 
 def limit_turns(port: Any) -> None:
     """
-    Limit the time per reactor turn for a listening port's connections. Call it before the first one; it is idempotent.
+    Limit the time that a listening port's connections can use in each reactor turn.
+
+    Call this before the port accepts its first connection. A second call has no effect.
     """
     if not isinstance(port, tcp.Port) or "doRead" in vars(port) or not isinstance(port.transport, type):
         return

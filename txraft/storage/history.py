@@ -8,8 +8,8 @@ copied, even if the log and the snapshots are on different disks.
     <log id>-<name of the snapshot>       beside the snapshots
     <log id>-<index>-<name of the zip>    in the data directory: a source archive, for replays up to this entry
 
-Neither Raft nor startup needs these files. They have no index, and are never synced. So a crash, damage or `rm -r`
-loses only history. `txraft.storage.history_reader` reads them.
+Neither Raft nor startup needs these files. They have no index, and archiving adds no syncs. So a crash, damage or
+`rm -r` loses only history. `txraft.storage.history_reader` reads them.
 
 A replay needs a snapshot and the log after it. So the oldest snapshot is deleted together with the log up to the next
 snapshot.

@@ -21,7 +21,7 @@ from txraft.storage.state_file import StateFile
 from txraft.storage.stopped import Paths
 
 ATTEMPTS = 5
-"""How often `peek` tries. A running server deletes files after a snapshot; the next attempt finds the new snapshot."""
+"""How many times `peek` tries. A running server may delete files after a new snapshot, which a retry then finds."""
 
 
 @attrs.frozen

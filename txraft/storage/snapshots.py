@@ -398,8 +398,8 @@ class SnapshotDirectory:
         """
         Take a snapshot out of use: move it into the subdirectory `name`, and return that directory's path.
 
-        If `name` is empty, delete the snapshot instead. The log must reach back to the previous snapshot, or to entry
-        1.
+        If `name` is empty, or the snapshot is no longer in `kept`, delete it instead, and return an empty string. The
+        log must reach back to the previous snapshot, or to entry 1.
         """
         is_kept = snapshot in self.kept
         self.kept = tuple(each for each in self.kept if each != snapshot)

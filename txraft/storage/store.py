@@ -47,7 +47,8 @@ class StartNeeds:
     Decoding the others would be wasted, since the server would drop them immediately.
 
     :ivar keep_entries: `log_keep_entries`.
-    :ivar is_timed: given the bytes of a CHECK entry at which a snapshot ends, returns whether it is a timed check.
+    :ivar is_timed: given the bytes of the CHECK entry at which a snapshot ends, returns whether that snapshot was taken
+        to compare replicas.
     """
 
     keep_entries: int
@@ -66,7 +67,9 @@ class StartNeeds:
 
     def may_skip_snapshot(self, meta: SnapshotMeta, runs: RunList) -> bool:
         """
-        Return whether the snapshot ends at a timed check, so that the server may need the whole log to replay instead.
+        Return whether this snapshot was taken to compare replicas, in which case the server may skip it.
+
+        The server then replays the log instead, so all entries must be loaded.
         """
         index = meta.last_index
         run = runs.run_at(index)
@@ -282,7 +285,10 @@ class LogStore:
 
     def _check_machine(self, found: Identity, snapshot: Snapshot | None) -> None:
         """
-        Raise `StorageError` if the data belongs to a different state machine. Data without a machine id is accepted.
+        Raise `StorageError` if the data belongs to a different state machine.
+
+        Data without a machine id is accepted. A directory that has no commands or snapshot yet isn't checked, and
+        adopts the configured state machine.
         """
         wanted = self._configured.machine
         for path, machine in (
@@ -388,7 +394,10 @@ class LogStore:
 
     def _on_disk_full(self, error: NoSpace) -> bool:
         """
-        Delete old history to free space, and return True. If there is none, mark the store as `full` and return False.
+        Handle `NoSpace` by deleting old history, and return True so that the caller can retry.
+
+        If there is no history, or deleting files can't fix this error, set `full` and return False. The server then
+        refuses commands.
         """
         self._lacks_space = getattr(error.__cause__, "errno", None) in FULL
         if self._shorten_history():

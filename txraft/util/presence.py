@@ -28,7 +28,7 @@ class Presence(Enum):
 
 def presence_of(waiter: object) -> Presence:
     """
-    Return whether the caller of a pending request is still waiting.
+    Return the `Presence` of a pending request's caller, given the `waiter` that will receive the reply.
 
     A Deferred that has already fired or been cancelled is `GONE`. Otherwise the result is that of the waiter's
     `txraft_presence` method, or `WAITING` if it has none.

@@ -10,7 +10,11 @@ SLICE_S = 0.004
 
 
 def in_slices(clock: Any, steps: Iterator[object]) -> None:
-    """Run the iterator `steps` to its end, for up to `SLICE_S` per reactor turn. Other events may run between steps."""
+    """
+    Run the iterator `steps` to its end, in slices of about `SLICE_S`: the first now, and one in each later turn.
+
+    Any other event may be handled between two steps.
+    """
     deadline = clock.seconds() + SLICE_S
     for _ in steps:
         if clock.seconds() >= deadline:

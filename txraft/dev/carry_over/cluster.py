@@ -151,7 +151,9 @@ class CarryOver:
 
     def _back_up(self, path: str, is_kept: bool) -> str:
         """
-        Copy a snapshot to a backup, and return its path. With `is_kept` it gets a unique name, or else a reused one.
+        Copy a snapshot to a backup file, and return the backup's path.
+
+        With `is_kept`, the backup gets a new numbered name. Otherwise it overwrites `before-edit.backup`.
         """
         numbered = (os.path.join(self._directory, f"before-edit-{number}.backup") for number in itertools.count(1))
         last = os.path.join(self._directory, "before-edit.backup")
