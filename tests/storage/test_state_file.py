@@ -86,6 +86,8 @@ def test_a_flipped_bit_anywhere_is_refused(disk):
             assert "at offset" in message
             assert "vote twice" in message
             assert "add the server to the cluster again" in message
+            assert "an outdated copy" in message
+            assert "if a majority of the servers is running" in message
 
 
 def test_a_cut_or_longer_file_is_refused(disk):

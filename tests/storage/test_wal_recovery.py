@@ -79,6 +79,8 @@ def recover(files):
         assert error.path in files
         assert f"{error.path}: damaged at offset {error.offset}: " in str(error)
         assert "add the server to the cluster again" in str(error)
+        assert "an outdated copy" in str(error)
+        assert "if a majority of the servers is running" in str(error)
         raise
     wal.close()
     return entries(runs), {path: disk.read_file(path) for path in disk.file_names()}

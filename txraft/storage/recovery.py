@@ -38,8 +38,9 @@ _log = Logger()
 _CHUNK_BYTES = 1 << 20
 
 REMEDY = (
-    "Nothing was changed. Don't use this log: restore a copy of the log and snapshots from when the server stopped, or "
-    "move the data directory away and add the server to the cluster again; see "
+    "Nothing was changed. Don't use this log, or an outdated copy: that can lose acknowledged writes. If you have a "
+    "copy of the log and the snapshots from when the server last stopped, restore both. Otherwise, if a majority of "
+    "the servers is running, move the data directory away and add the server to the cluster again; see "
     "docs/lost-servers.md#a-server-has-lost-its-disk"
 )
 

@@ -288,7 +288,8 @@ class DirectoryGuard:
             if bar.NAME not in _names_in(directory):
                 bar.set_bar(self._files, self._syncs, directory, f"{message}See {_MANUAL}")
         except (OSError, StorageError) as error:
-            return f"{message}Don't start the server before that; {bar.NAME} couldn't be written ({error}). "
+            unguarded = f"nothing prevents a start, because {bar.NAME} couldn't be written ({error})"
+            return f"{message}Don't start the server before that; {unguarded}. "
         return f"{message}Until then, {os.path.join(directory, bar.NAME)} prevents a start. "
 
     def _locate(self, directory: str, state: Callable[[], bytes], is_different: bool) -> tuple[str, str]:

@@ -43,8 +43,9 @@ _MAX_BYTES = 1 << 16
 _RESERVE_BYTES = 1 << 13
 
 VOTE_REMEDY = (
-    "Without this file, the server could vote twice in one term. Restore a copy from when the server stopped, or move "
-    "the data directory away and add the server to the cluster again; see "
+    "Without this file, or with an outdated copy, the server could vote twice in one term, which can lose "
+    "acknowledged writes. If you have a copy from when the server last stopped, restore it. Otherwise, if a majority "
+    "of the servers is running, move the data directory away and add the server to the cluster again; see "
     "docs/lost-servers.md#a-server-has-lost-its-disk"
 )
 
