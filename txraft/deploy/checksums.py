@@ -48,7 +48,9 @@ class Checkpoints(msgspec.Struct, frozen=True, array_like=True, tag=1):
 
     @property
     def has_calls(self) -> bool:
-        """Whether any command ran between these checkpoints, so that they can verify something in a replay."""
+        """
+        Whether any command ran between the checkpoints. If none did, this record can't verify anything in a replay.
+        """
         return len({*self.sums_at.values()}) > 1
 
 
@@ -56,7 +58,7 @@ _decoder = msgspec.msgpack.Decoder(Checkpoints)
 
 
 def decode(data: bytes) -> Checkpoints | None:
-    """Decode a stored or received record of checksums. Return None if it is damaged or has a later format."""
+    """Decode a stored or received record of checksums. Return None if it is corrupted or has a newer format."""
     try:
         return _decoder.decode(data)
     except (ValueError, RecursionError, msgspec.DecodeError):
@@ -67,8 +69,9 @@ def verifiable_index(records: Sequence[Checkpoints], origin: int, digest_index: 
     """
     Return the last entry up to which a replay from the snapshot at `origin` can be verified.
 
-    The evidence is the state hash at `digest_index`, and the result checksums in `records`, oldest first. Checksums are
-    compared between two checkpoints, so a peer's record counts only if the replay passes one of its earlier ones.
+    A replay is verified against the state hash at `digest_index`, and the result checksums in `records` (oldest first).
+    Only the difference between two checkpoints can be compared, so a peer's record is usable only if the replay also
+    reaches one of that record's earlier checkpoints.
     """
     index = max(origin, digest_index)
     known = set[int]()
@@ -96,8 +99,8 @@ class Mismatch(NamedTuple):
     @property
     def is_of_state(self) -> bool:
         """
-        Whether the mismatch means that the state is wrong. Differing results alone don't, since they may come from
-        `return time.time()`.
+        Whether the mismatch means that the state is wrong. Different return values alone don't mean that, since a
+        command may simply `return time.time()`.
         """
         return self.is_of_exceptions or bool(self.parts)
 
@@ -168,7 +171,9 @@ class ResultChecksums:
         self.add_checkpoint(index)
 
     def add_checkpoint(self, index: int) -> None:
-        """Remember the machine's checksums as they are after the entry at `index`, which was just applied."""
+        """
+        Record the machine's current result checksums as a checkpoint for `index`, the entry that was just applied.
+        """
         if (sums := self._read()) is not None:
             self._sums_at[index] = sums[0] & _MASK, sums[1] & _MASK
             self._recent.append((index, sums))
@@ -206,7 +211,7 @@ class ResultChecksums:
         return self.overlap(record) == (range(min(record.sums_at, default=0) + 1, record.index + 1), None)
 
     def overlap(self, record: Checkpoints) -> Overlap:
-        """Compare the results of the commands applied so far with the checksums in `record`, where both cover them."""
+        """Compare this server's result checksums with those in `record`, over the range of entries that both cover."""
         own = {at: sums for at in record.sums_at if (sums := self._sums_at.get(at) or self._sums_after(at))}
         if not own:
             return Overlap(range(0), None)

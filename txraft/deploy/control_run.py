@@ -31,7 +31,8 @@ Setup = dict[str, dict[str, str]]
 
 class ControlResult(NamedTuple):
     """
-    What a child process reports after replaying the log only to compare states.
+    The result of a *control run*, in which a child process replays the log to compare states instead of writing a
+    snapshot.
 
     :ivar hashes: the hash of each part of the child's state.
     :ivar lacked: the variables that are initialized differently in the child than in the server. See `lacked_setup`.
@@ -51,7 +52,7 @@ async def are_random(parts: Iterable[str], in_child: InChild, clock: Any) -> boo
     """
     Test for nondeterministic commands, such as those that use `uuid4()` or a clock, by replaying the log twice.
 
-    Return whether each of these parts of the state differs between the two replays.
+    Return whether all of the named `parts` of the state differ between the two replays.
     """
     first = await in_child(False)
     second = await _once_more(in_child, clock)
@@ -96,10 +97,10 @@ def lacked_setup(machine: object, recorded: Setup) -> tuple[str, ...]:
 
 async def run_control(digester: Digester, in_child: InChild, clock: Any) -> ControlResult | None:
     """
-    Test whether a child process can reproduce this server's state, before one is trusted to replay with old code.
+    Test whether a child process can reproduce this server's state, before a child is trusted to replay with old code.
 
-    Return the child's result, or None if it computes another state. The result's `lacked` lists the variables that only
-    the server has initialized, and that have proved not to affect the state.
+    Return the child's result, or None if it computes a different state. The result's `lacked` lists the variables that
+    only the server has initialized, and that turned out not to affect the state.
 
     :param in_child: replays with the installed code, up to the entry that the server has just applied.
     """

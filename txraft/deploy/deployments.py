@@ -56,8 +56,8 @@ _log = Logger("txraft.node.deployments.deployments.Deployments")
 
 class Deployments:
     """
-    Takes one server through a rolling deployment of the user's code. With new code, the server is on standby: it
-    answers no clients until its state is verified, and a log entry has made that code the cluster's active code.
+    Takes one server through a rolling deployment of the user's code. A server with new code is on standby: it answers
+    no clients until its state is verified, and a log entry has made its code the cluster's active code.
 
     This class does nothing for the built-in key-value store, which has no user code.
 
@@ -67,7 +67,8 @@ class Deployments:
     :ivar is_busy: whether this server refuses or delays commands. While it does, call `evaluate` after applying each
         slice of entries.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
-    :ivar removable_snapshot: see `LogStore.removable_snapshot`.
+    :ivar removable_snapshot: returns the file name of a timed snapshot that the server could start without, for use in
+        messages. See `LogStore.removable_snapshot`.
     """
 
     def __init__(
@@ -82,10 +83,11 @@ class Deployments:
         has_unappended: Callable[[], bool],
     ) -> None:
         """
-        Create the components that depend on each other through this object.
+        Create the deployment's components here, since several of them call back into this object.
 
         :param propose: replicates a log entry about the comparison of replicas (`Node.propose_check_entry`).
-        :param has_unappended: returns `Intake.has_unappended`.
+        :param has_unappended: returns whether accepted commands are still waiting to be appended to the log
+            (`Intake.has_unappended`).
         """
         self.verifier = verifier = ReplayVerifier(server, state)
         self.replicas = replicas = Replicas(server, state, store, snapshots, upgrades, forker, propose, verifier, self)
@@ -122,7 +124,8 @@ class Deployments:
     @property
     def is_enabled(self) -> bool:
         """
-        Whether deployments are protected on this server: the log names the active code, or may still come to name it.
+        Whether deployments are protected on this server: the log records the active code, or may still do so in the
+        future.
 
         Protection requires access to the state machine's source.
         """
@@ -150,7 +153,8 @@ class Deployments:
     @property
     def served_index(self) -> int:
         """
-        The last entry whose effect a client of this server may have seen. After a crash, it is the end of the log.
+        The last entry whose effect a client of this server may have seen. After a crash, the whole log is assumed to
+        have been seen.
         """
         raft = self._server.raft
         is_serving = raft is not None and raft.is_restored and self._state.is_trusted
@@ -178,7 +182,7 @@ class Deployments:
     # -- inputs of the rules
 
     def receive(self, sender: str, payload: bytes) -> bool:
-        """Store a peer's deployment status. Return False if the payload is another kind of message."""
+        """Store a peer's deployment status. Return False if the payload is a different kind of message."""
         if is_status := self.statuses.receive(sender, payload):
             self._due_at = 0.0
         return is_status
@@ -233,7 +237,9 @@ class Deployments:
         )
 
     def _peers_up(self, raft: Raft) -> list[str]:
-        """Return the other members that may be up. A follower can tell only whether its leader is."""
+        """
+        Return the other members that may be up. A follower only knows about its leader, so it returns at most that one.
+        """
         if not isinstance(role := raft.role, Leader):
             return [raft.leader_id] if raft.leader_id else []
         # A switch can't be undone, so even after a quick failover, wait a full timeout for each member to answer.
@@ -243,7 +249,10 @@ class Deployments:
 
     @property
     def _has_migrated(self) -> bool:
-        """Whether a migration has just moved this server to the new class, while the log still names the old code."""
+        """
+        Whether a migration has just switched this server to the new class, while the log still has the old code as
+        active.
+        """
         has_inactive_code = self._state.has_inactive_code and not self._state.unconfirmed
         return has_inactive_code and self._served_under is not None and self._served_under is self._table.code
 
@@ -252,7 +261,7 @@ class Deployments:
         return [server_id for server_id, each in self.statuses.others(raft).items() if each.is_confirmed]
 
     def is_switch_near(self, raft: Raft) -> bool:
-        """Return whether clients wait, or are about to, because the last serving server is stopping."""
+        """Return whether a switch to new code is imminent, because the last server with the active code is stopping."""
         return switch.is_near(self.facts(raft))
 
     def is_copying(self) -> bool:
@@ -268,15 +277,19 @@ class Deployments:
         return recovery.is_disputed(self.facts(raft))
 
     def awaits_evidence(self, raft: Raft) -> bool:
-        """Return whether a snapshot must wait, since a connected peer may yet prove this server's replay wrong."""
+        """
+        Return whether to postpone snapshots, because a connected peer's checksums may still prove this server's replay
+        wrong.
+        """
         facts = self.facts(raft)
         return recovery.awaits_evidence(facts, all(each in facts.others for each in self.statuses.connected()))
 
     def is_rolling(self, raft: Raft) -> bool:
         """
-        Return whether a rollout is under way: this server or a peer can't answer clients.
+        Return whether a rollout is in progress, meaning that this server or a peer can't answer clients.
 
-        Servers then exchange extra hashes to verify each other's states. Always False until all members run txraft 0.6.
+        Servers then exchange extra hashes to verify each other's states. Always False until all members run at least
+        txraft 0.6.
         """
         active = self._table.code
         if active is None or not active.counts_files:
@@ -329,7 +342,10 @@ class Deployments:
         )
 
     def ask_for_snapshot(self, index: int) -> None:
-        """Keep asking the leader for a snapshot that includes entry `index`, since a standby can't take its own."""
+        """
+        Request a snapshot that includes entry `index` from the leader until one arrives, since a standby can't take its
+        own.
+        """
         self.snapshot_requests.ask(index)
         self.comparison.keep_difference()
 
@@ -381,7 +397,10 @@ class Deployments:
         server.arm_flush()
 
     def _enforce_stage(self, raft: Raft, facts: Facts) -> None:
-        """Set whether this server may answer clients and lead. As the leader, append the deployment's next entry."""
+        """
+        Apply the restrictions of this server's deployment stage, such as whether it may answer clients or be the
+        leader. On the leader, also execute the deployment's next step.
+        """
         server = self._server
         state = self._state
         leader = raft.role if isinstance(raft.role, Leader) else None
@@ -496,7 +515,9 @@ class Deployments:
             self._upgrades.append_versions(leader)
 
     def serving(self) -> Collection[str] | None:
-        """Return the servers that answer clients, which are the first choice as leaders. None: no preference."""
+        """
+        Return the servers that answer clients, which are preferred as leaders. None means that there is no preference.
+        """
         raft = self._server.raft
         if raft is None or self._table.code is None or self._awaits_own_entry(raft):
             return None
@@ -504,7 +525,10 @@ class Deployments:
         return own + peer_status.serving(self.statuses.others(raft).items())
 
     def confirmed(self) -> Collection[str] | None:
-        """Return the servers whose state is verified, as fallback leaders during a deployment. None: no preference."""
+        """
+        Return the servers with a confirmed state, which are the second choice as leaders during a deployment. None
+        means that there is no preference.
+        """
         raft = self._server.raft
         if raft is None or self._table.code is None:
             return None
@@ -512,11 +536,12 @@ class Deployments:
 
     def with_majority(self) -> Collection[str] | None:
         """
-        Return a majority of voters with identical code, as preferred leaders: only such a leader can move the cluster
-        to that code. None: no preference.
+        Return a majority of voters with identical code. They are preferred as leaders, because only such a leader can
+        switch the cluster to that code. None means that there is no preference.
         """
         raft = self._server.raft
-        # After a migration, the followers' statuses name the old code only until they have applied the same entry.
+        # After a migration, the followers' statuses are about to change: they show the old code only until the
+        # followers have applied the same entry.
         if raft is None or not self._state.has_inactive_code or self._has_migrated:
             return None
         return peer_codes.majority(self.facts(raft))
@@ -538,9 +563,10 @@ class Deployments:
 
     def tick(self, raft: Raft) -> Facts | None:
         """
-        Take the deployment's next step, replay the log with the old code if needed, and report to the peers.
+        Execute the deployment's next step, replay the log with the old code if needed, and send the status to the
+        peers.
 
-        Return the facts on which the rules were evaluated, or None if no evaluation was due.
+        Return the inputs on which the rules were evaluated, or None if they weren't evaluated in this tick.
         """
         if self.is_idle:
             return None
@@ -616,7 +642,10 @@ class Deployments:
             self.replicas.send_state(raft, given.rebuilds)
 
     def warn(self, cause: str) -> None:
-        """Log that acknowledged results may have changed. Health shows this warning until the server is restarted."""
+        """
+        Log an error that acknowledged results may have changed, with the explanation `cause`. The health status shows
+        this warning until the server is restarted.
+        """
         active = self._table.code
         changes = texts.changes(self._state.code, active) if active else ""
         self.changed_past = texts.changed_past(cause, changes, self.verifier.mismatch, self.removable_snapshot())
@@ -625,7 +654,7 @@ class Deployments:
 
 
 def _has_history(raft: Raft) -> bool:
-    """Return whether clients may have sent this cluster a command."""
+    """Return whether the cluster may already have received commands: the log contains some, or has been compacted."""
     return raft.log.base_index > 0 or raft.log.has_commands()
 
 

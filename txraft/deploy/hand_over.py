@@ -83,7 +83,7 @@ class State(Enum):
     WAITING_FOR_PEERS = auto()
     """The server determines whether it must hand its state over, which depends on which peers are also stopping."""
     COMPARING = auto()
-    """All servers hash their states at a check. A standby with an equal digest is confirmed."""
+    """All servers hash their states at a check entry. A standby whose digest matches this server's is confirmed."""
     PREPARING_COPY = auto()
     """
     The server is about to send its final snapshot, unless a standby is already confirmed or no snapshot can be taken.
@@ -97,7 +97,7 @@ class State(Enum):
     COMPARING_INSTEAD = auto()
     LEAVING = auto()
     ORDINARY_STOP = auto()
-    """There is nothing to hand over. The server keeps serving until it drains."""
+    """No hand-over is needed. The server keeps answering clients until the normal shutdown drains its requests."""
 
 
 FINAL = State.LEAVING, State.ORDINARY_STOP
@@ -108,7 +108,7 @@ HAND_OVER_S = 15.0
 """The timeout for comparing states, for applying the remaining entries, and for a stalled snapshot transfer."""
 
 OFFER_S = 1.0
-"""How long the transfer of the final snapshot may take to start."""
+"""The timeout for the transfer of the final snapshot to start."""
 
 SLOW_LINK_S = 5.0
 """If no voter has received the final snapshot after this long, the server also compares states, which may be faster."""
@@ -189,7 +189,10 @@ class Duty(Enum):
 
     NONE = auto()
     WAIT_BRIEFLY = auto()
-    """Wait two heartbeats. The other servers with the active code may be stopping too, and one must hand over."""
+    """
+    Wait two heartbeats, to learn whether the other servers with the active code are also stopping. If so, one of them
+    must hand its state over.
+    """
     REGAIN_LEADERSHIP = auto()
     """The server must hand over, but isn't the leader. The standbys will transfer leadership back to it."""
     HAND_OVER = auto()
@@ -260,7 +263,10 @@ class HandOver:
 
     @property
     def is_handing_over(self) -> bool:
-        """Whether this server has stopped taking commands, so that a successor can reach the same state."""
+        """
+        Whether this stopping server no longer accepts commands, so that a standby can reach the same state and take
+        over.
+        """
         return self.state not in (State.RUNNING, State.WAITING_FOR_PEERS, State.ORDINARY_STOP)
 
     @property
@@ -274,7 +280,10 @@ class HandOver:
 
     @property
     def answers_queries(self) -> bool:
-        """Whether queries are served although commands are held."""
+        """
+        Whether this server may keep answering queries while it holds back commands for the hand-over. Only typed
+        classes can.
+        """
         tracked = self._tracked
         is_readable = max(tracked.origin, tracked.changed_index) <= self._readable_index
         return tracked.extras.running_class is not None and is_readable and self.state is not State.LEAVING
@@ -376,7 +385,7 @@ class HandOver:
 
     def _has_silent_voter(self, facts: Facts) -> bool:
         """
-        Return whether a voter is probably up although its status has expired.
+        Return whether a voter is probably still up, although this server has no recent deployment status from it.
 
         Restoring a snapshot can block a standby until its connection drops, and all statuses expire while this server
         itself is stalled.

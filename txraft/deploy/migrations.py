@@ -47,7 +47,9 @@ MAX_PAUSE_S = 60.0
 The maximum delay before the leader retries a migration that a member has left. The delay starts at 1 s and doubles.
 """
 MAX_LAG = 1000
-"""A member with more unapplied entries than this isn't ready to migrate, since commands would wait for it."""
+"""
+A member with more unapplied entries than this isn't ready to migrate, since it would block commands while catching up.
+"""
 MAX_FORKS = 3
 REFORK_S = 5.0
 """
@@ -57,11 +59,11 @@ If the migration's child dies within this time of the attempt's start, it is for
 
 class MigrationStatus(msgspec.Struct, frozen=True, omit_defaults=True):
     """
-    What a member tells its peers about its progress in migrating the state from an old class to a new one.
+    The status that a member sends to its peers about migrating the state from an old class to a new one.
 
-    :ivar asks: whether the sender still has old classes, and therefore wants every peer to send its status.
-    :ivar is_ready: whether the sender could begin to migrate at once.
-    :ivar index: the log entry that began the running migration; 0 if none runs.
+    :ivar asks: whether the sender still has old classes, and therefore requests every peer's status.
+    :ivar is_ready: whether the sender could start to migrate immediately.
+    :ivar index: the log entry that began the running migration; 0 if none is running.
     :ivar digest: the hash of the sender's migrated state, once that is computed.
     :ivar problem: why the migration has failed on the sender; else empty.
     :ivar clean_index: the entry that completed the last migration; -1 while the sender still needs the old class.
@@ -169,8 +171,8 @@ class Migrations:
 
     def _send_status(self, raft: Raft, switching: Switching) -> None:
         status = self._sent = self._own_status(raft, switching)
-        # A server without old classes sends its status only on request, so that such a cluster has no migration
-        # traffic.
+        # A server without old classes sends its status only on request, so that a cluster without any old classes has
+        # no migration traffic.
         is_asked = status.asks or status.index or any(each.asks for each in self._statuses.fresh().values())
         self._statuses.tell(status, status, None if is_asked else ())
 
@@ -223,7 +225,8 @@ class Migrations:
 
     def _lacking(self, raft: Raft, switching: Switching) -> list[str]:
         """
-        Return the members that haven't reported the same migration code as this server's. The migration waits for them.
+        Return the members that haven't reported the same migration code as this server. The migration can't start until
+        they do.
         """
         return [
             name for name, status in self._members(raft).items() if status is None or status.offer != switching.offer
@@ -277,7 +280,8 @@ class Migrations:
         """
         The name and version of the installed package with the user's class, such as "shop 1.4.0", for operators.
 
-        Empty while the old class runs before a migration: it ships inside the new package, whose version would mislead.
+        Empty while the old class is running before a migration, because that class ships inside the new package, whose
+        version would be misleading.
         """
         code = self._state.code
         switching = self.switching
@@ -287,7 +291,7 @@ class Migrations:
         """
         Let a failed migration run again with unchanged code, for `raftctl migrate`. Return the migration's title.
 
-        :raises Refusal: this server doesn't lead, is busy with another change, or no migration has failed.
+        :raises Refusal: this server isn't the leader, another change is in progress, or no migration has failed.
         """
         leader = self._server.leadership()
         switching = self.switching

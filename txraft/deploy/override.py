@@ -34,23 +34,28 @@ class Override:
 
     @property
     def is_accepted(self) -> bool:
-        """Whether the operator has named this server's code in `accept_changed_code`."""
+        """Whether the operator has set `accept_changed_code` to this server's code fingerprint."""
         return self._accepted_code == self._state.code_id.fingerprint
 
     @property
     def may_accept(self) -> bool:
-        """Whether `accept_changed_code` applies: it names this code, and no new command has changed the state."""
+        """
+        Whether `accept_changed_code` still applies: it has this server's fingerprint, and no command that arrived after
+        startup has changed the state.
+        """
         return max(1, self._state.changed_index) <= self._accepted_index and self.is_accepted
 
     @property
     def accepted_entry(self) -> int:
-        """The log index in `accept_changed_code=CODE@INDEX`; 0 if the setting has none, or names other code."""
+        """
+        The log index in `accept_changed_code=CODE@INDEX`; 0 if the setting has no index, or is for different code.
+        """
         return self._accepted_entry if self._accepted_entry and self.is_accepted else 0
 
     def tick(self, facts: Facts) -> bool:
         """
-        Add a tick to `waited_s` during an outage. If the cluster answers clients instead, reset `waited_s`, let the
-        operator's permission expire, and return True.
+        Measure the current outage: add one tick to `waited_s` while no server answers clients. Once the cluster answers
+        clients again, reset `waited_s`, expire `accept_changed_code`, and return True.
         """
         # Count the wait only while this server is up to date with a leader. A server that is paused or partitioned
         # can't tell whether another server is answering clients.

@@ -103,7 +103,8 @@ class PluginRelay:
     """
     Forwards a plugin's commands and reads to the leader while a deployment keeps this server from answering them.
 
-    It is the node's `Diversion`. It also answers the calls that other servers forward.
+    It implements the node's `Diversion` interface. On the leader, it also executes the calls that other servers
+    forward.
     """
 
     def __init__(
@@ -165,7 +166,8 @@ class PluginRelay:
 
     def enter_standby(self, refusal: Refusal) -> None:
         """
-        Begin to forward new calls and pending reads to the leader, since this server's state must not answer them.
+        Start forwarding new calls and pending reads to the leader, since they must not be answered from this server's
+        state.
         """
         self._server.diversion = self
         for read in self._reads.take_all():
@@ -186,7 +188,8 @@ class PluginRelay:
 
     def reconsider(self, raft: Raft) -> None:
         """
-        Begin to forward calls if that has become necessary or possible, as under a new leader. Call this regularly.
+        Start forwarding calls if that has become necessary or possible, for example under a new leader. Call this
+        regularly.
         """
         if self._needs_leader(raft):
             self._server.diversion = self
@@ -231,7 +234,10 @@ class PluginRelay:
         tell(call.waiter.errback, error)
 
     def _give_up(self, call: _Call, refusal: Refusal, why: str) -> None:
-        """Fail a forwarded call: with `refusal` if it can't have changed anything, and else with `OutcomeUnknown`."""
+        """
+        Fail a forwarded call: with `refusal` if the call can't have had any effect, and otherwise with
+        `OutcomeUnknown`.
+        """
         has_no_effect = call.is_read or (call.reply is not None and call.reply.is_declined)
         self._fail(call, refusal if has_no_effect else OutcomeUnknown(0, why))
 
@@ -300,8 +306,8 @@ class PluginRelay:
 
     def _check_tunnel(self, raft: Raft) -> None:
         """
-        Close the channel for forwarded calls if its peer has declined a call or no longer leads, and queue the declined
-        calls again. First wait for the pending replies, up to a timeout.
+        Close the tunnel if its peer has declined a call or is no longer the leader, and requeue the declined calls.
+        Pending replies are awaited first, up to a timeout.
         """
         tunnel = self._tunnel
         now = self._clock.seconds()
@@ -465,9 +471,9 @@ class PluginRelay:
 
 def _submit(intake: Intake, request: _Request, is_many: bool, waiter: Waiter) -> None:
     """
-    Submit a relayed request to this server's node. The caller's server has already checked `max_command_bytes`.
+    Submit a forwarded request to this server's node. The originating server has already checked `max_command_bytes`.
 
-    :raises Refusal: nothing was done.
+    :raises Refusal: the request was rejected without any effect.
     """
     items = request.items
     if request.kind is None:

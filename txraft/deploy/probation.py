@@ -42,14 +42,14 @@ class Probation:
         self._peers = peers
         self._ends_at: float | None = None
         self._last_entry = 0, 0
-        """The term and the index of the log's last entry at the start."""
+        """The term and the index of the log's last entry at startup."""
         self._was_standby = False
         self._evidence_index = 0
         """The last entry covered by the digests or result checksums that the server had at startup."""
         self._agreeing: Collection[str] = ()
 
     def start(self, raft: Raft) -> None:
-        """Begin to delay timed snapshots if commands run the user's code. Call this after `ReplayVerifier.start`."""
+        """Start delaying timed snapshots, if commands run the user's code. Call this after `ReplayVerifier.start`."""
         log = raft.log
         self.is_on = self._state.has_users_code
         self._last_entry = log.last_term, log.last_index
@@ -57,9 +57,10 @@ class Probation:
 
     def after_election(self, raft: Raft) -> None:
         """
-        End the probation if a state hash from before the restart has verified the whole replay.
+        Stop delaying timed snapshots if a state hash from before the restart has verified the whole replay.
 
-        Call this at a leader's first entry. It does nothing unless that leader was elected after this server's stop.
+        Call this when a new leader's first entry is applied. It does nothing unless that leader was elected after this
+        server had stopped.
         """
         state = self._state
         verifier = self._verifier
@@ -89,7 +90,8 @@ class Probation:
 
     def tick(self, raft: Raft, is_protected: bool) -> None:
         """
-        End the probation once peers have verified the replay, a deployment has ended, or the time is up.
+        Stop delaying timed snapshots once peers have verified the replay, a deployment has finished, or
+        `RESTART_DELAY_S` have passed.
 
         :param is_protected: whether the cluster tracks code changes. If not, servers exchange no deployment statuses.
         """

@@ -261,9 +261,10 @@ class Protection(Extension):
 
 def awaits_other_code(raft: Raft, state: TrackedState) -> bool:
     """
-    Return whether this server has applied entries with the wrong code, as a later `Activate` entry in its log shows.
+    Return whether this server has applied entries with the wrong code, according to an `Activate` entry that is in its
+    log but not yet applied.
 
-    An `Activate` entry names the code that must apply the log, and may do so for entries before itself, too.
+    An `Activate` entry names the code that must apply the log, and can be retroactive.
     """
     if not state.code:
         return False

@@ -35,7 +35,10 @@ class DeploymentInspector(Inspector):
 
     @property
     def pauses_to_compare(self) -> bool:
-        """See `LocalServer.pauses_to_compare`."""
+        """
+        Whether this server has paused applying entries in order to compare its state. See
+        `LocalServer.pauses_to_compare`.
+        """
         return self._server.pauses_to_compare
 
     def is_rolling(self) -> bool:
@@ -52,7 +55,7 @@ class DeploymentInspector(Inspector):
 
     @property
     def distribution(self) -> str:
-        """The installed package that has the user's class, such as "shop 1.4.0"; empty if none is known."""
+        """The installed package that contains the user's class, such as "shop 1.4.0"; empty if it is unknown."""
         return self._protection.migrations.distribution
 
 
@@ -104,8 +107,8 @@ class RaftNode(Node):
 
     def _stop_answering(self, refusal: Refusal) -> None:
         """
-        Fail pending reads and watches, since this server's state must no longer answer them. On standby, a plugin's
-        requests stay open instead, and `PluginRelay` takes them over.
+        Fail pending reads and watches, since they must no longer be answered from this server's state. On a standby, a
+        plugin's requests stay open instead, and `PluginRelay` forwards them to the leader.
         """
         if (relay := self._protection.relay) is not None and self._server.refuses_clients:
             relay.enter_standby(refusal)

@@ -35,20 +35,24 @@ CAUSES = "A command may depend on the environment, a file, a clock, or a module 
 @attrs.frozen
 class ReplayRequest:
     """
-    Tells a child process to recompute the state, by applying log entries with the old code that first applied them.
+    A request to a child process to recompute the state, by applying log entries with the old code that first applied
+    them.
 
     :ivar code: the log entry that identifies the old code.
     :ivar snapshot: the state before the first entry; None: the initial state.
     :ivar meta: the metadata of the new snapshot. Its `last_index` is the last entry to apply.
     :ivar expected: the last trusted hash of the state among these entries, which the replay must match; or None.
-    :ivar ignores_libraries: whether the installed libraries may have other versions than that code had.
+    :ivar ignores_libraries: whether the installed library versions may differ from those that the old code had.
     :ivar checksums: checksums of the commands' original results, which the replay must match, too.
     :ivar ignores_results: whether return values may differ, as long as the same commands raise exceptions.
-    :ivar is_substitute: whether `code` names the server's present code instead, because the old code can't run.
-    :ivar is_control: whether to return the state's hashes, and make no snapshot. See `txraft.deploy.control_run`.
-    :ivar harmless: the variables that the child needn't initialize as the server does. `run_control` finds them.
+    :ivar is_substitute: whether `code` identifies the server's current code instead of the code that the log
+        prescribes. Differences between the two are then ignored.
+    :ivar is_control: whether to return the state's hashes instead of a snapshot. See `txraft.deploy.control_run`.
+    :ivar harmless: the variables that may be initialized differently in the child than in the server. `run_control`
+        finds them.
     :ivar has_fixed_seed: whether to fix `PYTHONHASHSEED`, so that sets have the same order in all such children.
-    :ivar known_state: if the replay ends with this `snapshot_hash`, make no snapshot: the server has that state.
+    :ivar known_state: the `snapshot_hash` of the server's own state, or empty. If the replay ends with the same hash,
+        no snapshot is written.
     """
 
     code: Activate
@@ -79,7 +83,7 @@ class OtherResults(WrongVersion):
 
 
 class FailedAtEntry(ChildFailed):
-    """The source archive's code has crashed, hung or raised a fatal exception at the entry `index`."""
+    """The archived code crashed, hung or raised a fatal exception while a child process was applying entry `index`."""
 
     def __init__(self, why: str, raised: str, index: int) -> None:
         super().__init__(why, raised)
@@ -104,11 +108,14 @@ class ISourceArchive(Interface):
         """Delete, in the background, all source archives except those of `codes` and of the running code."""
 
     def probe(code: Activate) -> Deferred[None]:
-        """Test that a source archive can run. Fires when a child process has imported it, and has made a machine."""
+        """
+        Test that the archived `code` can run. Fires when a child process has imported it and built a state machine.
+        """
 
     def replay(request: ReplayRequest, runs: Sequence[EntryRun], store: ISnapshotStore) -> Deferred[Any]:
         """
-        Apply `runs` with a source archive, in a child. Fires with a new snapshot in `store`, or a `ControlResult`.
+        Apply the entries in `runs` with archived code in a child process. Fires with a new snapshot in `store`, or with
+        a `ControlResult`.
         """
 
 

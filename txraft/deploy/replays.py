@@ -62,10 +62,11 @@ class Tolerance(Enum):
 class Replays:
     """
     Repairs this server's state after a code change, by replaying the log with the source archive in child processes.
+
     Also deletes the archives that are no longer needed.
 
     :ivar archive: the source archives; None if this server has none.
-    :ivar problem: why the last child has failed; empty if it hasn't.
+    :ivar problem: the error message of the last child process; empty if it didn't fail.
     :ivar fatal_index: the entry at which the last child crashed or hung, if the state before it is verified; else 0.
     :ivar is_random: whether this server's state differs from a trusted hash because commands are nondeterministic, as
         two replays with different outcomes have shown.
@@ -179,7 +180,10 @@ class Replays:
         self._is_tested = False
 
     def forget_problem(self) -> None:
-        """Allow another replay after a failed one. The cause may be gone by the time that a replay is needed again."""
+        """
+        Clear the last replay's error, so that a replay may be tried again. The cause may be gone when the next one is
+        needed.
+        """
         self.problem = ""
 
     def stop(self) -> None:
@@ -285,7 +289,10 @@ class Replays:
         self._child.addBoth(self._ended, request, tolerance)
 
     def _control(self, raft: Raft, archive: ISourceArchive, snapshot: Snapshot | None, last_index: int) -> InChild:
-        """Return a function that replays up to `last_index` with this server's code in a child, and stores nothing."""
+        """
+        Return a function that performs a control run: a child process replays up to `last_index` with this server's own
+        code, and returns the state's hashes instead of writing a snapshot.
+        """
         code = Activate.naming(self._state.code_id)
         request = ReplayRequest(
             code, snapshot, self._snapshots.describe(last_index), is_substitute=True, is_control=True

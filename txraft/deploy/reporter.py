@@ -84,7 +84,7 @@ class Reporter:
     def is_proven(self) -> bool:
         """
         Whether the operator may deploy to the next server. That is safe once this server runs the new code and could
-        take over, while a peer still answers clients or hands them over.
+        take over, while a peer is still answering clients or handing its state over.
         """
         raft = self._server.raft
         if raft is None or not self._state.has_inactive_code or self._state.failure is not None:
@@ -117,9 +117,11 @@ class Reporter:
     @property
     def keys_of_one_host(self) -> Activate | None:
         """
-        The entry that names the active code, if it records the plugin's settings (keys) of a single server; else None.
+        The active `Activate` entry, if the plugin configuration values (keys) that it records come from a single
+        server; otherwise None.
 
-        If the next server joins with other values, changes of those keys stop counting as deployments (`warn_of_keys`).
+        If the next server joins with different values, changes of those keys no longer count as deployments. See
+        `warn_of_keys`.
         """
         active = self._table.code
         return active if active is not None and active.has_keys_of_one_host else None
@@ -194,8 +196,8 @@ class Reporter:
     @property
     def _early_write(self) -> str:
         """
-        The warning that a command has set a newly added attribute before the cluster moved to the class's new
-        `version`; empty if none has.
+        The warning that a command has set a newly added attribute before the cluster switched to the class's new
+        `version`; empty if that hasn't happened.
 
         This matters only while a member runs txraft 0.4 or earlier. Later releases hide such writes from clients.
         """

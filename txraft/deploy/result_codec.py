@@ -238,7 +238,7 @@ def _declared_fields(kind: Any) -> dict[str, Any]:
 
 class _Class:
     """
-    How to take the instances of one class apart, and how to make new ones.
+    Splits the instances of one class into plain content and attributes for encoding, and rebuilds them when decoding.
 
     :ivar base: the built-in type that the class derives from.
     :ivar constants: maps the `id` of each instance that is a module or class variable, such as a sentinel, to its name.
@@ -286,7 +286,8 @@ class _Class:
 
     def split(self, value: Any) -> tuple[Collection[Any], dict[str, Any]]:
         """
-        Take an instance apart for encoding. Return what its built-in base holds, such as items, and its attributes.
+        Split an instance for encoding. Return the content of its built-in base type, such as a list's items, and its
+        attributes.
         """
         if self._problem:
             raise CannotTravel(self._problem)

@@ -37,8 +37,8 @@ def _hash(chunks: Iterable[bytes], alive: Callable[[], None] = lambda: None) -> 
 
 def control_result(state: State, request: ReplayRequest, alive: Callable[[], None]) -> ControlResult | None:
     """
-    After a replay in a child process, return the state's hashes if the server needs no snapshot: it has only asked for
-    a comparison, or already has this state. None: the child must write a snapshot.
+    After a replay in a child process, return the state's hashes if the server needs no snapshot, because it requested
+    only a comparison or already has this state. Return None if the child must write a snapshot.
     """
     if not (request.is_control or request.known_state):
         return None
@@ -50,10 +50,10 @@ def control_result(state: State, request: ReplayRequest, alive: Callable[[], Non
 
 async def comparer(state: TrackedState, snapshot: Snapshot, forker: IForker | None) -> HasState | None:
     """
-    Return a function that tells whether the chunks of `snapshot` equal the present state, so that a needless `restore`
-    can be skipped. That happens when changed code has computed the right state. This hashes the present state first.
+    Hash the current state, and return a function that tests whether the chunks of `snapshot` are identical to it. An
+    unnecessary `restore` can then be skipped if changed code has computed the correct state.
 
-    Return None if the snapshot is to be restored in any case.
+    Return None if the snapshot must be restored in any case.
     """
     machine = state.machine
     position = state.position

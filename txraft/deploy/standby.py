@@ -20,7 +20,8 @@ class StandbyComparison:
     Tracks whether this server's new code computes the same state from the log as the cluster's active code.
 
     :ivar was_compared: whether this standby's state was compared with its peers' since it caught up, and didn't differ.
-    :ivar replaced_difference: how this standby's state differed before an operator's request replaced that state.
+    :ivar replaced_difference: how this standby's state differed before the leader's snapshot replaced it because of an
+        operator's request, such as a backup; otherwise None.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, replicas: Replicas, override: Override) -> None:
@@ -41,7 +42,7 @@ class StandbyComparison:
         """Whether this server started with an empty log, and its state hasn't yet passed a comparison."""
 
     def start(self, last_index: int) -> None:
-        """Record whether this server is a new member, given the end of its log at the start."""
+        """Record whether this server is a new member, which is the case if its log is empty at startup."""
         self._is_new = last_index == 0
 
     @property
@@ -52,9 +53,10 @@ class StandbyComparison:
     @property
     def differs(self) -> bool:
         """
-        Whether this server's new code has computed a different state from the same log than the cluster's code has.
+        Whether this server's new code has computed a different state than the active code from the same log.
 
-        False for a new member: it also replays commands from before the deployment, so a difference proves nothing.
+        False for a new member, because it also replays commands from before the deployment, so a difference proves
+        nothing.
         """
         state = self._state
         is_differing = bool(state.unconfirmed) and self._own.confirmation.result is Result.DIFFERS
@@ -63,11 +65,17 @@ class StandbyComparison:
 
     @property
     def takes_snapshot(self) -> bool:
-        """Whether to replace a differing state by the leader's snapshot now, not only when the old code stops."""
+        """
+        Whether to replace a differing state with the leader's snapshot immediately, instead of waiting until the last
+        server with the old code stops.
+        """
         return self._is_new or self._override.is_accepted
 
     def has_host_files(self, facts: Facts) -> bool:
-        """Return whether this server's differing data files count as local configuration. See `update_standby_time`."""
+        """
+        Return whether the data files in which this server differs are treated as host-specific. See
+        `update_standby_time`.
+        """
         return recording.has_host_files(facts, self._equal_s if self.was_compared else 0.0)
 
     def keep_difference(self) -> None:
@@ -92,9 +100,10 @@ class StandbyComparison:
 
     def update_standby_time(self, facts: Facts) -> None:
         """
-        Count how long this server has had different data files than the cluster, yet has computed the same state.
+        Measure how long this server has had different data files than the cluster, but has computed the same state.
 
-        After `recording.HOST_FILES_S`, the files count as local configuration, and not as an unfinished deployment.
+        After `recording.HOST_FILES_S`, the files are treated as host-specific, and no longer as an unfinished
+        deployment.
         """
         if not recording.differs_only_in_files(facts):
             self._equal_s = 0.0

@@ -72,7 +72,7 @@ CAUSES = {Unconfirmed.LIBRARIES: OTHER_LIBRARIES, Unconfirmed.FILES: OTHER_FILES
 
 class Found(NamedTuple):
     """
-    Details for the message that says why this server doesn't answer clients.
+    Details for the message that explains why this server doesn't answer clients.
 
     :ivar changes: a text that lists the modules and libraries in which this server differs from the cluster.
     :ivar parts: the parts of the state that differed when the replicas were last compared.
@@ -80,9 +80,10 @@ class Found(NamedTuple):
     :ivar is_proven: whether this server could take over, so that the operator may deploy to the next server.
     :ivar why_no_copy: why the source archive of the old code can't be imported; empty if it can, None if untested.
     :ivar why_no_replay: why replaying the log with the old code has failed; else empty.
-    :ivar difference: how this server's own replay differs from the evidence, or None.
-    :ivar fatal_index: the entry at which that replay crashed or hung; else 0.
-    :ivar removable_snapshot: the file name of the timed snapshot, if the log can replace it; else empty.
+    :ivar difference: how this server's own replay differs from the recorded digests and result checksums, or None.
+    :ivar fatal_index: the entry at which the replay with the old code crashed or hung; else 0.
+    :ivar removable_snapshot: the file name of the newest timed snapshot, if the server could start without it; else
+        empty.
     """
 
     changes: str
@@ -400,7 +401,9 @@ def never_heard(facts: Facts) -> str:
 
 
 def uncounted(active: Activate | None) -> str:
-    """Return the warning that files differ between the hosts, so that changes go unnoticed; else empty."""
+    """
+    Return the warning that some files differ between the hosts, so that changes to them aren't tracked; else empty.
+    """
     if active is None or not active.uncounted:
         return ""
     return (
@@ -422,7 +425,10 @@ def uncounted_keys(keys: Sequence[str]) -> str:
 
 
 def libraries_never_alike(facts: Facts) -> str:
-    """Return a warning if library updates can't be tracked yet, as the members' versions never matched; else ""."""
+    """
+    Return a warning if library updates aren't tracked yet, because the members' versions have never matched; else
+    empty.
+    """
     if facts.active is None or facts.active.counts_libraries:
         return ""
     own = facts.code
@@ -437,7 +443,7 @@ def libraries_never_alike(facts: Facts) -> str:
 
 
 def tables_differ(differences: str) -> str:
-    """Return the message for operators that the user's class declares another SQL schema than the database has."""
+    """Return the message for operators that the SQL schema declared by the user's class differs from the database's."""
     return (
         f"The tables aren't as this server's class declares them: {differences}. Deploy a class that declares them as "
         "they are, or change them with a script; see docs/database.md#change-the-schema."

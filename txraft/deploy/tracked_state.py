@@ -24,22 +24,23 @@ class TrackedState(State):
     A server's state, with a record of which code has computed it. Clients may see only what the active code computes,
     which is the version of the user's code that the log prescribes.
 
-    :ivar code: the user's code that applies the next entry; None if the machine is txraft's, or has no source.
+    :ivar code: the user's code that applies the next entry; None if the machine is built into txraft, or has no source.
     :ivar has_inactive_code: whether `code` differs from the active code.
-    :ivar unconfirmed: why the state may differ from what the active code computes, if it may.
+    :ivar unconfirmed: why the state may differ from what the active code computes; `NONE` if it is confirmed.
     :ivar unconfirmed_index: the first entry that may have been applied wrongly; 0 if there is none.
-    :ivar is_trusted: whether `code` is the active code, and the state is known to be right.
+    :ivar is_trusted: whether `code` is the active code, and the state is confirmed.
     :ivar activations: each version of the code that has been active since the restored snapshot, oldest first.
-    :ivar ignored: the kinds of difference from the active code to overlook. Set only for a replay in a child process.
+    :ivar ignored: the kinds of difference from the active code to ignore. Set only for a replay in a child process.
     :ivar checksums: the checksums of the results of applied calls.
-    :ivar unchecked_index: the entry at which this server last hashed its state before its restart. The replay must give
-        the same hash there. 0: no such comparison is pending.
-    :ivar other_state: how the state has first differed from a trusted digest, unless it has matched one since.
+    :ivar unchecked_index: the entry at which this server last hashed its state before its restart. The replay must
+        produce the same hash there. 0 if no such comparison is pending.
+    :ivar other_state: the first mismatch between this state and a trusted digest; None if there was none, or the state
+        has matched a digest since.
     :ivar dispute: how a replay by the active code went wrong, unless the state has been repaired since. Peers may have
-        made the same mistake, see `recovery.is_disputed`.
-    :ivar has_unverified_rebuild: whether this state differed in timed checks, and none has agreed since its rebuild.
-        The cause may be a `restore` that keeps old data, which the rebuild has called again. A restart repairs that, so
-        the server avoids snapshots that would keep such data.
+        made the same mistake; see `recovery.is_disputed`.
+    :ivar has_unverified_rebuild: whether this state was rebuilt because it differed in timed checks, and hasn't passed
+        a check since. The cause of the difference may be a `restore` that keeps old data, and the rebuild has called
+        that `restore` again. A restart repairs this, so the server avoids snapshots that would persist such data.
     """
 
     def __init__(
@@ -50,11 +51,11 @@ class TrackedState(State):
         on_failure: Callable[[MachineError], None] | None = None,
     ) -> None:
         """
-        Wrap `machine`, whose source `code` identifies. If the machine has its own attribute `code`, that is used
-        instead: machines of `txraft.typed` have it, since a migration changes their code at run time.
+        Wrap `machine`, whose source is identified by `code`. If the machine has its own `code` attribute, that is used
+        instead. Machines of `txraft.typed` have one, since a migration changes their code at run time.
 
-        :param on_failure: called when a plugin with inactive code has raised. The state then continues without the
-            machine, until this code is active and a snapshot has repaired the state. None: the error propagates.
+        :param on_failure: called when a plugin with inactive code raises an exception. Later commands are then skipped,
+            until this code is active and a snapshot has repaired the state. With None, the exception propagates.
         """
         super().__init__(machine, sessions)
         self.code = self._code = code
@@ -104,8 +105,10 @@ class TrackedState(State):
     @property
     def has_inactive_plugin(self) -> bool:
         """
-        Whether this server runs a plugin whose code differs from the cluster's active code. Unlike with a typed class,
-        txraft then knows nothing about how `apply` fails, or about the format of the snapshots.
+        Whether this server runs a plugin whose code differs from the cluster's active code.
+
+        This needs special handling because, unlike with a typed class, txraft knows neither how a plugin's `apply` can
+        fail nor the format of its snapshots.
         """
         return self.has_inactive_code and self.extras.running_class is None
 
@@ -133,8 +136,8 @@ class TrackedState(State):
     @property
     def awaits_versions(self) -> bool:
         """
-        Whether a deployment is between its two log entries: the first has made this server's code the cluster's, and
-        the second will raise the state to the class's new `version`.
+        Whether a deployment is between its two log entries: the first has made this server's code the active code, and
+        the second will upgrade the state to the class's new `version`.
         """
         return not self.has_inactive_code and self.lacks_versions_of(self._comparisons.code)
 
@@ -173,12 +176,14 @@ class TrackedState(State):
 
     @property
     def trust(self) -> object:
-        """A value that changes whenever `is_trusted` does, or the reason why it is false."""
+        """
+        An opaque value for change detection. It changes whenever `is_trusted` does, or the reason why that is false.
+        """
         return self.has_inactive_code, self.unconfirmed, self.dispute
 
     @property
     def position(self) -> tuple[int, int]:
-        """A value that changes whenever the machine's state may have changed."""
+        """An opaque value for change detection. It changes whenever the machine's state may have changed."""
         return self.origin, self.changed_index
 
     def agreed_index(self, server_id: str) -> int:
@@ -197,7 +202,10 @@ class TrackedState(State):
         return not self._since_equal.cause
 
     def is_confirmed_by(self, snapshot_index: int) -> bool:
-        """Return whether restoring the snapshot that ends at this entry would undo what the wrong code has computed."""
+        """
+        Return whether restoring the snapshot that ends at `snapshot_index` would replace this unconfirmed state with a
+        confirmed one.
+        """
         return own_code.is_confirmed_by(snapshot_index, self.unconfirmed_index, self.origin)
 
     def mark_equal(self, index: int) -> None:
@@ -218,9 +226,10 @@ class TrackedState(State):
 
     def settle_for_equal(self) -> bool:
         """
-        Trust the state up to the last entry at which it was `==` to a trusted peer's, even if dict order differed.
+        Confirm the state up to the last entry at which it was `==` to a trusted peer's, even if the order of dicts
+        differed.
 
-        Return whether more entries are trusted than before.
+        Return whether this has confirmed any further entries.
         """
         before = self.unconfirmed_index
         self.unconfirmed, self.unconfirmed_index = self._since_equal
@@ -233,7 +242,10 @@ class TrackedState(State):
         self.settle_for_equal()
 
     def mark_unconfirmed(self, index: int, cause: Unconfirmed) -> None:
-        """Record that the state may be wrong from this entry on, so that no client or snapshot gets it."""
+        """
+        Record that the state may be wrong from entry `index` on, so that it is neither shown to clients nor
+        snapshotted.
+        """
         known = UnconfirmedRange(self.unconfirmed, self.unconfirmed_index)
         self.unconfirmed, self.unconfirmed_index = known.including(index, cause)
         self._since_equal = self._since_equal.including(index, cause)
@@ -241,8 +253,8 @@ class TrackedState(State):
 
     def mark_disputed(self, found: Mismatch) -> None:
         """
-        Record that a replay with unchanged code has differed from the first execution, if that means a wrong state.
-        Peers may have made the same mistake; see `dispute`.
+        Record that a replay with unchanged code has differed from the first execution, if the mismatch `found` implies
+        a wrong state. Peers may have made the same mistake; see `dispute`.
         """
         if self.dispute is None and found.is_of_state and self.changed_index and self._comparisons.code is not None:
             # Limit the range to the last call, since later entries need no verification.

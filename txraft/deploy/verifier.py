@@ -120,7 +120,9 @@ class ReplayVerifier:
         return [each for each in records if each is not None and each.cluster_id == self._server.identity.cluster_id]
 
     def record_verified(self, index: int) -> None:
-        """Record that this server's replay of the log is checked against the original run up to entry `index`."""
+        """
+        Record that this server's replay of the log is verified against the original execution up to entry `index`.
+        """
         self.unproven = max(self.unproven[0], index), self.unproven[1]
 
     @property
@@ -164,7 +166,7 @@ class ReplayVerifier:
 
     def check_tentative(self, raft: Raft, disputes: Iterable[Mismatch]) -> None:
         """
-        Verify or reject, by the peers' result checksums, the replayed entries for which this server had no checksums.
+        Use the peers' result checksums to verify or reject the entries that this server has replayed without checksums.
 
         :param disputes: the ranges of entries that peers have replayed wrongly. This server rejects its own replay of
             such a range unless it is verified, since it may have made the same mistake.
@@ -222,7 +224,8 @@ class ReplayVerifier:
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """
-        Store the checksums of the results of entries that were just applied. In a replay, compare with the stored ones.
+        Store the result checksums of the entries that were just applied. During a replay, compare them with the stored
+        ones instead.
 
         Call this before clients get the results.
         """
@@ -271,10 +274,10 @@ class ReplayVerifier:
         """
         Send peers the newest checksums of the commands' results, so that they can verify their own states with them.
 
-        That is needed after a start, during a rollout, and if this server's replay has differed. Call this before the
+        That is needed after startup, during a rollout, and if this server's replay has differed. Call this before the
         deployment status is sent, since it also updates `unproven`.
 
-        :param peers: the members that are connected or up. Any change of them repeats the message.
+        :param peers: the members that are connected or up. The message is sent again whenever this list changes.
         :param is_current: whether this server has applied an entry of its leader's term.
         """
         self.is_rolling = is_rolling
@@ -291,7 +294,7 @@ class ReplayVerifier:
         """
         Return, for each peer whose checksums match this server's, the entry up to which they match.
 
-        Only the peers in `asking` are compared anew. The others keep their old value, because each change of this
+        Only the peers in `asking` are compared again. The others keep their old value, because each change of this
         result causes a status message to all peers.
         """
         for sender, record in self._notices.fresh().items() if asking and not self._state.unconfirmed else ():
@@ -300,7 +303,9 @@ class ReplayVerifier:
         return self._agrees
 
     def receive(self, sender: str, payload: bytes) -> bool:
-        """Store a peer's checksums if they are the newest. Return False if the payload is another kind of message."""
+        """
+        Store a peer's checksums if they are the newest. Return False if the payload is a different kind of message.
+        """
         if not self._notices.receive(sender, payload):
             return False
         record = self._notices.fresh().get(sender)

@@ -20,8 +20,8 @@ become outdated while it waits for the next check to verify it.
 
 class Vouching:
     """
-    Decides whether the state is verified well enough for a timed snapshot, which `max_replay_time` asks for to keep
-    restarts short. It remembers the last comparison of the replicas that this server has passed since its start.
+    Decides whether the state is sufficiently verified for a timed snapshot, which `max_replay_time` requests to keep
+    restarts short. For this purpose, it tracks the last replica comparison that this server has passed since startup.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, deployments: Deployments) -> None:
@@ -61,9 +61,11 @@ class Vouching:
 
     def request_verification(self, raft: Raft, index: int) -> bool:
         """
-        Have the state at entry `index` verified by a later comparison of the replicas. Repeat until it returns True.
+        Request that a later replica comparison verifies the state at entry `index`. Call this repeatedly until it
+        returns True.
 
-        This may propose an entry that asks the leader for a comparison. If replicas aren't compared, it returns True.
+        This may propose an entry that asks the leader for a comparison. If the cluster doesn't compare its replicas, it
+        returns True immediately.
         """
         if self._agreed_index > index or not self._has_checks(raft):
             return True
@@ -74,13 +76,14 @@ class Vouching:
 
     def is_check_near(self) -> bool:
         """
-        Return whether the replicas can be compared again soon, so that a snapshot taken now wouldn't wait long to be
-        verified. The cost of hashing sets the pause between two comparisons.
+        Return whether the next replica comparison can happen soon, so that a snapshot taken now wouldn't wait long to
+        be verified. The interval between two comparisons depends on the cost of hashing.
         """
         findings = self._replicas.findings
         pause_s = self._replicas.checks.pause_s(findings) or 0.0
         if findings is not None and findings.previous is not None:
-            # An operator, or a leader with another `check_percent`, may cause more frequent checks.
+            # Use the observed interval if it is shorter: an operator, or a leader with a different `check_percent`, may
+            # cause more frequent checks.
             pause_s = min(pause_s, (findings.current.at.time_ms - findings.previous.at.time_ms) / 1000)
         waited_s = self._server.clock.seconds() - self._replicas.own.checked_at
         return waited_s + DELAY_S >= (1 - LEAD_SHARE) * pause_s

@@ -116,7 +116,7 @@ class Source:
 
 def source_of(kind: Any) -> Source:
     """
-    Return the modules and data files of one state machine class. The class must be defined in a file of the user's.
+    Return the modules and data files of one state machine class, which must be defined in one of the user's files.
     """
     code = code_of(kind)
     assert code is not None
@@ -132,10 +132,12 @@ def gather(
     """
     Read all modules and data files of a state machine, so that they can be archived and compared between servers.
 
-    `machines` has a class and the old classes that it migrates from, or one plugin to build with `options`. This fills
-    in the dependency hashes of each `Code` that lacks them. It may block while a child process runs a trial import.
+    `machines` contains a class and the old classes that it migrates from, or one plugin to build with `options`. This
+    fills in the dependency hashes of each `Code` that doesn't have them yet. It may block while a child process runs a
+    trial import.
 
-    :param may_import: False: only read the source. Files that have changed since the import are then a warning.
+    :param may_import: if False, skip the trial import and only parse the source. Files that have changed since the
+        import then cause a warning instead of an error.
     """
     (wanted, newest), root = machines[0], machines[0][1].files[0]
     references = {code.fingerprint: found for kind, code in machines if (found := reference_to(kind))}
@@ -315,7 +317,7 @@ def _differing_values(request: TraceRequest) -> Iterator[tuple[str, str, str]]:
     again = functools.cache(lambda: trace_import(request).values)
     for name, fresh in sorted(trace_import(request).values.items()):
         own, first = staleness.values_of(name), staleness.values_of(name, as_imported=True)
-        # A value such as `time.time()` differs between any two imports.
+        # Skip values that differ between any two imports, such as `time.time()`.
         for key, each in fresh.items():
             if each not in (own.get(key, each), first.get(key)) and each == again().get(name, {}).get(key):
                 yield name, key, own[key]

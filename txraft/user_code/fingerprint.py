@@ -94,12 +94,12 @@ _archived: dict[tuple[str, str], tuple[Recipe, dict[str, Module]]] = {}
 @attrs.frozen
 class Module:
     """
-    One of the user's Python modules, with the bytes that its file had when txraft read it.
+    One of the user's Python modules, with the content that its file had when txraft read it.
 
-    :ivar imports: all names that the module may import, even inside `@migration` methods. `from a.b import c` gives a,
-        a.b and a.b.c.
-    :ivar running_imports: the full names that it imports, also in functions, without those that only `@migration`
-        methods or type checkers need.
+    :ivar imports: all names that the module may import, even inside `@migration` methods. For `from a.b import c`,
+        these are a, a.b and a.b.c.
+    :ivar running_imports: the full names that the module imports, including inside functions, but excluding those that
+        only `@migration` methods or type checkers need.
     """
 
     name: str
@@ -433,8 +433,8 @@ class _Project:
 
     def find(self, name: str) -> ModuleSpec | None:
         """
-        Return a module's spec, or None. Record that the module exists, so that the fingerprint can later be recomputed
-        from archived files with the same result.
+        Return a module's spec, or None. Also record that the module exists, so that the fingerprint can later be
+        recomputed from archived files with the same result.
         """
         if (spec := _find(name)) is not None:
             self._links.setdefault(name, "")
@@ -599,7 +599,9 @@ def _is_for_checkers(node: ast.AST) -> bool:
 
 
 def _find(name: str) -> ModuleSpec | None:
-    """Return where a module would be imported from, or None. This imports neither the module nor its packages."""
+    """
+    Return the spec of a module, or None if it doesn't exist. This imports neither the module nor its parent packages.
+    """
     package, _, _ = name.rpartition(".")
     try:
         if not package:
@@ -665,7 +667,7 @@ def prune(tree: ast.Module) -> list[ast.stmt]:
     imports = [node for node in tree.body if isinstance(node, _IMPORTS)]
     unused = {"migration", *names_in(migrations)} & {bound_by(alias) for node in imports for alias in node.names}
     if unused:
-        # This visits every node, so skip it unless needed, as in most modules.
+        # This visits every node, so it is done only if there are candidates for removal. Most modules have none.
         unused -= names_in([tree])
     for node in imports:
         node.names = [alias for alias in node.names if bound_by(alias) not in unused]

@@ -39,11 +39,12 @@ _PROGRAM = "from txraft.user_code.tracer import main; main()"
 
 class TraceRequest(Struct, frozen=True):
     """
-    Tells a child process which state machines to import and build, to find out which modules and files they use.
+    The request to a child process for a trial import: which state machines to import and build, in order to find the
+    modules and files that they use.
 
     :ivar modules: the user's modules that are known so far. The first defines the state machine.
     :ivar machines: how to import each class or plugin to build, keyed by its fingerprint.
-    :ivar options: the configuration options for building a plugin; None if `machines` has classes.
+    :ivar options: the configuration options for building a plugin; None if `machines` contains classes.
     :ivar compared: the modules whose constants and functions the child must hash, so that the parent can detect
         changes.
     """

@@ -214,7 +214,9 @@ class ProjectLayout:
 
 
 def _package_of(module: Module, root: str) -> str:
-    """Return the directory of a module's outermost package. Skip namespace packages that libraries may share."""
+    """
+    Return the directory of a module's outermost package, skipping namespace packages that may be shared with libraries.
+    """
     steps = os.path.relpath(real_path(module), root).split("/")[:-1]
     folders = [*itertools.accumulate(steps, os.path.join, initial=root)][1:] or [root]
     own = (each for each in folders if not has_libraries(root) or os.path.exists(f"{each}/__init__.py"))

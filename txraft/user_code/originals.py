@@ -175,7 +175,7 @@ def _scratch() -> tempfile.TemporaryDirectory[str]:
         # Windows can't delete a file that the old code keeps open.
         return tempfile.TemporaryDirectory(prefix="txraft-", ignore_cleanup_errors=True)
     except OSError:
-        # A container with a read-only file system still has this directory.
+        # Fall back to /dev/shm, which is writable even in a container with a read-only file system.
         return tempfile.TemporaryDirectory(prefix="txraft-", dir="/dev/shm")
 
 
@@ -249,9 +249,11 @@ class _View:
 
 class _Redirect:
     """
-    Monkeypatches a function such as `open`: while `package` is imported, `choose` rewrites each call's first argument.
+    Monkeypatches a function such as `open`, so that `choose` rewrites each call's first argument while `package` is
+    being imported.
 
-    A module may still hold this wrapper after `end` has undone the patch. The wrapper then forwards calls unchanged.
+    A module may still hold a reference to this wrapper after `end` has undone the patch. The wrapper then forwards
+    calls unchanged.
     """
 
     _choosing = threading.local()

@@ -24,7 +24,8 @@ def redacted(error: BaseException | None) -> str:
         # Treat Twisted's frames like the user's, since its errors may quote a plugin's settings too.
         steps = traceback.walk_tb(error.__traceback__)
         if frames := [each for each in steps if package_of(each[0]) == "twisted" or not is_platform_frame(each[0])]:
-            # The user's package may be installed among the libraries.
+            # Also count frames in the outermost frame's package as the user's, since it may be installed among the
+            # libraries.
             home = package_of(frames[0][0])
             places = [
                 f"{frame.f_code.co_filename}:{line}"
@@ -33,6 +34,6 @@ def redacted(error: BaseException | None) -> str:
             ]
             missing = f" for {error.name}" if isinstance(error, ModuleNotFoundError) and error.name else ""
             return f"{type(error).__name__}{missing} at {places[-1]}"
-        # txraft's own message may quote the exception that it has caught.
+        # Check the cause too, since txraft's own message may quote the exception that it caught.
         error = error.__cause__ or error.__context__
     return ""

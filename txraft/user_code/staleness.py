@@ -37,7 +37,7 @@ def why_stale(module: Module) -> str:
     if record and record.data != module.data and hash_of_source(record.data) != hash_of_source(module.data):
         return replaced(module.path)
     bytecode = getattr(space.get("__spec__"), "cached", None) or ""
-    # Other loaders, such as pytest's, change the code on purpose.
+    # Check only Python's standard loader. Other loaders, such as pytest's, change the code on purpose.
     if type(loader := space.get("__loader__")) is SourceFileLoader and os.path.exists(bytecode):
         with contextlib.suppress(Exception), without_warnings():
             fresh = loader.source_to_code(loader.get_data(loader.path), loader.path)
@@ -78,7 +78,7 @@ def may_be_newer(path: str, root: Module) -> bool:
     """
     Return whether a file may have changed since the import of `root`, the state machine's module.
 
-    That is so if the file's ctime is later, or if a deployment has replaced the file of `root`.
+    That is the case if the file's ctime is later than the import, or if a deployment has replaced the file of `root`.
     """
     record = import_record_of(root.name)
     while not os.path.exists(path):

@@ -122,7 +122,7 @@ class _Tracer(Overlay):
                     with for_machine():
                         machine.build(self._request.options)
                 elif isinstance(machine, type):
-                    # Only `txraft.typed` can build a class with type arguments.
+                    # Skip a class with type arguments, which isn't a `type`, and which only `txraft.typed` can build.
                     machine()
 
     @contextlib.contextmanager

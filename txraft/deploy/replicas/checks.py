@@ -32,7 +32,7 @@ from txraft.node.upgrades import Upgrades
 from txraft.sessions.comparisons import Check, Entry, Findings, Rebuild, Report, encode
 
 POLL_S = 0.1
-"""The interval at which a server checks whether a report, a check or a rebuild is due."""
+"""The interval at which a server tests whether it needs to propose a report or a check, or to advance a rebuild."""
 
 DELAY_S = 2.0
 """The delay from the first change of the state to the next check, unless the CPU budget requires a longer one."""
@@ -68,7 +68,9 @@ class Checks:
         deployment: DeploymentView,
         propose: Callable[..., Deferred[Any]],
     ) -> None:
-        """`propose` replicates a log entry about a comparison."""
+        """
+        `propose` is the function that replicates a comparison entry, such as a check or a report, through the log.
+        """
         self.stale_since: float | None = None
         self._server = server
         self._clock = server.clock
@@ -84,20 +86,28 @@ class Checks:
         self._is_proposing = False
         self._has_checked_at_once = False
         self._reported = 0, 0
-        """The index of the check that this process has last reported on, and `State.origin` at that time."""
+        """
+        The index of the last check for which this process has reported its hash, and the `State.origin` at that time.
+        """
         # These two are clock times in seconds.
         self._propose_at = 0.0
         self._hurried_until = 0.0
 
     def update_staleness(self, raft: Raft, now: float) -> None:
-        """Record since when the replicas need a new comparison, because the state or the members have changed."""
+        """
+        Update `stale_since`, the time since which a new check has been needed because the state or the members have
+        changed.
+        """
         if not self._table.needs_check(self._server.identity.cluster_id, directories_of(raft)):
             self.stale_since = None
         elif self.stale_since is None:
             self.stale_since = now
 
     def report_if_due(self, raft: Raft, findings: Findings) -> None:
-        """Propose an entry with this server's state hash for the last comparison, unless one was already applied."""
+        """
+        Propose a report with this server's state hash for the last check, unless the same report has already been
+        applied.
+        """
         current = findings.current
         if self._own.is_busy or raft.server_id not in current.check.members:
             return
@@ -205,7 +215,8 @@ class Checks:
 
     def _spreading(self, raft: Raft, findings: Findings) -> dict[str, int]:
         """
-        As the leader, return the diverged servers whose state a rollout may spread, with their data directories' ids.
+        As the leader, return the diverged servers whose wrong state a rollout could spread, mapped to their data
+        directory ids.
 
         A rollout copies the state of the last server with the old code to all others. If that server has diverged,
         acknowledged writes are lost.
@@ -266,7 +277,10 @@ class Checks:
         return ""
 
     def entry(self, raft: Raft, scans: bool = False) -> Check:
-        """Return a log entry that makes all present members hash their states for a comparison."""
+        """
+        Return a check entry, which makes all current members hash their states. With `scans`, they read all rows of a
+        `Database` instead of using its running checksums.
+        """
         check = Check(self._server.identity.cluster_id, tuple(raft.membership.halves), directories_of(raft))
         return msgspec.structs.replace(check, scans=scans) if self._scans.are_on else check
 

@@ -60,7 +60,9 @@ class Replicas:
         verifier: ReplayVerifier,
         deployment: DeploymentView,
     ) -> None:
-        """`propose` replicates a log entry about a comparison."""
+        """
+        `propose` is the function that replicates a comparison entry, such as a check or a report, through the log.
+        """
         self.digester = digester = Digester(state, forker)
         self.timed = timed = TimedChecks(server, state, snapshots, digester, deployment)
         self.scans = scans = Scans(server, state, snapshots)
@@ -83,12 +85,15 @@ class Replicas:
 
     @property
     def is_quarantined(self) -> bool:
-        """Whether this server's state differs from the majority's, so that it gives clients no results."""
+        """Whether this server's state differs from the majority's, so that it must not answer clients."""
         return self._server.is_quarantined
 
     @property
     def is_unconfirmed(self) -> bool:
-        """Whether this server's state may be wrong, because changed code or a differing replay has computed it."""
+        """
+        Whether this server's state may be wrong, because changed code computed it, or its replay didn't match the
+        original run.
+        """
         return bool(self._state.unconfirmed)
 
     @property
@@ -99,7 +104,8 @@ class Replicas:
     @property
     def holds_state(self) -> bool:
         """
-        Whether applying must pause, because the state is being compared with a peer's, or saved before it is replaced.
+        Whether applying entries must pause, because the state is being compared with a peer's, or is being saved before
+        a rebuild replaces it.
         """
         taker = self.quarantine.rebuilder.taker
         return self.own.confirming is not None or (taker is not None and taker.holds_state)
@@ -134,7 +140,9 @@ class Replicas:
         self._poll_soon()
 
     def restored(self, raft: Raft) -> None:
-        """After a snapshot is restored, drop the running comparison, and update whether this server has diverged."""
+        """
+        After a snapshot is restored, discard the running comparison, and update whether this server is quarantined.
+        """
         self.own.restored()
         self.quarantine.update(raft)
 
@@ -183,8 +191,8 @@ class Replicas:
 
     def sources(self) -> Collection[str] | None:
         """
-        Return the preferred leaders while a diverged replica waits for a snapshot: the servers whose state is known to
-        be right. None: no preference.
+        Return the preferred leaders while a diverged replica is waiting for a snapshot: the servers whose state is
+        known to be correct. None means that there is no preference.
         """
         raft = self._server.raft
         findings = self.findings
@@ -208,9 +216,9 @@ class Replicas:
 
     def share(self, wanted: Mapping[str, int]) -> None:
         """
-        As the leader, send snapshots to followers whose state may be wrong after a change of their code.
+        As the leader, send snapshots to followers whose state may be wrong after a code change.
 
-        `wanted` has, by server id, the index of an entry that the snapshot must include.
+        `wanted` maps each such follower's id to the index of an entry that the snapshot must include.
         """
         if wanted.keys() - self.quarantine.shared.keys():
             self._poll_soon()
@@ -237,7 +245,10 @@ class Replicas:
         return max([self.own.digest_s, *(each.cost_ms / 1000 for each in self.digests_after(0))])
 
     def append_check(self, raft: Raft, scans: bool = False) -> Deferred[Any]:
-        """As the leader, make all members hash their states. Fires when the entry is applied, before any report."""
+        """
+        As the leader, append a check, which makes all members hash their states. Fires when that entry is applied,
+        without waiting for the hashes.
+        """
         return self._propose(encode(self.checks.entry(raft, scans)), forward=False)
 
     def check_copied_state(self, leader: Leader) -> None:
@@ -256,7 +267,7 @@ class Replicas:
         """
         As the leader, send a snapshot to followers on txraft 0.4, whose state may be wrong after a code change.
 
-        Such a follower accepts the snapshot only after a `Rebuild` entry has ordered that, so this appends the entry.
+        Such a follower accepts the snapshot only after a `Rebuild` entry, so this proposes that entry.
         """
         findings = self.findings
         if findings is None:
@@ -271,7 +282,8 @@ class Replicas:
 
     def check(self) -> Deferred[ComparisonStatus]:
         """
-        Compare the replicas now, whatever that costs. Fires with the result when the running members have reported.
+        Compare the replicas now, regardless of the CPU budget. Fires with the result when all running members have
+        reported.
 
         Fails with `CheckRefused` if they can't be compared, `NotLeader` on a follower, or any error of a proposal.
         """
@@ -297,12 +309,13 @@ class Replicas:
 
     def rebuild(self, server_id: str, keep: bool = False, force: bool = False) -> Deferred[int]:
         """
-        Order that a diverged server's state be replaced by the majority's. Fires with the log index of the order.
+        Append a `Rebuild` entry, which replaces a diverged server's state with the majority's. Fires with that entry's
+        index.
 
         Fails with `CheckRefused` if that isn't possible, `NotLeader` on a follower, or any error of a proposal.
 
         :param keep: do the reverse: keep the state of `server_id`, and copy it to all other members.
-        :param force: allow `keep` even if a majority agrees on another state.
+        :param force: allow `keep` even if a majority agrees on a different state.
         """
         try:
             entry = self._rebuild_entry(self._server.leadership().raft, server_id, keep, force)
@@ -360,7 +373,9 @@ class Replicas:
         return status if raft is None or findings is None else with_outliers(status, findings, directories_of(raft))
 
     def _last_result(self, is_fresh: bool = False) -> ComparisonStatus:
-        """Describe the last comparison. `is_fresh`: it has just ended, so later commands don't make it outdated."""
+        """
+        Describe the last comparison. Pass `is_fresh` if it has just finished, so that it isn't reported as outdated.
+        """
         raft = self._server.raft
         findings = self.findings
         if raft is None:

@@ -29,27 +29,28 @@ SLOW_CHECK_S = 2.0
 
 
 class Result(Enum):
-    """The outcome of comparing the hash of a state that new code has computed with the hash of a trusted state."""
+    """The outcome of comparing the digest of this server's unconfirmed state with the digests of verified replicas."""
 
     EQUAL = "equal"
     DIFFERS = "differs"
     INCOMPARABLE = "incomparable"
     """
-    The digests use different methods, this server's machine has no digest, or the states are only partly known equal.
+    Neither equality nor a difference is proved: the digests use different methods, or this server's machine has no
+    digest. Or the regular digests match, but one of them omits data, or the exact digests differ.
     """
     FAILED = "failed"
     """Computing the digest has failed on this server, or on the reference servers. The next check may succeed."""
     NO_REFERENCE = "no reference"
-    """No server with a confirmed state has reported, or none with an exact digest."""
+    """No server with a confirmed state has reported a digest to compare with, or none has reported an exact digest."""
 
 
 @attrs.frozen
 class Confirmation:
     """
-    The result of comparing this server's state at entry `index`, by hash, with replicas that are known to be right.
+    The result of comparing this server's digest at entry `index` with those of replicas that are known to be correct.
 
     :ivar parts: the parts of the state that differ.
-    :ivar is_live: whether the server had caught up with the cluster then, and wasn't replaying old entries.
+    :ivar is_live: whether the server had caught up with the cluster at the time, and wasn't replaying old entries.
     :ivar is_equal: whether the states are `==`. Unless `result` is `EQUAL`, the order of their dicts may still differ.
     """
 
@@ -64,8 +65,8 @@ def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
     """
     Return whether a server whose state may be wrong should hash it now, to compare it with a peer's hash in the log.
 
-    Hashing is costly, so a server that replays its log compares only with the newest hash, and with the last hash
-    before each code change. Hashes after the change may never match, since later commands may call `uuid4()`.
+    Hashing is expensive, so a server that is replaying its log compares only with the newest hash, and with the last
+    hash before each code change. Hashes after the change may never match, since later commands may call `uuid4()`.
     """
     index = findings.current.at.index
     has_digest = bool(findings.current.compared)
@@ -84,7 +85,9 @@ def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
 
 
 def is_abandoned(raft: Raft, findings: Findings) -> bool:
-    """Return whether the last applied check will never get a digest, since a later check has replaced it."""
+    """
+    Return whether no peer will ever report a digest for the last applied check, since a later check has superseded it.
+    """
     later = [entry for _, entry in unapplied(raft)]
     index = findings.current.at.index
     has_digest = any(isinstance(each, Report) and each.index == index and not each.problem for each in later)
@@ -95,9 +98,11 @@ def confirm(
     raft: Raft, findings: Findings, own: Report, verified_replicas: Collection[str], may_wait: bool
 ) -> Confirmation | None:
     """
-    Compare `own`, this server's state hash, with the hashes in the log for the same entry. None: wait for more hashes.
+    Compare `own`, this server's state hash, with the hashes in the log for the same entry. Return None if the caller
+    should wait for more hashes.
 
-    :param verified_replicas: the running peers whose state is known to be right. With `may_wait`, they are awaited.
+    :param verified_replicas: the running peers whose state is known to be correct.
+    :param may_wait: whether to wait for those peers if they haven't reported yet.
     """
     later = [entry for _, entry in unapplied(raft)]
     reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, Report))]
@@ -123,7 +128,9 @@ def confirm(
 
 
 def last_own_digest(raft: Raft) -> Report | None:
-    """Return the last state hash that this server has logged for an entry that it hasn't applied yet, or None."""
+    """
+    Return this server's newest state hash in the unapplied part of the log, as recorded before a restart; or None.
+    """
     logged = _digests(raft, raft.applied_index + 1, raft.log.last_index)
     own = [each for each in logged if each.server_id == raft.server_id]
     return own[-1] if own else None
@@ -158,6 +165,9 @@ def unapplied(raft: Raft) -> Iterator[tuple[int, Entry | None]]:
 
 
 def checks_from(raft: Raft, index: int) -> Iterator[tuple[int, Entry | None]]:
-    """Yield (index, entry) for each entry about comparisons or code from `index` on, which the log must still have."""
+    """
+    Yield (index, entry) for each entry about replica comparisons or code changes (the kind CHECK) from `index` on. The
+    log must still contain `index`.
+    """
     for at, data in raft.log.entries_of(EntryKind.CHECK, index):
         yield at, decode(data)

@@ -129,7 +129,8 @@ class Digester:
 
     def compute(self, alive: Callable[[], None], is_exact: bool = False, scans: bool = False) -> Digest:
         """
-        Hash the whole state. This blocks, so run it in a child process, unless `alive` raises.
+        Hash the whole state. This blocks, so either run it in a child process, or pass an `alive` that aborts it by
+        raising.
 
         :param alive: called after every `INLINE_VALUES` values, as a heartbeat.
         """
@@ -167,7 +168,7 @@ class Digester:
 
 
 def _every(values: int, action: Callable[[], None]) -> Callable[[int], None]:
-    """Return a callback that adds up the progress counts it gets, and calls `action` after every `values` items."""
+    """Return a progress callback that sums the counts passed to it, and calls `action` after every `values` items."""
     left = values
 
     def progress(count: int) -> None:

@@ -63,16 +63,16 @@ _MAX_PROBLEM_CHARACTERS = 300
 class OwnDigest:
     """
     Hashes this server's state at each *check*, the log entry at which replicas are compared. If the state may be wrong,
-    it also verifies that hash against the peers'.
+    it also verifies that hash against the peers' hashes.
 
-    :ivar report: this server's log entry with its hash for the last check; None while it has nothing to report.
-    :ivar digesting: fires when the hash is computed; None if none is being computed.
-    :ivar confirming: the comparison for which applying has paused; None if it hasn't.
-    :ivar checked_at: when the last check was applied here, in seconds of the clock.
+    :ivar report: the log entry with this server's hash for the last check; None while there is nothing to report.
+    :ivar digesting: fires when the hash is computed; None if no hash is being computed.
+    :ivar confirming: the comparison for which applying entries is paused; None if it isn't paused.
+    :ivar checked_at: the clock time at which this server applied the last check.
     :ivar hashed_at: when this server or a peer was last known to be hashing; at least `checked_at`.
-    :ivar digest_s: how many seconds the last digest took here, at least; 0 if there was none.
-    :ivar quick_s: the same without the time for SQL tables that can have running sums.
-    :ivar uses_sums: whether the last digest has trusted those sums.
+    :ivar digest_s: the duration of this server's last digest (a lower bound if it was aborted); 0 if there was none.
+    :ivar quick_s: `digest_s` without the time spent reading SQL tables that support running checksums.
+    :ivar uses_sums: whether the last digest relied on those running checksums instead of reading the rows.
     :ivar confirmation: the result of the last check at which this server's state was unconfirmed, as with new code.
     """
 
@@ -114,7 +114,7 @@ class OwnDigest:
         self._on_done = on_done
         self._digested_index = 0
         self._earlier: Report | None = None
-        """This server's last digest from before its start, if there is one."""
+        """This server's last digest from before its restart, if the log has one."""
 
     @property
     def is_slow(self) -> bool:
@@ -133,7 +133,7 @@ class OwnDigest:
 
     @property
     def is_busy(self) -> bool:
-        """Whether it is too early for a report, because the state is being hashed, compared or replaced."""
+        """Whether this server can't report its digest yet, because the state is being hashed, compared or replaced."""
         return bool(self.digesting or self.confirming or self.awaits_restore or self._quarantine.rebuild_index)
 
     def at_check(self, raft: Raft, findings: Findings) -> None:
@@ -161,7 +161,7 @@ class OwnDigest:
             if is_replayed or self._state.unconfirmed_index:
                 self.confirming = Confirmation(index, is_live=not self._server.is_replaying)
             self._digest(raft, findings.current, self._must_scan(raft, findings.current))
-            self.confirm(raft)  # The deployment is evaluated after each check entry anyway.
+            self.confirm(raft)  # Ignore the result: the deployment is re-evaluated after each check anyway.
 
     def _must_scan(self, raft: Raft, round_: Round) -> bool:
         """
@@ -178,8 +178,9 @@ class OwnDigest:
 
     def _has_missed(self, raft: Raft, findings: Findings) -> bool:
         """
-        Return whether to verify the state against the peers' hashes at a check that this server may have missed in a
-        crash. It has computed that state only after its restart, so it has no earlier hash of its own.
+        Return whether to verify the state against the peers' hashes at a check that this server may have missed because
+        of a crash. The server computed that state only after its restart, so it has no earlier hash of its own to
+        compare with.
         """
         state = self._state
         has_replayed = self._verifier.is_starting and state.changed_index
@@ -248,7 +249,10 @@ class OwnDigest:
         self.report = None if fields is None else self.new_report(index, **fields)
 
     def new_report(self, index: int, **fields: Any) -> Report:
-        """Return the log entry with this server's state hash, or its reason for having none, at the check `index`."""
+        """
+        Return this server's report for the check at `index`. `fields` has its state hashes, or the reason why it has
+        none.
+        """
         identity = self._server.identity
         return Report(index, identity.server_id, identity.incarnation, self._state.origin, **fields)
 
@@ -302,9 +306,10 @@ class OwnDigest:
 
     def confirm(self, raft: Raft) -> bool:
         """
-        Once the log has trusted peers' hashes, decide whether this state is right, and resume applying entries.
+        Finish the comparison for which this server has paused, once the log contains the hashes of verified peers. Then
+        resume applying entries.
 
-        Return True if the state has been confirmed or found to differ. The caller must then evaluate the deployment.
+        Return True if the state has been confirmed or found to differ. The caller must then re-evaluate the deployment.
         """
         findings = self._table.last
         own = self.report
@@ -359,7 +364,8 @@ class OwnDigest:
             if self._snapshots.is_due:
                 self._snapshots.begin(CONFIRMATION)
         elif found.is_equal:
-            # The regular comparison needs only `==`. But this exact digest must not confirm another server.
+            # The states are `==`, so the regular digest may be reported. But omit the exact digest, which must not be
+            # used to confirm another server.
             self.report = msgspec.structs.replace(own, exact=msgspec.UNSET)
         else:
             parts = found.parts or msgspec.UNSET

@@ -67,7 +67,9 @@ class Quarantine:
 
     @property
     def rebuild_index(self) -> int:
-        """The log index that a snapshot must reach to replace this server's diverged state; 0: no repair is due."""
+        """
+        The entry that a snapshot must include to replace this server's diverged state; 0 if no rebuild is pending.
+        """
         alarm = self._own_alarm if self._server.is_quarantined else None
         return alarm.rebuild_index if alarm is not None and alarm.rebuild_index > self._state.origin else 0
 
@@ -87,8 +89,10 @@ class Quarantine:
 
     def _track_outlier(self, raft: Raft, findings: Findings) -> None:
         """
-        Update `has_unverified_rebuild`: this server's state was replaced because its snapshots differed from the
-        majority's, and has passed no comparison since. `findings` can't tell, as a rebuild clears the difference there.
+        Update `has_unverified_rebuild`, which is true if this server's state was replaced because its snapshots
+        differed from the majority's, and it hasn't passed a comparison since.
+
+        This must be tracked here, because a rebuild clears the difference in `findings`.
         """
         state = self._state
         if findings.outliers({raft.server_id: self._server.identity.incarnation}):
@@ -98,7 +102,10 @@ class Quarantine:
         state.has_unverified_rebuild = self._outlier_origin not in (None, state.origin)
 
     def refusal(self, raft: Raft) -> Quarantined:
-        """Return the error for clients of a diverged server. It names the leader, unless that has diverged, too."""
+        """
+        Return the error for clients of a quarantined server. It redirects them to the leader, unless that is
+        quarantined too.
+        """
         findings = self._findings
         leader = self._server.not_leader(raft)
         if findings is not None and findings.is_quarantined(leader.leader_id or ""):
@@ -109,7 +116,8 @@ class Quarantine:
 
     def wants(self, offer: Snapshot) -> bool:
         """
-        Return whether to accept the leader's snapshot in order to replace a wrong state, although the log is complete.
+        Return whether to accept the leader's snapshot in order to replace a wrong state, even though no entries are
+        missing.
         """
         index = offer.meta.last_index
         return self.rebuild_index <= index if self.rebuild_index else self._state.is_confirmed_by(index)
@@ -130,7 +138,8 @@ class Quarantine:
 
     def restore_confirmed(self, raft: Raft) -> None:
         """
-        Replace this server's possibly wrong state by the newest snapshot, from the leader or a replay with old code.
+        Replace this server's unconfirmed state with the newest snapshot, which came from the leader or from a replay
+        with the old code.
         """
         if not self.rebuild_index:
             self.rebuilder.advance(raft, self._state.unconfirmed_index, lambda: bool(self._state.unconfirmed))
@@ -154,7 +163,7 @@ class Quarantine:
             return
         if (index := self.rebuild_index) and is_up_to_date(raft):
             self.rebuilder.advance(raft, index, lambda: True)
-        # Only a leader whose state is known to be right may send it. Any other could spread a wrong state.
+        # Only a leader whose state is known to be correct may send it. Any other leader could spread a wrong state.
         is_right = raft.server_id in findings.sources or not findings.has_difference
         is_source = is_right and self._server.may_share_state
         self.sender.advance(leader if is_source else None, {**self.shared, **rebuilds_in(findings)})
@@ -166,11 +175,11 @@ class Quarantine:
 
 
 def directories_of(raft: Raft) -> dict[str, int]:
-    """Return the id of each member's data directory, by server id. A member with a wiped disk has a new one."""
+    """Map each member's server id to the id of its data directory, which changes if the member's disk is wiped."""
     membership = raft.membership
     return {server_id: membership.incarnation(server_id) for server_id in sorted(membership.members)}
 
 
 def rebuilds_in(findings: Findings) -> dict[str, int]:
-    """Return the servers whose state is being replaced by a snapshot, each with the log index of that order."""
+    """Map each server whose state is being rebuilt to the index of the `Rebuild` entry that ordered the rebuild."""
     return {server_id: alarm.rebuild_index for server_id, alarm in findings.alarms.items() if alarm.rebuild_index}

@@ -42,10 +42,10 @@ from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.seams import ISnapshotArchive, ISnapshotReader, ISnapshotStore, ISnapshotTransfer, Snapshot
 
 RESEND_S = 1.0
-"""How long the leader waits before it offers a snapshot again."""
+"""How long the leader waits after a snapshot transfer has ended before it starts another one to the same server."""
 
 RETRY_S = 10.0
-"""How long a server waits after a disk error before it tries again."""
+"""The delay before a server retries its rebuild after a disk error."""
 
 _log = Logger("txraft.node.replicas.rebuilding")
 
@@ -185,7 +185,10 @@ class _Sending:
     offset: int = 0
 
     def report_progress(self) -> None:
-        """Tell the core that the transfer has advanced, so that it keeps the entries which the receiver needs next."""
+        """
+        Notify the Raft core that the transfer has advanced, so that it retains the log entries that the receiver needs
+        next.
+        """
         held = self.leader.snapshots
         if self.transfer is not None and self.transfer.offset != self.offset and self.server_id in held.transfers:
             self.offset = self.transfer.offset
@@ -225,7 +228,7 @@ class RebuildSender:
     Sends the leader's snapshot to followers whose state must be replaced although their log is complete. The Raft core
     doesn't run these transfers; it only retains the entries after the snapshot.
 
-    :ivar reached: how far each follower's transfer has come. One that has failed before its first byte is left out.
+    :ivar reached: the progress of each follower's transfer. A transfer that failed before its first byte is omitted.
     """
 
     def __init__(self, server: LocalServer, store: ISnapshotStore, keeper: SnapshotKeeper) -> None:
@@ -309,7 +312,7 @@ def can_take(leader: Leader, server_id: str, index: int) -> bool:
     """
     Return whether the leader can send a follower the snapshot that replaces its diverged state.
 
-    The follower must be up, have the entry at `index`, and receive no other snapshot.
+    The follower must be up, must have the entry at `index`, and must not be receiving another snapshot.
     """
     progress = leader.progress.get(server_id)
     return (

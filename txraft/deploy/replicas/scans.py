@@ -161,7 +161,10 @@ class Scans:
             self._snapshots.begin(CORRECTED_SUM)
 
     def reasons(self, raft: Raft) -> Iterator[Reason]:
-        """Yield a warning if rows may be damaged, and there is no peer to compare them with."""
+        """
+        Yield a warning if a table's rows didn't match their running checksum, and there is no peer to compare the rows
+        with.
+        """
         if (sums := self._extras.txraft_sums) and sums.corrected and len(raft.membership.members) < 2:
             yield Reason(reason_codes.DAMAGED_TABLE, _damage_in(sorted(sums.corrected)))
 

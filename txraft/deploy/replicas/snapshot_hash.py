@@ -62,9 +62,10 @@ class SnapshotHash(msgspec.Struct, frozen=True):
 class SnapshotHasher:
     """
     Hashes a snapshot's chunks while a child process writes them. It implements `Tap`, the snapshot writer's hook for
-    watching chunks, and its result is an encoded `SnapshotHash`.
+    observing chunks, and its result is an encoded `SnapshotHash`.
 
-    :param delay_s: how long the child sleeps before it calls the machine. Its state stays as it was at the fork.
+    :param delay_s: how long the child sleeps before it calls the machine's `snapshot`. The delay doesn't affect the
+        state, which stays as it was at the fork.
     """
 
     def __init__(self, delay_s: float, sleep: Callable[[float], None], cpu_s: Callable[[], float]) -> None:
@@ -98,7 +99,7 @@ class SnapshotHasher:
         self._exact.update(data)
         self._size += len(data)
         self._tail = (self._tail + data[-_EDGE_BYTES:])[-_EDGE_BYTES:]
-        # Discard the upper half of Adler-32, which depends on the byte order.
+        # Discard the upper half of Adler-32, which depends on the order of the bytes.
         self._sums = [zlib.adler32(data.translate(_table(at)), each) & 0xFFFF for at, each in enumerate(self._sums)]
 
     def summary(self) -> bytes:
@@ -114,16 +115,16 @@ class SnapshotHasher:
 
 @cache
 def _table(number: int) -> bytes:
-    """Return a shuffled `bytes.translate` table for the hash that ignores byte order. It depends only on `number`."""
+    """Return a shuffled `bytes.translate` table for the order-independent hash. The table depends only on `number`."""
     return bytes(sorted(range(256), key=lambda byte: hashlib.sha256(bytes([number, byte])).digest()))
 
 
 def _names_this_process(text: bytes) -> bool:
     """
-    Return whether `text` has this host's name or a process id, which makes snapshots useless for a comparison.
+    Return whether `text` contains this host's name or a process id, which makes snapshots useless for a comparison.
 
-    The hash ignores byte order, so the hosts db-12 and db-21 would agree, and would outvote a healthy third server.
-    Short names are ignored, since they occur by chance.
+    The hash ignores the order of the bytes, so the hosts db-12 and db-21 would agree, and would outvote a healthy third
+    server. Short names are ignored, since they occur by chance.
     """
     names = socket.gethostname().partition(".")[0], str(os.getpid()), str(os.getppid())
     return any(re.search(rb"\b%b\b" % re.escape(os.fsencode(name)), text) for name in names if len(name) > 2)

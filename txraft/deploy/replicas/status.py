@@ -25,10 +25,10 @@ def describe_findings(
     Summarize the last comparison of the replicas' states for operators: which are equal, differ, or weren't compared.
 
     :param members: the id of each member's data directory, so that a hash from a replaced disk is ignored.
-    :param time_ms: the time of day now.
-    :param is_pending: whether some hashes are still awaited. Then the previous comparison is shown, unless states
-        differ.
-    :param why_overdue: why a comparison that is due doesn't take place; else empty.
+    :param time_ms: the current wall-clock time.
+    :param is_pending: whether some hashes haven't arrived yet. The previous comparison is then shown instead, unless
+        states are known to differ.
+    :param why_overdue: why a comparison is overdue; empty if it isn't.
     """
     alarms = findings.alarms_of(members)
     shown = findings.previous if is_pending and findings.previous and not alarms else findings.current
@@ -65,8 +65,8 @@ def describe_findings(
 
 def with_outliers(status: ComparisonStatus, findings: Findings, members: Mapping[str, int]) -> ComparisonStatus:
     """
-    Return `status` with the servers marked as diverged whose snapshots keep differing from a majority's. A status that
-    already shows a difference, from state hashes or a rebuild, stays unchanged.
+    Return a copy of `status` that marks servers as diverged if their timed snapshots have repeatedly differed from the
+    majority's. A status that already shows a difference, from state hashes or a rebuild, is returned unchanged.
     """
     outliers = findings.outliers(members)
     if not outliers or status.result == DIFFERS:
@@ -85,13 +85,19 @@ def with_outliers(status: ComparisonStatus, findings: Findings, members: Mapping
 
 
 def _is_equal(one: Report, other: Report) -> bool:
-    """Return whether two servers' hashes prove equal states. Timed snapshots must also match in their byte order."""
+    """
+    Return whether two servers' hashes prove that their states are equal. For timed snapshots, the order-independent
+    hash isn't enough, so the exact hashes must match too.
+    """
     is_unordered = bool(one.problem) and one.method == METHOD
     return one.says_same(other) and (not is_unordered or one is other or (bool(one.exact) and one.exact == other.exact))
 
 
 def _cannot_tell(reports: list[Report], shown: Round) -> str:
-    """Return a note for operators if snapshots are only known to match when byte order is ignored; else empty."""
+    """
+    Return a note for operators if the snapshots are only known to contain the same bytes, but not in the same order;
+    otherwise empty.
+    """
     if shown.compared or all(_is_equal(each, reports[0]) for each in reports):
         return ""
     cause = "their snapshots have the same bytes, but in different orders"

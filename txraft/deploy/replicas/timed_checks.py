@@ -57,7 +57,10 @@ replayed its log in the wrong environment, and a restart in the right one repair
 """
 
 STAGGER_S = 1.5
-"""The time between two servers' calls of `snapshot` in the first repetition of a check. It doubles in the second."""
+"""
+The offset between different servers' calls of `snapshot` when a check is first repeated. It doubles in the second
+repetition.
+"""
 
 METHOD = "unordered"
 """The `Report.method` of a server that has taken a timed snapshot."""
@@ -82,7 +85,7 @@ class TimedChecks:
     check*, an entry at which each server takes a snapshot and hashes it.
 
     :ivar sleep: the function with which a child process delays its snapshot; `time.sleep` by default.
-    :ivar is_found: whether the newest snapshot was a timed one at the start.
+    :ivar is_found: whether the newest snapshot at startup was taken at a timed check.
     """
 
     def __init__(
@@ -102,7 +105,7 @@ class TimedChecks:
         self._digester = digester
         self._deployment = deployment
         self._replayed = 0, 0
-        """The term and the index of the last entry that the log had at the start."""
+        """The term and the index of the log's last entry at startup."""
         self._checked_index = 0
         self._checked_at = -math.inf
         self._due_at = math.inf
@@ -119,14 +122,14 @@ class TimedChecks:
     @property
     def disk_s(self) -> float:
         """
-        The estimated seconds to write a timed snapshot to disk. This cost lengthens the pause between timed checks, so
-        that they write at most 100 kB a second with the default settings.
+        The estimated time in seconds to write a timed snapshot to disk. This cost lengthens the interval between timed
+        checks, so that they write at most 100 kB per second with the default settings.
         """
         return self._snapshots.newest_size / DISK_BYTES_PER_S if self.is_on else 0.0
 
     def start(self, raft: Raft) -> None:
         """
-        Record where the log ends at the start, and whether the newest snapshot is a timed one. Call this before the log
+        Record where the log ends at startup, and whether the newest snapshot is a timed one. Call this before the log
         is replayed or compacted.
         """
         log = raft.log
@@ -144,8 +147,8 @@ class TimedChecks:
 
     def _is_new(self, raft: Raft, index: int) -> bool:
         """
-        Return whether an applied entry was appended after this server's start, and so isn't a replayed one. The term
-        counts, too, since a later leader may have replaced the log's end.
+        Return whether the applied entry `index` was appended after this server started, rather than being replayed. The
+        term is compared too, since a later leader may have overwritten the end of the log.
         """
         return (raft.log.term(max(index, raft.log.base_index)) or 0, index) > self._replayed
 
@@ -185,7 +188,9 @@ class TimedChecks:
         return attempt if attempt and may_check and not self.awaits_peer(raft) else 0
 
     def _owes_comparison(self, raft: Raft, findings: Findings) -> bool:
-        """Return whether to repeat the last comparison, because a rollout has prevented it and is now over."""
+        """
+        Return whether to repeat the last check, because a rollout that has since finished prevented its comparison.
+        """
         own = findings.current.reports.get(raft.server_id)
         if own is None or own.problem not in (BESIDE_STANDBY, CHECKS_PAUSED):
             return False
@@ -277,13 +282,13 @@ def is_timed_check(raft: Raft, index: int) -> bool:
 
 
 def ends_timed_snapshot(data: bytes) -> bool:
-    """Return whether a snapshot was taken to compare replicas, judging by `data`, the CHECK entry at which it ends."""
+    """Return whether a snapshot whose last entry is the CHECK entry `data` was taken for a timed check."""
     entry = decode(data)
     return _is_timed(entry) or (isinstance(entry, Report) and entry.method == METHOD)
 
 
 def _check_entry(raft: Raft, index: int) -> bytes:
-    """Return the entry at this index, if the log has it and it is of the kind CHECK; else empty bytes."""
+    """Return the data of the entry at `index`, if the log contains it and its kind is CHECK; otherwise empty bytes."""
     log = raft.log
     is_check = log.base_index < index <= log.last_index and log.kind(index) is EntryKind.CHECK
     return log.command(index) if is_check else b""

@@ -81,8 +81,8 @@ class TimedStart:
 
     async def _start_anyway(self, raft: Raft, newest: Snapshot) -> None:
         """
-        Start from `newest` although the plugin's `restore` ignores it, because the log is too short to replay instead.
-        This only causes a warning, since the machine may load its state from elsewhere.
+        Start from the snapshot `newest` although the plugin's `restore` ignores it, because the log doesn't reach back
+        far enough to replay instead. This only logs a warning, since the machine may load its state from elsewhere.
         """
         # `restore` has already been called for this snapshot. Call it again only if an older snapshot was tried since.
         restore = await prepare(self._store, self._state, newest, has_state=lambda chunks: not self._skipped)

@@ -56,7 +56,10 @@ class Untouched:
         self._damaged: set[int] = set()
 
     def _find_objects(self) -> dict[int, tuple[object, list[object]]]:
-        """Return the objects that may hold state, nearest first, by id. Each comes with what it contains now."""
+        """
+        Find the objects that may hold state, breadth-first from the machine. Map each `id` to (object, its current
+        contents).
+        """
         machine = self._machine
         attributes = [*_attributes_of(machine).values()]
         found: dict[int, tuple[object, list[object]]] = {id(machine): (machine, attributes)}
@@ -72,7 +75,8 @@ class Untouched:
 
     def _changed(self, ids: Iterable[int]) -> set[int]:
         """
-        Return which of these objects, by id, have changed since they were recorded. The machine itself is left out.
+        Return those of the given `ids` whose objects have changed since they were recorded, excluding the machine
+        itself.
         """
         recorded = (self._objects[each] for each in ids if each != id(self._machine))
         return {
@@ -122,7 +126,8 @@ class Untouched:
                 # Share the `__dict__`, since an attribute may be a dispatch table of methods bound to the new machine.
                 object.__setattr__(new, "__dict__", vars(machine))
             if self._changed(self._damaged & self._find_objects().keys()):
-                # The new machine shares these objects, so its snapshot would show no difference.
+                # The new machine shares some objects that `restore` has changed, so comparing snapshots wouldn't reveal
+                # the damage.
                 return False
             # If snapshots contain a timestamp, even two snapshots of the same machine differ.
             before, own, after = map(_bytes_of, (new, machine, new))
@@ -166,7 +171,9 @@ def _is_variable(name: str) -> bool:
 
 
 def _marks(values: list[object], mark: Callable[[object], object]) -> list[object]:
-    """Replace each value but built-in scalars by `mark(value)`, so that comparing them calls no user's `__eq__`."""
+    """
+    Replace each value except built-in scalars with `mark(value)`, so that comparing the lists calls no user `__eq__`.
+    """
     return [each if type(each) in _PLAIN else mark(each) for each in values]
 
 

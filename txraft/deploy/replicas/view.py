@@ -1,4 +1,4 @@
-"""What the comparison of replicas needs to know about a deployment."""
+"""The interface through which the replica comparison reads the status of a deployment."""
 
 from __future__ import annotations
 

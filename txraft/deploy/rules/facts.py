@@ -16,7 +16,9 @@ from txraft.sessions.active_code import Activate, CodeId
 
 
 class Unconfirmed(IntEnum):
-    """Why a server's state may be wrong, such as after a code change. Of several causes, the highest value is kept."""
+    """
+    Why a server's state may be wrong, such as after a code change. If several causes apply, the highest value is used.
+    """
 
     NONE = 0
     DIGEST = 1
@@ -34,9 +36,7 @@ class Unconfirmed(IntEnum):
 
 
 class Replay(Enum):
-    """
-    Whether this server can recompute its state with an archive of the old code, after new code has replayed the log.
-    """
+    """Whether this server can repair its state by replaying the log with the archived old code in a child process."""
 
     NO = auto()
     """No replay is needed, there is no source archive, or the child process has failed."""
@@ -155,7 +155,9 @@ class Facts(Struct, frozen=True, kw_only=True):
     is_unmarked: bool = False
 
     def all_know(self, feature: Level) -> bool:
-        """Return whether this server leads, and all members support a `Feature` that matters to deployments."""
+        """
+        Return whether all members support `feature`, a `Feature` that affects deployments. Always False on a follower.
+        """
         return self.level >= feature
 
     @property
@@ -182,7 +184,10 @@ class Facts(Struct, frozen=True, kw_only=True):
 
     @property
     def knows_voters(self) -> bool:
-        """Whether this server has caught up and has each running voter's status, as deployment decisions require."""
+        """
+        Whether this server has caught up and has received every running voter's status. Deployment decisions require
+        both.
+        """
         return self.is_current and not any(map(self.membership.is_voter, self.unheard))
 
     @property
@@ -204,5 +209,5 @@ class Facts(Struct, frozen=True, kw_only=True):
 
     @property
     def has_verified_replica(self) -> bool:
-        """Whether another running voter could lead: its state is known to be right, and its log has space."""
+        """Whether another running voter could become the leader: its state is confirmed, and its log isn't full."""
         return any(each.is_confirmed and not each.lacks_room for each in self.voters.values())

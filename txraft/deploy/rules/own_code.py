@@ -39,7 +39,8 @@ def id_of(code: Code | None, active: Activate | None) -> CodeId:
     """
     Return the hashes that identify this server's code, to compare it with the cluster's active code.
 
-    Releases of txraft hash code differently, so this uses the form that `active` has, or the newest if that is None.
+    Different txraft releases hash code differently. This uses the same scheme as `active`, or the newest scheme if
+    `active` is None.
     """
     if code is None:
         return CodeId(UNKNOWN_CODE, {})
@@ -51,9 +52,10 @@ def id_of(code: Code | None, active: Activate | None) -> CodeId:
 
 def difference_from(active: Activate | None, own: CodeId, ignored: Collection[Unconfirmed] = ()) -> Unconfirmed:
     """
-    Return how a server's code differs from the cluster's active code: in source, dependencies, libraries, or `NONE`.
+    Return how a server's code differs from the cluster's active code: in its source, dependencies or libraries.
 
-    If several differ, the first in that list is returned. The kinds of difference in `ignored` are skipped.
+    If several of these differ, the first is returned, and if none does, `NONE`. The kinds of difference in `ignored`
+    are skipped.
     """
     if active is None:
         return Unconfirmed.NONE
@@ -69,15 +71,15 @@ def difference_from(active: Activate | None, own: CodeId, ignored: Collection[Un
 
 
 class UnconfirmedRange(NamedTuple):
-    """The entries whose effect on a state may be wrong: all from `first_index` on. The default has no entries."""
+    """
+    The entries that may have been applied wrongly: all from `first_index` on. The default value is the empty range.
+    """
 
     cause: Unconfirmed = Unconfirmed.NONE
     first_index: int = 0
 
     def including(self, index: int, cause: Unconfirmed) -> UnconfirmedRange:
-        """
-        Return this range of possibly wrong entries, widened to include `index`, with the more serious of both causes.
-        """
+        """Return this range widened to include `index`, with the more serious of its current cause and `cause`."""
         return UnconfirmedRange(max(self.cause, cause), min(self.first_index or index, index))
 
 
@@ -105,7 +107,7 @@ def unconfirmed_by(
     """
     found = UnconfirmedRange()
     if not is_first and activation.covers(origin):
-        # The old code has applied the entries that are in the snapshot.
+        # The activation also covers entries in the restored snapshot, which the old code applied.
         found = found.including(index, Unconfirmed.SOURCE)
     if difference and activation.covers(changed_index):
         found = found.including(max(activation.first_index, origin + 1), difference)
@@ -123,27 +125,32 @@ def may_lack_writes(active: Activate | None, has_inactive_code: bool, lacked_fie
     return active is not None and not active.versions and not has_inactive_code and lacked_fields
 
 
-# -- what the active code's release implies
+# -- behaviour that depends on what the active code's entry records
 
 
 def lacks_evidence(active: Activate | None) -> bool:
-    """Return whether replays can't be verified, since the cluster's code records no hashes of its state or results."""
+    """
+    Return whether replays can't be verified, because the active code is a plugin without digests or result checksums.
+    """
     return active is not None and active.lacks_digests
 
 
 def collects_writes(active: Activate | None) -> bool:
     """
-    Return whether, during a rollout, the new code buffers its writes to attributes that the old class lacks.
+    Return whether, during a rollout, the new code buffers its writes to attributes that the old class doesn't have.
 
-    The writes are kept or dropped when the new code takes over. Buffering begins once all members run txraft 0.6.
+    The writes are kept or dropped when the new code becomes active. Buffering requires txraft 0.6 or later on all
+    members.
     """
     return active is not None and active.level >= Feature.COLLECTED_WRITES
 
 
 def extra_records_under(active: Activate | None) -> ExtraRecords:
     """
-    Return how to treat a command's `logging` calls below the enabled level. Such a call can raise and so change the
-    command's result, so all members must behave like the oldest txraft release among them, which `active` shows.
+    Return how to handle a command's `logging` calls below the enabled log level.
+
+    Such a call can raise an exception, and thereby change the command's result. So all members must behave like the
+    oldest txraft release among them, which `active` records.
     """
     # Without active code, the log doesn't record which txraft release applied an entry.
     if active is None or active.level >= Feature.GUARDED_LOG_RECORDS:

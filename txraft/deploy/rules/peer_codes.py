@@ -23,13 +23,14 @@ from txraft.sessions.active_code import Activate, CodeId, differing_names
 
 
 def is_active(active: Activate | None, status: DeploymentStatus) -> bool:
-    """Return whether the sender of `status` runs the source and libraries that the log prescribes in `active`."""
+    """Return whether the sender of `status` runs the active code, including its recorded dependencies and libraries."""
     return active is not None and active.names(status.code)
 
 
 def changed_keys(active: Activate | None, code: CodeId) -> list[str]:
     """
-    Return the configuration keys whose values differ from the cluster's, if nothing else in `code` does; else empty.
+    Return the plugin configuration keys in which `code` differs from the active code, if those are the only difference;
+    otherwise empty.
     """
     return active.differing_keys(code) if active is not None and active.names(replace(code, keys=None)) else []
 
@@ -73,9 +74,9 @@ def _without_files(codes: Mapping[str, CodeId]) -> dict[str, CodeId]:
 
 def candidates(facts: Facts) -> dict[str, CodeId]:
     """
-    Return the code that the cluster could adopt, by server id: that of this server and of each running voter.
+    Return the candidates for the next active code, by server id: the code of this server and of each running voter.
 
-    A server is left out if it is stopping, or if its code has failed.
+    A server is excluded if it is stopping, or if its code has failed.
     """
     codes = {name: each.code for name, each in facts.staying.items() if not each.has_failed}
     if not (facts.is_leaving or facts.has_failed):
@@ -121,11 +122,11 @@ def lacks_majority(facts: Facts) -> bool:
 
 def undecided_keys(facts: Facts) -> list[str]:
     """
-    Return the configuration keys on which the running voters disagree, if that delays a deployment; else empty.
+    Return the configuration keys on which the running voters disagree, if that delays a deployment; otherwise empty.
 
-    The switch to the new code then waits for a missing voter. In a rolling restart, that voter is about to return and
-    to outvote a typo. Only a key whose value the log already records causes this wait, since a new key may be meant to
-    differ between the hosts.
+    The switch to the new code then waits for a missing voter. In a rolling restart, that voter is about to return, and
+    will outvote a server with a mistyped value. Only a key whose value the log already records causes this wait, since
+    a new key may be meant to differ between the hosts.
     """
     active = facts.active
     if active is None or not active.keys or facts.has_waited_briefly or not facts.missing_voters:
@@ -147,9 +148,9 @@ def keys_without_majority(facts: Facts) -> list[str] | None:
     """
     If no quorum of voters has the configuration values that the log records, return the keys whose values differ.
 
-    None: a quorum has all recorded values, or no code is active.
-
-    The list is empty while the answer is unknown. Only the leader can tell whether a voter without a status is down.
+    Return None if a quorum has all recorded values, or no code is active. Return an empty list while the answer is
+    unknown, because voters that haven't sent a status could still form a quorum. Only the leader can tell whether such
+    a voter is down.
     """
     if (active := facts.active) is None:
         return None

@@ -107,7 +107,7 @@ _decoder = msgpack.Decoder(_Sent)
 
 
 def encode_status(status: DeploymentStatus) -> bytes:
-    """Encode a deployment status for peers. In a report, these bytes follow the prefix of `ReportKind.DEPLOYMENT`."""
+    """Encode a deployment status for peers. On the wire, these bytes follow the prefix of `ReportKind.DEPLOYMENT`."""
     fields = asdict(status)
     code = asdict(fields.pop("code"))
     del fields["needs_rebuild_entry"]

@@ -20,15 +20,16 @@ from txraft.sessions.active_code import UNCOUNTED, CodeId, Hashes, differing_nam
 
 def may_protect(facts: Facts) -> bool:
     """
-    Return whether a serving leader should record its code's hashes in the log, so that later changes are detected.
+    Return whether a serving leader should record its code's hashes in the log, so that later code changes are detected.
 
-    It records them if the log has none yet, and again after a change of the libraries, the files, the configuration
-    keys, or the txraft release that all members support.
+    The leader does so if the log has no such record yet. It records them again when the set of tracked libraries, files
+    or configuration keys changes, or when all members support a newer txraft release.
     """
     if facts.active is None:
         # A member sends its status only if its plugin opts in to protection, so wait for a status from every member.
         is_wanted = facts.has_digests or (facts.all_know(Feature.PROTECTED_PLUGINS) and facts.knows_members)
-        # Wait until all servers have the same code. If each had its own, only one of them could ever serve.
+        # Wait until all servers have the same code. If they all differed, only the leader could answer clients
+        # afterwards.
         are_alike = not facts.unheard and all(is_alike(facts, each) for each in facts.others.values())
         return facts.all_know(Feature.ACTIVE_CODE) and is_wanted and are_alike
     if facts.active.versions is None:
@@ -44,8 +45,8 @@ def may_protect(facts: Facts) -> bool:
 
 def level_to_record(facts: Facts) -> int | None:
     """
-    Return the txraft release that all members support (7 for 0.7), to record in the next `Activate` entry; None
-    before 0.7. The value never falls below the one that the log already has.
+    Return the feature level that all members support (7 for txraft 0.7), to record in the next `Activate` entry; None
+    before 0.7. The level never falls below the one that is already recorded.
     """
     if facts.active is not None and facts.active.stated_level is not None:
         return max(facts.active.stated_level, int(facts.level))
@@ -56,7 +57,8 @@ def _may_salt_files(facts: Facts) -> bool:
     """
     Return whether the cluster may switch from txraft 0.6's hashes of dependencies to the newer `next_dependencies`.
 
-    The newer hashes may cover more files. If any differ from the old ones, all members must report theirs first.
+    The newer hashes may cover more files. If they differ from the old hashes on any server, all members must first be
+    up and run the active code.
     """
     others = facts.others.values()
     is_same = facts.code.next_dependencies is None and all(each.code.next_dependencies is None for each in others)
@@ -66,9 +68,10 @@ def _may_salt_files(facts: Facts) -> bool:
 
 def records_libraries(facts: Facts) -> bool:
     """
-    Return whether the leader includes the libraries' versions when it next records the cluster's code in the log.
+    Return whether the leader should include the library versions in its next `Activate` entry.
 
-    That begins once all members have the same versions. From then on, updating a library counts as a code change.
+    It starts to do so once all members have the same versions. From then on, updating a library counts as a code
+    change.
     """
     if facts.active is not None and facts.active.counts_libraries:
         return True
@@ -80,11 +83,12 @@ def records_libraries(facts: Facts) -> bool:
 
 def hashes_to_record(facts: Facts) -> tuple[Hashes | None, Hashes | None]:
     """
-    Return the hashes that the leader logs as part of the cluster's code: (dependency files, Python and libraries).
+    Return the hashes that the leader records as part of the active code: (dependency files, builds of Python and
+    libraries).
 
     A server whose hashes differ from these stops answering clients. But some files, such as local configuration, differ
-    on each host. So a file is recorded only once all members have the same hash. A file is marked as ignored if it
-    differs between the servers that must answer clients. None: files don't count yet.
+    on each host. So recording starts only once all members have reported their hashes, and a file is marked as ignored
+    if it differs between the servers that must answer clients. Both items are None until recording starts.
     """
     dependencies, builds = (facts.active.dependencies, facts.active.builds) if facts.active else (None, None)
     codes = _codes_to_serve(facts)
@@ -105,11 +109,11 @@ def hashes_to_record(facts: Facts) -> tuple[Hashes | None, Hashes | None]:
 
 def keys_to_record(facts: Facts) -> tuple[Hashes | None, bool]:
     """
-    Return the hashes of the plugin's configuration values that the leader logs as part of the cluster's code.
+    Return the hashes of the plugin's configuration values that the leader records as part of the active code.
 
-    The result has two fields for `Activate`: (`keys`, `has_keys_of_one_host`). `keys` is None until keys are compared.
-
-    A key is marked as ignored if the servers that must answer clients have differed in it ever since it was added.
+    The result is the pair of `Activate` fields (`keys`, `has_keys_of_one_host`), where `keys` is None until keys are
+    tracked. A key is marked as ignored if it has differed between the servers that must answer clients ever since it
+    was added.
     """
     active = facts.active
     own = facts.code.keys
@@ -134,7 +138,7 @@ def keys_of_hosts(facts: Facts) -> list[str]:
     """
     Return the configuration keys that may differ between hosts without counting as a code change.
 
-    A key that the log lists is left out if no server reports it any more, as when the user adds it to `service_keys`.
+    Such a key is omitted if no server reports it any more, for example because the user has added it to `service_keys`.
     """
     codes = [facts.code, *(each.code for each in facts.others.values())]
     listed = facts.active.uncounted_keys if facts.active else []
@@ -153,7 +157,7 @@ def _codes_to_serve(facts: Facts) -> list[CodeId]:
     if facts.active is not None and facts.active.has_keys_of_one_host:
         # Ignore the keys, because the first servers that join reveal which keys are host-specific.
         facts = replace(facts, active=replace(facts.active, keys=None))
-    # Any other server that differs is part of a rollout.
+    # Exclude any other server with different code, since it is in the middle of a rollout.
     return [each.code for each in peers.values() if is_alike(facts, each) or each.has_host_files]
 
 
@@ -166,7 +170,7 @@ def _common(own: Hashes, others: list[Hashes], before: Hashes | None) -> Hashes:
     return own | dict.fromkeys(sorted(odd), UNCOUNTED)
 
 
-# -- files that belong to a host
+# -- host-specific files
 
 
 HOST_FILES_S = 600.0
@@ -177,7 +181,7 @@ A file that still differs from the active code's after this long is assumed to b
 
 def differs_only_in_files(facts: Facts) -> bool:
     """
-    Return whether this server's code differs from the active code only in files that may belong to its host.
+    Return whether this server's code differs from the active code only in files that may be host-specific.
 
     These are dependencies, such as a data file, and the builds of Python and of the libraries. Configuration keys don't
     qualify, since equal states don't prove them harmless: one server may have a new limit that no command has hit yet.
@@ -192,12 +196,13 @@ def differs_only_in_files(facts: Facts) -> bool:
 
 def has_host_files(facts: Facts, equal_s: float) -> bool:
     """
-    Return whether the files in which this server differs from the cluster seem host-specific, and not a rollout.
+    Return whether the files in which this server differs from the cluster appear to be host-specific, rather than part
+    of a rollout.
 
     The leader then marks these files as ignored, so that this server can answer clients.
 
-    :param equal_s: for how many seconds it has computed the same state as its peers despite these files. A file that
-        affects the state must never be ignored, or clients would get different results here.
+    :param equal_s: for how long this server has computed the same state as its peers despite these files. A file that
+        affects the state must never be ignored, or this server's clients would get different results.
     """
     is_compared = facts.is_current and facts.can_compare and equal_s >= HOST_FILES_S
     return is_compared and differs_only_in_files(facts) and is_served(facts)

@@ -20,7 +20,9 @@ from txraft.sessions.active_code import Activate
 
 
 def may_replay(facts: Facts) -> bool:
-    """Return whether this server may still get the right state, by replaying its log with the archived old code."""
+    """
+    Return whether this server may still obtain the correct state, by replaying its log with the archived old code.
+    """
     if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
         has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
         return facts.awaits_no_voter and not has_better
@@ -80,9 +82,11 @@ def settles_for_equal(facts: Facts) -> bool:
 
 def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
     """
-    Return whether to wait for a running peer's checksums of results, which may yet show that this replay was wrong.
+    Return whether to wait for a running peer's result checksums, which may still prove this server's replay wrong.
 
     This concerns *tentative* entries: those that this server applied after a crash, without checksums to verify them.
+
+    :param knows_peers: whether the statuses of the relevant peers have arrived. If not, this server waits for them.
     """
     if not (facts.tentative_index and facts.active and facts.can_compare) or _has_witness(facts, facts.changed_index):
         return False
@@ -106,9 +110,10 @@ def is_disputed(facts: Facts) -> bool:
 
 def _has_witness(facts: Facts, index: int) -> bool:
     """
-    Return whether a peer can vouch for the result of the entry at `index`.
+    Return whether some peer is known to have the original result of the entry at `index`.
 
-    The peer's state must be confirmed. It must have applied the entry when that was new, or have verified its replay.
+    The peer's state must be confirmed, and the peer must either have applied the entry when it was first committed, or
+    have verified its own replay of the entry.
     """
     peers = (each for each in facts.others.values() if each.is_confirmed and not each.is_verifying)
     return any(not each.unproven[0] < index <= each.unproven[1] for each in peers)
@@ -116,14 +121,15 @@ def _has_witness(facts: Facts, index: int) -> bool:
 
 def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool | None:
     """
-    Return whether a peer has verified its state at entry `index` against the original results. None: not yet known.
+    Return whether a peer has verified its state at entry `index` against the original results; None if not yet known.
 
-    A server whose replay went wrong takes a peer's state, and warns the operator if this returns False. The peer may
-    have made the same mistake unnoticed: after all servers crash, only the leader may have checksums of the last
-    results.
+    A server whose replay went wrong adopts a peer's state, and warns the operator if this returns False. The peer may
+    have made the same mistake unnoticed, because after all servers crash, only the leader may have checksums of the
+    last results.
 
     :param checkpoint_index: unless 0, the peer must also have reproduced this server's stored result checksums up to
-        this entry. A peer with a different environment may never have had the results that this server's clients got.
+        this entry. A peer with a different environment may never have computed the results that this server's clients
+        got.
     """
     verified_replicas = [each for each in facts.others.values() if each.is_confirmed]
     if facts.unconfirmed or not facts.knows_voters or not verified_replicas:
@@ -149,9 +155,9 @@ This is short, since the unconfirmed state may well be correct. It also limits t
 
 def wait_s(replay: Replay, unconfirmed: Unconfirmed, active: Activate | None) -> float:
     """
-    Return how many seconds to wait for a stopped voter, which may be the only one left with the right state.
+    Return how many seconds to wait for a voter that is down, since it may be the only one left with the correct state.
 
-    After that, the cluster accepts a state that it couldn't verify, and warns.
+    After that, the cluster may accept a state that it couldn't verify, with a warning.
     """
     is_short = replay is Replay.OTHER_RESULTS or (replay is Replay.NO and unconfirmed >= Unconfirmed.FILES)
     return RESULTS_WAIT_S if is_short or lacks_evidence(active) else LIBRARY_WAIT_S
@@ -184,7 +190,7 @@ class OverrideReason(Enum):
     NO_EVIDENCE = auto()
     """The active code has no digests, and no server can replay the log with it. Health shows a warning."""
     ACCEPTED = auto()
-    """All else has failed, and the operator has set `accept_changed_code`."""
+    """No other reason applies, and the operator has approved the state by setting `accept_changed_code`."""
 
 
 AFTER_REPLAY: dict[Verdict, tuple[OverrideReason | None, OverrideReason | None]] = {
@@ -206,7 +212,7 @@ def after_replay(facts: Facts) -> OverrideReason | None:
     """
     Return why the cluster may use this server's unverified state as a last resort; None if an operator must decide.
 
-    This applies once neither a peer nor a replay with the archived code can give a confirmed state.
+    This applies once neither a peer nor a replay with the archived code can provide a confirmed state.
     """
     if lacks_evidence(facts.active):
         return OverrideReason.NO_EVIDENCE
@@ -243,7 +249,9 @@ def override_reason(facts: Facts) -> OverrideReason | None:
 
 
 def _is_unserved(facts: Facts) -> bool:
-    """Return whether the entries that changed code has applied here are all newer than any result that a client saw."""
+    """
+    Return whether all of this server's unconfirmed entries come after the last entry whose effect any client has seen.
+    """
     if facts.unconfirmed is Unconfirmed.DIGEST or facts.dispute is not None:
         # The difference was detected at `unconfirmed_index`, but arose earlier.
         return False
@@ -257,10 +265,12 @@ def _is_unserved(facts: Facts) -> bool:
 
 def keeps_writes(facts: Facts) -> bool:
     """
-    Return whether to keep what the new code has written to newly added attributes, when this leader activates it.
+    Return whether to keep what the new code has written to newly added attributes, when this leader activates that
+    code.
 
-    Such writes are usually dropped, since clients got their results from the old code, which lacks these attributes.
-    But commands left unanswered at a clean stop get their results from the new code, so their writes must stay.
+    Such writes are usually dropped, since clients got their results from the old code, which doesn't have these
+    attributes. But commands that were left unanswered at a clean stop get their results from the new code, so their
+    writes must be kept.
     """
     has_collected = facts.has_new_versions and collects_writes(facts.active)
     return has_collected and override_reason(facts) is OverrideReason.UNSERVED
@@ -268,10 +278,10 @@ def keeps_writes(facts: Facts) -> bool:
 
 def entry_to_accept(facts: Facts) -> int:
     """
-    Return the log index that an operator must give in `accept_changed_code` to approve an unverified state.
+    Return the log index that an operator must specify in `accept_changed_code` to approve an unverified state.
 
-    0: naming the code's fingerprint is enough. The index is for crashes with an unchanged fingerprint: without it, a
-    setting left in the configuration would also approve the state after each later crash.
+    0 means that the code's fingerprint alone is enough. The index is needed after crashes with an unchanged
+    fingerprint: without it, a setting left in the configuration would also approve the state after each later crash.
     """
     if facts.dispute is not None and facts.unconfirmed is Unconfirmed.DIGEST:
         return facts.dispute.last_index

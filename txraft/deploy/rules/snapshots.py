@@ -81,7 +81,8 @@ that the old code applied.
 
 CONFIRMATION = Cause()
 """
-A check has just confirmed the state, and the log is large. Snapshot now, as the next command may unconfirm it again.
+A check has just confirmed the state, and the log is large enough for a snapshot. It is taken immediately, because the
+next command may make the state unconfirmed again.
 """
 
 MIGRATION = Cause(delays=policy.LOG_SIZE.delays)
@@ -94,7 +95,7 @@ the wrong checksum.
 """
 
 PEER_NEEDS_STATE = Cause(delays=(policy.WRITING, policy.FAILED_JUST_NOW))
-"""This leader must confirm a standby or rebuild a server, and its newest snapshot is too old for that."""
+"""This leader must send its state to a standby or a diverged server, and its newest snapshot is too old for that."""
 
 REPLAY_TIME = attrs.evolve(
     policy.REPLAY_TIME,
@@ -122,4 +123,7 @@ by its `why`.
 """
 
 TIMED_CHECK = Cause(Kind.TIMED, on_failure=OnFailure.GIVE_UP, obstacles=tuple(REPORTED_AS), delays=UNSAVABLE)
-"""A protected plugin without digests has applied a command. The servers compare hashes of these snapshots."""
+"""
+The cause for the snapshot at a timed check, which follows a command in a protected plugin without digests. The servers
+compare hashes of these snapshots.
+"""

@@ -96,13 +96,13 @@ class Step(Enum):
     NOTHING = auto()
     PROTECT = auto()
     """
-    Record the running code as active: for the first time, or again because the tracked files, libraries or keys
-    changed.
+    Record the running code as the active code: for the first time, or again because the set of tracked files, libraries
+    or keys has changed. See `may_protect`.
     """
     RECORD_NO_CODE = auto()
     """Append `NoActiveCode`: the plugin has opted out, or the cluster is new and can't be protected yet."""
     ACTIVATE = auto()
-    """Activate the leader's code for the entries that follow."""
+    """Make the leader's code the active code, for all entries from now on."""
     CLAIM = auto()
     """Activate the leader's code retroactively, including for the entries that left its state unconfirmed."""
     GO_ON = auto()
@@ -113,7 +113,10 @@ class Step(Enum):
     lost.
     """
     SHARE_STATE = auto()
-    """Send the leader's snapshot to each unconfirmed server, so that one with the majority's code can lead."""
+    """
+    Send the leader's snapshot to each unconfirmed server, so that a server with the majority's code can become the
+    leader.
+    """
 
 
 def next_step(facts: Facts) -> Step:
@@ -141,8 +144,8 @@ def must_share_state(facts: Facts) -> bool:
     """
     Return whether this leader must snapshot a plugin's state during a rollout, although its own code isn't active.
 
-    That is so if a majority with other code needs the state. Otherwise inactive code writes no snapshot, because the
-    active code may be unable to read its format.
+    That is the case if a majority with different code needs the state. Otherwise, inactive code writes no snapshot,
+    because the active code may be unable to read its format.
     """
     return next_step(facts) is Step.SHARE_STATE and bool(majority(facts))
 
@@ -177,8 +180,8 @@ def help_of(facts: Facts, changed_index: int, snapshot_index: int = 0) -> Help:
     """
     Return which snapshots and comparisons this leader must provide, to repair or verify followers with changed code.
 
-    `changed_index` is the last entry that has changed the leader's state, and `snapshot_index` the last one of its
-    newest snapshot.
+    `changed_index` is the last entry that has changed the leader's state, and `snapshot_index` is the last entry in the
+    leader's newest snapshot.
     """
     if facts.is_copying and snapshot_index < changed_index:
         # The final snapshot hasn't been written yet, and sending an older one would only delay it.
@@ -207,13 +210,14 @@ def is_near(facts: Facts) -> bool:
 
 def request_of(facts: Facts, last: Result, was_compared: bool, needs_snapshot: bool) -> str:
     """
-    Return what a follower asks of the leader if its state may be wrong, or if it may write no snapshot.
+    Return what a follower should request from the leader if its state may be wrong, or if it isn't allowed to write
+    snapshots.
 
     That is `CHECK` to compare hashes of the states, `SNAPSHOT` to replace the follower's state, or "" for nothing.
 
     :param last: the result of the follower's last comparison.
     :param was_compared: whether the follower has passed a comparison since it caught up.
-    :param needs_snapshot: whether the follower needs a right state soon, for example to compact its log.
+    :param needs_snapshot: whether the follower needs a confirmed state soon, for example to compact its log.
     """
     if not (facts.unconfirmed or facts.lacks_snapshot) or facts.replay is Replay.RUNNING or is_disputed(facts):
         return ""
@@ -240,14 +244,15 @@ def takes_snapshot(facts: Facts, request: str) -> bool:
     return request == SNAPSHOT or (bool(facts.unconfirmed) and is_stuck and not is_disputed(facts))
 
 
-# -- a server that is removed
+# -- removing a server
 
 
 def last_with_active_code(facts: Facts, ending: Collection[str]) -> list[str]:
     """
-    Return the voters that still run the old code in a rollout, if a membership change removes them all; else empty.
+    If a membership change during a rollout would remove all voters that still run the old code, return them; otherwise
+    empty.
 
-    The leader refuses such a change. `ending` has the servers that would lose their vote.
+    The leader refuses such a change. `ending` lists the servers that would stop being voters.
     """
     names = [facts.server_id] * facts.is_trusted + serving(facts.voters.items())
     is_deploying = not all(is_alike(facts, each) for each in facts.voters.values())

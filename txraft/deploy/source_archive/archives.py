@@ -41,8 +41,9 @@ FORMAT = 1
 
 Sources = dict[str, dict[str, str]]
 """
-Identifies the code versions in an archive. `fingerprint` maps to the hashes of the dependencies in txraft 0.6's form,
-`fingerprint + SALTED` to those in the present form, and `fingerprint + KEYS` to those of a plugin's configuration.
+Identifies the code versions in an archive. `fingerprint` maps to the hashes of the dependencies in txraft 0.6's format,
+`fingerprint + SALTED` to those in the current format, and `fingerprint + KEYS` to the hashes of a plugin's
+configuration values.
 """
 SALTED = " salted"
 KEYS = " keys"
@@ -126,7 +127,7 @@ class Archive:
         if (old := self.sources.get(code.fingerprint)) is None:
             return False
         if (keys := self.sources.get(code.fingerprint + KEYS)) is None and code.keys is not None:
-            # txraft 0.7 has written this archive, so its configuration values are unknown.
+            # This archive was written by txraft 0.7, so its configuration values are unknown.
             return False
         salted = self.sources.get(code.fingerprint + SALTED, old)
         forms = [salted] if code.level >= Feature.SALTED_FILES else [old, salted]
@@ -225,7 +226,7 @@ class ArchiveFolder:
         # Sync even if the archive already existed, because the last start may have crashed before these syncs.
         self._syncs.directory_of(made.path)
         self._syncs.directory_of(self.path)
-        # Delete older files with this hash. They are damaged, and the new file replaces them.
+        # Delete older files with the same content hash. They must be corrupted, and the new file replaces them.
         self.delete(os.path.join(self.path, name) for name, at, each in self._names() if each == digest and at < number)
         # A program in a crash loop may add an archive at each start. Of those with the same code, only the oldest and
         # the newest are needed.

@@ -46,7 +46,7 @@ class Kind(enum.IntEnum):
     """
     The type of a message between a server and the child process that replays its log.
 
-    `ALIVE` is a heartbeat that says what the child is doing. `FAILED` has the error message.
+    `ALIVE` is a heartbeat that describes what the child is doing, and `FAILED` carries an error message.
     """
 
     JOB = 1

@@ -189,10 +189,10 @@ class _Child:
 
     def _require_old_modules(self) -> None:
         """
-        Fail if the archived code has imported a module of the user's that isn't archived and may have changed since.
+        Fail if the archived code has imported a user module that isn't in the archive and may have changed since.
 
-        A module counts as unchanged if its file is in the project, and older than the archive. Call this if no digest
-        can verify the replay.
+        A module counts as unchanged if its file is in the project, and is older than the archive. Call this if no
+        digest can verify the replay.
         """
         for name, path in [*self._borrowed.items()]:
             is_in_place = is_below(os.path.realpath(path), self._roots) and mode_of(path)

@@ -154,8 +154,8 @@ class _Loader(SourceFileLoader):
         self._files: Any = importer if isinstance(importer, zipimport.zipimporter) else super()
 
     def path_stats(self, path: str) -> Any:
-        # This error keeps Python from reading a .pyc, which may belong to the new file. It also keeps Python from
-        # writing a .pyc that would be mistaken for the new file's.
+        # Raising here keeps Python from reading a .pyc, which may belong to the newly deployed file. It also keeps
+        # Python from writing a .pyc of the old source that would be mistaken for the new file's.
         raise OSError
 
     def get_data(self, path: str) -> bytes:

@@ -55,11 +55,13 @@ class Process:
         self._child = child
 
     def start(self, job: msgspec.Struct) -> Deferred[None]:
-        """Start the child process, and send it `job`, the message that says which work to do."""
+        """Start the child process, and send it `job`, the message that describes its work."""
         return self._thread.run(self._child.start, job)
 
     def send(self, kind: Kind, data: bytes | None) -> Deferred[None]:
-        """Send the child the next piece of data that it has asked for. None says that there is no more of this kind."""
+        """
+        Send the child the next piece of data that it has requested. None signals the end of the data of this `kind`.
+        """
         return self._thread.run(self._child.send, kind, data)
 
     def send_next(self, kind: Kind, pieces: Iterator[bytes]) -> Deferred[None]:

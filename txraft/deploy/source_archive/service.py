@@ -159,10 +159,11 @@ class SourceArchive(MultiService):
 
     def purge(self, codes: Collection[Activate]) -> Deferred[None]:
         """
-        Durably delete the archives of earlier code, which may hold secrets. Fails with `StorageError` if one remains.
+        Durably delete the archives of earlier code, which may contain secrets. Fails with `StorageError` if any
+        remains.
 
-        The running code's archive stays. So do archives for other versions in `codes`, such as the cluster's active
-        code on a standby.
+        The running code's archive is kept, and so are the archives for other versions in `codes`, such as the cluster's
+        active code on a standby.
         """
         others = [code for code in codes if not (self._own and self._own.has(code))]
         doomed = [archive for archive in archives.superfluous(self._known(), others) if archive != self._own]
