@@ -323,9 +323,9 @@ def _refusal(facts: Facts, found: Found) -> Reason:
 def _left_behind(dispute: Mismatch, flag: str) -> str:
     return (
         f"In a replay of the log, {dispute}. The other servers continued without verifying these entries, so check "
-        "their data. If it is wrong, `kill -9` all servers (a clean stop would save it), restart them as before the "
-        f"crash, and accept that replay as their messages say. If it is correct, restart this server with {flag}. "
-        "See docs/deploy-reference.md#what-a-replay-can-hide."
+        "their data. If it is wrong, `kill -9` all servers (a clean stop would save it), restart them with the "
+        "environment and files from before the crash, and accept that replay as their messages say. If it is correct, "
+        f"restart this server with {flag}. See docs/deploy-reference.md#what-a-replay-can-hide."
     )
 
 
@@ -354,8 +354,8 @@ def _other_code(facts: Facts, found: Found, others: str, flag: str) -> str:
             f"The code has changed{found.changes}, and {found.why_no_replay.rstrip('.')}. This server serves nothing. "
             f"No data is lost. {others}If {entry} stopped all servers and you have fixed that, restart with {flag}. "
             f"The new code then applies {entry} and later ones, and all earlier results stay. If a server got past "
-            f"{entry}, that can change acknowledged results, so run the old code once instead. "
-            "See docs/troubleshoot.md#the-state-machine-stops-every-server."
+            f"{entry}, that can change acknowledged results, so run the old code once instead, and stop it cleanly "
+            "when it serves. See docs/troubleshoot.md#the-state-machine-stops-every-server."
         )
     return (
         f"The code has changed{found.changes}, and has replayed the old code's commands. {result}, so this server "
@@ -418,7 +418,7 @@ def uncounted_keys(keys: Sequence[str]) -> str:
     """
     return (
         f"The servers have differed in {_keys(keys)}, so each uses its own value. No command may depend on such a "
-        "key. If one does, the replicas may have diverged: correct the key, restart, and run "
+        "key. If one does, the replicas may have diverged: make the key equal on all servers, restart them, and run "
         "`raftctl rebuild --keep SERVER` with a server that had the right value. Otherwise, list the key in the "
         "plugin's `service_keys`. See docs/plugin-keys.md#keys-that-differ-between-hosts."
     )
