@@ -44,7 +44,7 @@ _NO = ("no", "n", "false", "off", "0")
 _QUOTED = re.compile(r"""(?:"([^"]*)"|'([^']*)'|“([^”]*)”|‘([^’]*)’)\s*(?:;.*)?""")
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?::-([^}]*))?\})")
 _TEMPLATE = re.compile(r"\{\{|\{%|<%|\$[({]|`|%\(\w+\)s|%[A-Z_]{2,}%|@[A-Z_]{2,}@|<[\w -]+>|\{\w+\}")
-_NO_PART_OF_PATH = re.compile(r"""^["'“”‘’=>]|["'“”‘’,\\]$|[#;](?![^\s/]*/)|\s(//|--|\w+=)""")
+_SUSPICIOUS_IN_PATH = re.compile(r"""^["'“”‘’=>]|["'“”‘’,\\]$|[#;](?![^\s/]*/)|\s(//|--|\w+=)""")
 """Matches text in an unquoted path that is probably a comment, another setting or a stray quote."""
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
@@ -132,7 +132,7 @@ def unwrap(text: str, kind: Kind) -> str:
     # No-break spaces are tolerated, except in a path, where one would silently name a different directory.
     if not (value if kind is PATH else re.sub("[\t\xa0]", " ", value)).isprintable():
         raise ValueError("has an invisible character, or isn't UTF-8; type it again")
-    if not quoted and kind is PATH and _NO_PART_OF_PATH.search(value):
+    if not quoted and kind is PATH and _SUSPICIOUS_IN_PATH.search(value):
         raise ValueError("is ambiguous; write a space and # before a comment, or put the whole path in quotes")
     return value
 

@@ -16,9 +16,9 @@ class Meaning:
     How the health verdict and the log messages treat reasons with a given code.
 
     :ivar advice: what the operator should do, if the reason's own sentence doesn't say.
-    :ivar is_only_own: the reason concerns only the reporting server, so a peer's report of it says nothing about the
+    :ivar is_local_only: the reason concerns only the reporting server, so a peer's report of it says nothing about the
         cluster. Where it matters, that peer counts as down.
-    :ivar follows_from_down: the reason is omitted while the server that it is about is down.
+    :ivar is_implied_by_down: the reason is omitted while the server that it is about is down.
     :ivar still_votes: the server doesn't serve clients, but still counts towards a majority.
     :ivar holds_commands: a leader with this reason doesn't append commands.
     :ivar is_absence: the reason reports missing servers. If they were stopped deliberately, no warning is logged at
@@ -29,8 +29,8 @@ class Meaning:
     """
 
     advice: str = ""
-    is_only_own: bool = False
-    follows_from_down: bool = False
+    is_local_only: bool = False
+    is_implied_by_down: bool = False
     still_votes: bool = False
     holds_commands: bool = False
     is_absence: bool = False
@@ -56,9 +56,9 @@ def _code(code: str, advice: str = "", **facts: bool) -> str:
 VOTERS_DOWN = _code("voters_down", is_absence=True)
 LEARNER_DOWN = _code("learner_down", "Start it again, or take it out with `raftctl remove`.", is_absence=True)
 NO_MAJORITY = _code("no_majority", is_absence=True)
-NO_LEADER = _code("no_leader", is_only_own=True, still_votes=True)
+NO_LEADER = _code("no_leader", is_local_only=True, still_votes=True)
 NOTHING_COMMITTED = _code("nothing_committed")
-LINK_DOWN = _code("link_down", "Check the network and the firewall between these servers.", follows_from_down=True)
+LINK_DOWN = _code("link_down", "Check the network and the firewall between these servers.", is_implied_by_down=True)
 LEADER_CHANGES = _code(
     "leader_changes", "Look for an overloaded server or a bad network. Or raise the election timeouts in raft.conf."
 )
@@ -94,9 +94,9 @@ RECENTLY_REPLACED = _code(
 LOG_FULL = _code("log_full", "Find out why snapshots are slow or fail, or raise snapshot_log_limit.")
 SNAPSHOT_FAILED = _code("snapshot_failed", "Correct the cause. The server tries again by itself.")
 SNAPSHOT_NOT_RECEIVED = _code("snapshot_not_received", "Correct the cause. The leader tries again by itself.")
-FAR_BEHIND = _code("far_behind", follows_from_down=True, is_passing=True)
+FAR_BEHIND = _code("far_behind", is_implied_by_down=True, is_passing=True)
 RESTORING = _code("restoring", still_votes=True, is_passing=True)
-REPLAYING = _code("replaying", follows_from_down=True, still_votes=True, is_passing=True)
+REPLAYING = _code("replaying", is_implied_by_down=True, still_votes=True, is_passing=True)
 
 # -- waits
 
@@ -104,8 +104,8 @@ SLOW_DISK = _code("slow_disk", "Look for other I/O on that disk, and for disk er
 SLOW_MACHINE = _code("slow_machine", "Look for slow commands, and for other processes using that server's CPU.")
 OVERLOADED = _code("overloaded")
 LAGGING = _code("lagging", "Check that server's disk, CPU and network.")
-UNCOMMITTED = _code("uncommitted", follows_from_down=True)
-READS_WAIT = _code("reads_wait", follows_from_down=True)
+UNCOMMITTED = _code("uncommitted", is_implied_by_down=True)
+READS_WAIT = _code("reads_wait", is_implied_by_down=True)
 MEMBERSHIP_CHANGE = _code("membership_change")
 LEADERSHIP_TRANSFER = _code("leadership_transfer")
 
@@ -125,8 +125,8 @@ CHECK_FAILED = _code("check_failed")
 
 MISSING_FOUNDERS = _code("missing_founders", is_passing=True)
 RESTORED_ALONE = _code("restored_alone")
-NOT_A_MEMBER = _code("not_a_member", is_only_own=True, is_passing=True)
-CANNOT_JOIN = _code("cannot_join", is_only_own=True)
+NOT_A_MEMBER = _code("not_a_member", is_local_only=True, is_passing=True)
+CANNOT_JOIN = _code("cannot_join", is_local_only=True)
 OTHER_DATA_DIRECTORY = _code("other_data_directory")
 NOT_RUNNING = _code("not_running")
 FAILED = _code("failed")

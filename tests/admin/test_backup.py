@@ -27,7 +27,7 @@ from tests.support.changes import outcome
 from tests.support.raftctl import SimulatedTestCase, Terminal
 from tests.support.snapshot_cases import CHUNKS, encoded, meta
 from txraft.admin.cli import backup, raftctl
-from txraft.admin.cli.backup_stream import open_stream, run_beside
+from txraft.admin.cli.backup_stream import open_stream, run_with_separate_output
 from txraft.admin.cli.connection import Target, carry_out
 from txraft.admin.cli.screen import Screen
 from txraft.errors import DamagedSnapshot, TxraftError
@@ -338,7 +338,7 @@ def talk_beside_a_backup(stderr: str, status: int, is_windows: bool = True) -> t
             patch.setattr(os, "stat", as_on_windows(os.stat, to_err if stderr == "console" else None))
             patch.setattr(os, "fstat", os.stat)
         stream = stack.enter_context(open_stream("-", False))
-        assert run_beside(stream, run) == status
+        assert run_with_separate_output(stream, run) == status
     with io.FileIO(out) as first, io.FileIO(err) as second:
         return first.read(), second.read()
 

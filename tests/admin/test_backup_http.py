@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from tests.support.changes import outcome
 from tests.support.http import Admin, Exchange, follower_of, started
 from txraft.admin.http.service import PIECE_BYTES, STALL_S
-from txraft.node.snapshots.keeper import APPLIED_WITHIN_S
+from txraft.node.snapshots.keeper import APPLY_TIMEOUT_S
 from txraft.storage.snapshot_file import Decoder
 
 TOKEN = b"0123456789abcdef-secret"
@@ -105,7 +105,7 @@ def test_a_backup_waits_for_the_requested_entry_until_a_timeout():
     node = leader.operations.node
     index = node.raft.log.last_index + 1
     exchange = begin(leader, {"at_least": index})
-    cluster.run(APPLIED_WITHIN_S / 2)
+    cluster.run(APPLY_TIMEOUT_S / 2)
     assert not exchange.is_answered
     outcome(node.propose(b"at last"))
     assert cluster.run_until(lambda: exchange.is_answered)

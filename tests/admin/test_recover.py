@@ -18,7 +18,7 @@ from tests.support.recovery import CONFIG, configuration, load_cluster_id, real_
 from tests.support.storage_cases import Server, count_calls, entries, run, with_each_call_failing
 from txraft.admin.cli.failing import CannotRecover
 from txraft.admin.cli.raftctl import main
-from txraft.admin.cli.recover import carry_out, plan_recovery, remains_of
+from txraft.admin.cli.recover import carry_out, disk_state_of, plan_recovery
 from txraft.core import cluster_id as ids
 from txraft.core.change import Change
 from txraft.core.membership import Membership
@@ -49,7 +49,7 @@ def found(*runs, snapshot=None, identity=ME, term=3):
 
 
 def plan(*runs, voters=(), **facts):
-    return plan_recovery(remains_of(found(*runs, **facts)), voters, random_bits=5)
+    return plan_recovery(disk_state_of(found(*runs, **facts)), voters, random_bits=5)
 
 
 # -- the plan
@@ -67,22 +67,22 @@ def plan(*runs, voters=(), **facts):
 )
 def test_a_second_membership_entry_proves_that_the_first_is_committed(memberships, committed):
     runs = [configuration(index, membership(text)) for index, text in enumerate(memberships, 1)]
-    remains = remains_of(found(*runs, run(len(runs) + 1, "ab")))
+    remains = disk_state_of(found(*runs, run(len(runs) + 1, "ab")))
     assert (remains.committed_index, remains.last_index) == (committed, len(runs) + 2)
 
 
 def test_the_saved_commit_index_counts_up_to_the_end_of_the_log():
     log = [configuration(1, OLD), run(2, "abc")]
     for known, expected in ((0, 0), (3, 3), (9, 4)):
-        assert remains_of(attrs.evolve(found(*log), commit_index=known)).committed_index == expected
+        assert disk_state_of(attrs.evolve(found(*log), commit_index=known)).committed_index == expected
 
 
 def test_entries_in_a_snapshot_are_committed():
     meta = SnapshotMeta(EPOCH, 40, 2, 5000, OLD.encode(), 7)
-    remains = remains_of(found(snapshot=Snapshot(meta, 1, b"")))
+    remains = disk_state_of(found(snapshot=Snapshot(meta, 1, b"")))
     assert (remains.committed_index, remains.last_index, remains.last_term, remains.last_time_ms) == (40, 40, 2, 5000)
     assert (remains.membership, remains.membership_index) == (OLD, 7)
-    remains = remains_of(found(configuration(41, membership("s1"), term=3), snapshot=Snapshot(meta, 1, b"")))
+    remains = disk_state_of(found(configuration(41, membership("s1"), term=3), snapshot=Snapshot(meta, 1, b"")))
     assert (remains.membership_index, remains.last_term, remains.last_index) == (41, 3, 41)
 
 
@@ -166,7 +166,7 @@ class Survivor(Server):
         store = self.make_store()
         store._writer = InlineWriter()
         store.snapshots._writer = InlineWriter()
-        made = plan_recovery(remains_of(store.open(must_exist=True)), (), random_bits=5)
+        made = plan_recovery(disk_state_of(store.open(must_exist=True)), (), random_bits=5)
         carry_out(made, store)
         store.close().addErrback(lambda failure: failure.trap(Halted))
 
@@ -181,7 +181,7 @@ def judge(server):
     before = entries(LOG_RUNS)
     assert entries(after.runs)[: len(before)] == before
     assert after.hard_state in (HardState(2, "s2"), HardState(3, "s1"))
-    remains = remains_of(after)
+    remains = disk_state_of(after)
     is_new = len(entries(after.runs)) > len(before)
     assert ids.recoveries(remains.membership.cluster_id) == is_new
     assert is_new or after.identity.cluster_id == "c"
@@ -230,7 +230,7 @@ def recover_disk(cluster, server_id):
     """Do what `raftctl recover` does, on a simulated disk."""
     server = cluster.servers[server_id]
     store = cluster._store(server, server.disk, InlineWriter(), InlineWriter())
-    carry_out(plan_recovery(remains_of(store.open(must_exist=True)), (), random_bits=5), store)
+    carry_out(plan_recovery(disk_state_of(store.open(must_exist=True)), (), random_bits=5), store)
     store.close()
 
 
@@ -290,7 +290,7 @@ def test_a_recovery_that_is_interrupted_after_its_entry_still_counts(monkeypatch
     cluster = after_a_disaster(3)
     server = cluster.servers["s1"]
     store = cluster._store(server, server.disk, InlineWriter(), InlineWriter())
-    made = plan_recovery(remains_of(store.open(must_exist=True)), ("s1", "s4"), random_bits=6)
+    made = plan_recovery(disk_state_of(store.open(must_exist=True)), ("s1", "s4"), random_bits=6)
     monkeypatch.setattr(store, "join", lambda _: store.close().addCallback(lambda _: fail(StorageError("cut short"))))
     with pytest.raises(StorageError):
         carry_out(made, store)
@@ -304,7 +304,7 @@ def test_a_recovered_server_logs_why_it_has_not_added_the_others(logged):
     cluster = after_a_disaster(3)
     server = cluster.servers["s1"]
     store = cluster._store(server, server.disk, InlineWriter(), InlineWriter())
-    carry_out(plan_recovery(remains_of(store.open(must_exist=True)), ("s1", "s4"), random_bits=6), store)
+    carry_out(plan_recovery(disk_state_of(store.open(must_exist=True)), ("s1", "s4"), random_bits=6), store)
     store.close()
     cluster.start("s1")
     cluster.run(5)
@@ -353,7 +353,7 @@ def test_recover_shows_data_and_risks_and_asks_for_the_cluster_name(config, data
         assert part in shown
     recovered = real_store(config).open()
     assert ids.recoveries(recovered.identity.cluster_id) == 1
-    assert remains_of(recovered).membership.voters == ("127.0.0.1:29922",)
+    assert disk_state_of(recovered).membership.voters == ("127.0.0.1:29922",)
 
 
 def test_recover_takes_the_server_from_the_variables_of_a_container(config, data, typed, monkeypatch):
@@ -364,7 +364,7 @@ def test_recover_takes_the_server_from_the_variables_of_a_container(config, data
     typed("blue\n")
     assert main(["recover"]) == 0
     with contextlib.closing(real_store(config)) as store:
-        assert remains_of(store.open()).membership.voters == ("127.0.0.1:29922",)
+        assert disk_state_of(store.open()).membership.voters == ("127.0.0.1:29922",)
 
 
 def test_recover_twice_changes_nothing_more(config, data, typed, capsys):

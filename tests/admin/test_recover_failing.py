@@ -22,7 +22,7 @@ from tests.support.storage_cases import Server, count_calls, entries, run
 from txraft.admin.cli import failing
 from txraft.admin.cli.failing import CannotRecover, failing_entries, without
 from txraft.admin.cli.raftctl import main
-from txraft.admin.cli.recover import carry_out, plan_recovery, remains_of
+from txraft.admin.cli.recover import carry_out, disk_state_of, plan_recovery
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
@@ -114,7 +114,7 @@ class Stopped(Server):
 
     def recover(self):
         store, recovered = self.open_offline()
-        plan = plan_recovery(remains_of(recovered), (), random_bits=5)
+        plan = plan_recovery(disk_state_of(recovered), (), random_bits=5)
         carry_out(attrs.evolve(plan, replaced=without(recovered.runs, [3, 6])), store)
         store.close().addErrback(lambda failure: failure.trap(Halted))
 
@@ -290,7 +290,7 @@ def test_a_crash_leaves_either_the_old_entries_or_the_no_ops_in_the_new_cluster(
         server.crash(keep)
         recovered = server.open()
         texts = [text for _, _, text in entries(recovered.runs)][1:8]
-        is_new = remains_of(recovered).membership.voters == ("s1",)
+        is_new = disk_state_of(recovered).membership.voters == ("s1",)
         assert texts == [b"" if is_new and at in (1, 4) else word.encode() for at, word in enumerate(WORDS)]
         outcomes.add(is_new)
     assert outcomes == {False, True}

@@ -6,7 +6,7 @@ import pytest
 from tests.support.simulated_deployments import SELL, World, show_code
 from tests.support.tills import capped, extended, first
 from txraft.client import stale
-from txraft.client.driver import news_of, result_of
+from txraft.client.driver import decode_watch, result_of
 from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.errors import NotAllowed, OutcomeUnknown, Refusal, Unavailable
@@ -49,7 +49,7 @@ class Site(World):
         values, client = [], client or self.client(["balancer"], 10)
 
         def answered(outcome):
-            value, seen = (outcome, None) if isinstance(outcome, Exception) else news_of(RECEIPTS, outcome)
+            value, seen = (outcome, None) if isinstance(outcome, Exception) else decode_watch(RECEIPTS, outcome)
             values.append(value)
             if seen is not None:
                 client.call(RECEIPTS, (), {}, answered, seen)

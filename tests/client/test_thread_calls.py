@@ -55,7 +55,7 @@ def test_a_call_that_has_failed_does_not_begin_later(driver):
     for step in steps:
         step()
     assert not driver.protocol.calls.by_id
-    assert not driver.outsiders
+    assert not driver.close_callbacks
 
 
 def test_a_cancelled_task_gives_up_its_call(driver):

@@ -137,7 +137,7 @@ def with_a_fatal_entry(proof=""):
     world.sell(5000)
     index = max(world.node(name)._state.changed_index for name in world.ids)
     if proof == "digest":
-        world.wait(lambda: world.cluster.elect().replicas.check_at_once(world.cluster.elect().raft))
+        world.wait(lambda: world.cluster.elect().replicas.check_immediately(world.cluster.elect().raft))
     world.run(1)
     world.kill(*world.ids)
     for name in world.ids:

@@ -143,4 +143,4 @@ def test_a_peer_vouches_for_no_entry_that_it_has_replayed_without_evidence(index
 def test_a_copying_leader_sends_nothing_before_its_final_snapshot(snapshot_index, sent):
     asking = replace(peer(wanted_index=12), wants=SNAPSHOT)
     facts = leader("old", s2=asking, s3=peer(wanted_index=15), is_leaving=True, is_handing_over=True, is_copying=True)
-    assert switch.help_of(facts, changed_index=20, snapshot_index=snapshot_index) == (sent, False, [])
+    assert switch.follower_repairs(facts, changed_index=20, snapshot_index=snapshot_index) == (sent, False, [])

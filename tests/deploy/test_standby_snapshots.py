@@ -35,7 +35,7 @@ def world(request):
 def outcome(world, deferred):
     found = []
     deferred.addBoth(found.append)
-    world.wait(lambda: found, 2 * keeper.FETCHED_WITHIN_S)
+    world.wait(lambda: found, 2 * keeper.FETCH_TIMEOUT_S)
     return found[0]
 
 
@@ -104,7 +104,7 @@ def test_a_purge_leaves_one_snapshot_and_the_release_can_be_rolled_back(world, i
 
 
 def test_a_leader_that_takes_no_snapshot_ends_the_wait(monkeypatch):
-    monkeypatch.setattr(keeper, "FETCHED_WITHIN_S", 3.0)
+    monkeypatch.setattr(keeper, "FETCH_TIMEOUT_S", 3.0)
     world = PluginWorld().with_other_hosts()
     world.deploy("s1", plain_capped)
     world.sell(5000)

@@ -11,7 +11,7 @@ from tests.support.switches import LARGE_SALE, PluginRollout, TypedRollout, visi
 from tests.support.tills import capped, first, locked
 from txraft.api.connection import ANSWER_S
 from txraft.client.calls import Goodbye
-from txraft.client.driver import news_of
+from txraft.client.driver import decode_watch
 from txraft.core.change import Change
 from txraft.errors import OutcomeUnknown, Quarantined, Unavailable
 
@@ -137,7 +137,7 @@ def test_all_waiting_commands_are_refused_as_not_executed_at_the_transfer():
     watched = []
     client.call(RECEIPTS, (), {}, watched.append, b"")
     world.wait(lambda: watched)
-    client.call(RECEIPTS, (), {}, watched.append, news_of(RECEIPTS, watched[0])[1])
+    client.call(RECEIPTS, (), {}, watched.append, decode_watch(RECEIPTS, watched[0])[1])
     outcomes = []
     for number in range(10, 60):
         client.call(SELL, (number, 1), {}, outcomes.append)

@@ -8,7 +8,7 @@ import attrs
 import pytest
 
 from txraft.deploy.replicas.timed_start import _Ignored, _restore_watched
-from txraft.deploy.replicas.untouched import Untouched
+from txraft.deploy.replicas.untouched import InitialState
 from txraft.node.machine.state import State
 
 
@@ -46,9 +46,9 @@ class Slotted:
     snapshot = Store.snapshot
 
 
-def bring_back(untouched, build, raised):
+def reset_machine(untouched, build, raised):
     untouched.record_changes()
-    return untouched.bring_back(build, raised)
+    return untouched.reset_machine(build, raised)
 
 
 DAMAGE = {
@@ -64,26 +64,26 @@ DAMAGE = {
 @pytest.mark.parametrize("raised", [KeyError, NotImplementedError])
 def test_what_a_restore_has_changed_is_undone(kind, damage, raised):
     machine = kind()
-    untouched = Untouched(machine, [__name__])
+    untouched = InitialState(machine, [__name__])
     damage(machine)
-    assert bring_back(untouched, kind, raised())
+    assert reset_machine(untouched, kind, raised())
     assert (machine.total, machine.shelf.count, machine.by_name) == (0, 0, {})
 
 
 def test_an_inner_index_that_no_snapshot_shows_is_emptied():
     machine = Store()
-    untouched = Untouched(machine, [__name__])
+    untouched = InitialState(machine, [__name__])
     machine.shelf.index.add("tea")
-    assert bring_back(untouched, Store, KeyError()) and not machine.shelf.index
+    assert reset_machine(untouched, Store, KeyError()) and not machine.shelf.index
 
 
 def test_the_setup_of_the_service_stays_and_a_table_of_methods_still_reaches_the_machine():
     machine = Store()
     machine.title, machine.on_change, machine.node = "shop", print, "node"
     machine.listeners.append(print)
-    untouched = Untouched(machine, [__name__])
+    untouched = InitialState(machine, [__name__])
     machine.shelf.count, machine.left_over = 5, True
-    assert bring_back(untouched, Store, KeyError())
+    assert reset_machine(untouched, Store, KeyError())
     machine.commands["add"](2)
     assert (machine.title, machine.on_change, machine.node, machine.listeners) == ("shop", print, "node", [print])
     assert (machine.snapshot(), hasattr(machine, "left_over")) == ([b"2 0"], False)
@@ -92,15 +92,15 @@ def test_the_setup_of_the_service_stays_and_a_table_of_methods_still_reaches_the
 def test_after_a_stub_the_service_can_go_on_using_the_inner_objects():
     machine = Store()
     shelf = machine.shelf
-    assert Untouched(machine, [__name__]).bring_back(Store, NotImplementedError()) and machine.shelf is shelf
+    assert InitialState(machine, [__name__]).reset_machine(Store, NotImplementedError()) and machine.shelf is shelf
 
 
 def test_a_change_to_what_the_service_has_set_up_cannot_be_undone():
     machine = Store()
     machine.by_name["tea"] = 1
-    untouched = Untouched(machine, [__name__])
+    untouched = InitialState(machine, [__name__])
     machine.by_name["rum"] = 5
-    assert not bring_back(untouched, Store, KeyError())
+    assert not reset_machine(untouched, Store, KeyError())
 
 
 def test_a_change_outside_of_the_attributes_cannot_be_undone():
@@ -109,9 +109,9 @@ def test_a_change_outside_of_the_attributes_cannot_be_undone():
             return [*self]
 
     machine = Listed()
-    untouched = Untouched(machine, [__name__])
+    untouched = InitialState(machine, [__name__])
     machine.append(b"tea")
-    assert not bring_back(untouched, Listed, KeyError())
+    assert not reset_machine(untouched, Listed, KeyError())
 
 
 PLUGIN = """
@@ -154,7 +154,7 @@ def plugin(monkeypatch):
     def plugin(restore, snapshot="[json.dumps(self.data).encode()]"):
         exec(PLUGIN.format(restore=restore, snapshot=snapshot), vars(module))
         machine = module.build()
-        return machine, Untouched(machine, [module.__name__]), module.build
+        return machine, InitialState(machine, [module.__name__]), module.build
 
     yield plugin
     module.Machine.db.close()
@@ -181,7 +181,7 @@ def plugin(monkeypatch):
 def test_a_change_to_what_a_new_machine_shares_cannot_be_undone(plugin, restore, raised):
     machine, untouched, build = plugin(restore)
     machine.restore([])
-    assert not bring_back(untouched, build, raised())
+    assert not reset_machine(untouched, build, raised())
 
 
 @pytest.mark.parametrize(
@@ -191,7 +191,7 @@ def test_a_change_to_what_a_new_machine_shares_cannot_be_undone(plugin, restore,
 def test_constants_caches_and_what_the_constructor_resets_are_no_obstacle(plugin, restore):
     machine, untouched, build = plugin(f"self.data['tea'] = 5; {restore}")
     machine.restore([])
-    assert bring_back(untouched, build, KeyError())
+    assert reset_machine(untouched, build, KeyError())
     assert (machine.data, machine.count, machine.emptied) == ({}, 0, [])
 
 

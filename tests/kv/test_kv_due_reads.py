@@ -135,9 +135,9 @@ def test_without_the_entry_reads_go_by_the_servers_clock_and_wait_only_once(monk
 def test_a_command_after_such_a_read_sees_the_time_of_the_log(monkeypatch, tells_time: bool) -> None:
     store = Store(monkeypatch)
     machine, raft = store.cluster.servers[store.leader.settings.server_id].machine, store.leader.raft
-    machine.lacks_entry = True
+    machine.uses_own_clock = True
     assert machine.query(bytes([Query.GET]) + b"a") is None
     if tells_time:
         machine.advance(raft.applied_index + 1, raft.log.last_time_ms, raft.log.last_elapsed_ms)
     assert machine.apply(raft.applied_index + 1, [pack_fields(Op.DELETE, [b"a"])], raft.log.last_time_ms) == [1]
-    assert not machine.lacks_entry
+    assert not machine.uses_own_clock

@@ -213,8 +213,8 @@ def test_deadlines_are_found_in_the_order_of_time(monkeypatch: pytest.MonkeyPatc
                 expected.pop(key, None)
             case "take" if rng.random() < 0.1:
                 ended = sorted((end, key) for key, end in expected.items() if end <= end_ms)
-                assert (made.has_ended(end_ms), made.count_ended(end_ms)) == (bool(ended), len(ended))
-                assert made.take_ended(end_ms) == [key for _, key in ended]
+                assert (made.has_expired(end_ms), made.count_expired(end_ms)) == (bool(ended), len(ended))
+                assert made.pop_expired(end_ms) == [key for _, key in ended]
                 expected = {key: end for key, end in expected.items() if end > end_ms}
         assert made == expected
         assert made.pairs() == sorted((end, key) for key, end in expected.items())

@@ -98,7 +98,7 @@ def entry(script: bytes, padding: int = 0) -> bytes:
 def outcome(script: bytes, padding: int = 0, is_new: bool = False, work: int = WORK_OF_VERSION_3) -> tuple[object, ...]:
     """Return the work that is left, the result, and the state. The script begins with `padding` more instructions."""
     machine = new_machine()
-    reuse._heavy.clear()
+    reuse._failed_trials.clear()
     with Budget(max_work=work, has_many_scripts=is_new) as machine.budget:
         results = machine.apply(2, [entry(script, padding)], 0)
     return machine.budget.reached or machine.budget.work, results, machine.snapshot()

@@ -24,7 +24,7 @@ class Server:
             share_of_backlog_s=float,
             are_commands_held=lambda: self.is_held,
             is_switching=bool,
-            lacks_leader=lambda: not self.has_leader,
+            is_leaderless=lambda: not self.has_leader,
             refusal=lambda: None if self.has_leader else NotLeader(None),
         )
         self.admission = Admission(self.clock, pace)

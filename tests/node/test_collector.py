@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from txraft.errors import ChildFailed, StorageError
 from txraft.node.machine.state import read_snapshot
 from txraft.server import collector as module
-from txraft.server.collector import FEW_BLOCKS, FREEZE_S, LOOK_S, PERIOD_MS, Collector, Usage
+from txraft.server.collector import FREEZE_S, LOOK_S, PERIOD_MS, SMALL_HEAP_BLOCKS, Collector, Usage
 from txraft.testing.world.cluster import Cluster
 
 PERIOD_S = PERIOD_MS / 1000
@@ -51,7 +51,7 @@ class Host:
 
     def __init__(self, cluster, server_id, monkeypatch):
         self.cluster, self.node = cluster, cluster.node(server_id)
-        self.live, self.garbage, self.garbage_bytes, self.cpu_s, self.cost_s = FEW_BLOCKS, 0, 0, 0.0, 0.0
+        self.live, self.garbage, self.garbage_bytes, self.cpu_s, self.cost_s = SMALL_HEAP_BLOCKS, 0, 0, 0.0, 0.0
         self.pauses, self.forks, self.freezes, self.is_frozen, self.can_fork = [], 0, 0, False, True
         self.collector = Collector(cluster.clock, self.node, self)
         self.collector.usage = lambda: Usage(self.live + self.garbage, self.live + self.garbage_bytes)
@@ -146,12 +146,14 @@ def test_no_child_counts_the_garbage_until_a_restore_has_ended(hosts, outcome):
     assert host.forks == 1
 
 
-@pytest.mark.parametrize("cause", [{"garbage": FEW_BLOCKS}, {"garbage_bytes": FEW_BLOCKS}, {"can_fork": False}])
+@pytest.mark.parametrize(
+    "cause", [{"garbage": SMALL_HEAP_BLOCKS}, {"garbage_bytes": SMALL_HEAP_BLOCKS}, {"can_fork": False}]
+)
 def test_garbage_is_collected_by_one_follower_after_the_other(hosts, cause):
     cluster, everybody = hosts()
     term = everybody[0].node.raft.term
     for host in everybody:
-        vars(host).update(cause, live=FEW_BLOCKS * (2 if "can_fork" in cause else 1))
+        vars(host).update(cause, live=SMALL_HEAP_BLOCKS * (2 if "can_fork" in cause else 1))
     cluster.run(7 * PERIOD_S)
     assert [[role for _, role in host.pauses] for host in everybody] == [["follower"]] * 3
     times = sorted(host.pauses[0][0] for host in everybody)
@@ -169,7 +171,7 @@ def test_a_leader_with_a_priority_leads_again_soon_after_its_collection(hosts, m
     cluster, everybody = hosts()
     [first] = [host for host in everybody if host.node is cluster.node("s1")]
     assert cluster.run_until(lambda: cluster.leader() is first.node, 2 * PERIOD_S)
-    first.garbage = FEW_BLOCKS
+    first.garbage = SMALL_HEAP_BLOCKS
     assert cluster.run_until(lambda: bool(first.pauses), 7 * PERIOD_S)
     assert [role for _, role in first.pauses] == ["follower"]
     assert cluster.run_until(lambda: cluster.leader() is first.node, 3 * PERIOD_S)
@@ -181,7 +183,7 @@ def test_a_leader_that_no_other_server_may_replace_stays_and_collects_late(hosts
     term = leader.node.raft.term
     for node in cluster.running():
         node.succession.preferred.insert(0, lambda: [leader.node.settings.server_id])
-    leader.garbage = FEW_BLOCKS
+    leader.garbage = SMALL_HEAP_BLOCKS
     cluster.run(11 * PERIOD_S)
     assert ([role for _, role in leader.pauses], leader.node.raft.term) == (["leader"], term)
 
@@ -192,7 +194,7 @@ def test_while_a_voter_is_down_a_collection_waits_but_not_for_ever(hosts, monkey
     down.collector.stopService()
     cluster.crash(down.node.settings.server_id)
     cluster.run(5)
-    leader.garbage = follower.garbage = FEW_BLOCKS
+    leader.garbage = follower.garbage = SMALL_HEAP_BLOCKS
     cluster.run(7 * PERIOD_S)
     assert leader.pauses == follower.pauses == []
     cluster.run(4 * PERIOD_S)
@@ -201,6 +203,6 @@ def test_while_a_voter_is_down_a_collection_waits_but_not_for_ever(hosts, monkey
 
 def test_near_the_limit_of_its_memory_a_server_collects_early_and_forks_no_child(hosts):
     cluster, [host] = hosts(1)
-    host.collector.is_short_of_memory, host.garbage = lambda: True, FEW_BLOCKS // 5
+    host.collector.is_short_of_memory, host.garbage = lambda: True, SMALL_HEAP_BLOCKS // 5
     cluster.run(10)
     assert (host.forks, len(host.pauses)) == (0, 1)

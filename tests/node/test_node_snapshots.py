@@ -16,7 +16,7 @@ from txraft.core.raft import Raft
 from txraft.errors import OutcomeUnknown, SnapshotRefused
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
-from txraft.node.snapshots.transfer import SAID_AGAIN_S
+from txraft.node.snapshots.transfer import LOG_INTERVAL_S
 from txraft.testing.workloads.recording import RecordingMachine
 from txraft.testing.world.cluster import Cluster
 
@@ -385,7 +385,7 @@ class SendingTests(SynchronousTestCase):
         )
         attempts = [text for text in logged if f"is sent to {away}" in text or f"did not reach {away}" in text]
         self.assertEqual(len(attempts), 2, "later attempts are not logged")
-        cluster.run(SAID_AGAIN_S)
+        cluster.run(LOG_INTERVAL_S)
         self.assertEqual(len([text for text in logged if f"did not reach {away}" in text]), 2)
         write(cluster, leader, 1)
         disk.free = 1 << 20
@@ -403,7 +403,7 @@ class SendingTests(SynchronousTestCase):
         globalLogPublisher.addObserver(observer := lambda event: logged.append(str(formatEvent(event))))
         self.addCleanup(globalLogPublisher.removeObserver, observer)
         cluster.network.heal()
-        cluster.run(SAID_AGAIN_S / 2)
+        cluster.run(LOG_INTERVAL_S / 2)
         for text in ("sends the snapshot", "no snapshot can be received"):
             self.assertEqual(len([line for line in logged if text in line]), 1, text)
         disk.fill(False)

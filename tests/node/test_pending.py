@@ -123,7 +123,7 @@ def test_refused_reads_are_no_longer_pending():
     add_read(reads, [b"a", b"b"], is_many=True).addErrback(lambda failure: outcomes.append(failure.type))
     assert reads.count == 2
     reads.take_new()
-    reads.refuse_asked(NotLeader(None))
+    reads.refuse_unconfirmed(NotLeader(None))
     assert (outcomes, reads.count) == ([NotLeader], 0)
 
 

@@ -5,7 +5,7 @@ from types import SimpleNamespace
 from txraft.machine_extras import Unfinished
 from txraft.node.requests.reads import READS_TOGETHER, Reads
 from txraft.typed.calls.wire import Query
-from txraft.typed.port import _Lone
+from txraft.typed.port import _SingleWaiter
 from txraft.util.presence import Presence
 
 
@@ -15,7 +15,7 @@ def waiting(count):
     connection = SimpleNamespace(answer=lambda outcome, request, size: replies.append((request.id, outcome)))
     connection.presence = lambda request_id: Presence.WAITING
     for number in range(count):
-        reads.add([b"%d" % number], False, _Lone(connection, Query(number, b""), 1))
+        reads.add([b"%d" % number], False, _SingleWaiter(connection, Query(number, b""), 1))
     reads.confirm(reads.take_new(), 1)
     return reads, replies
 

@@ -51,7 +51,9 @@ def count(log, where):
 
 
 def test_the_header_names_the_version():
-    assert indexes.writer_of(store_of(written_by_old_sqlite("INDEX i ON t (v)")).freeze().pages) == store.VERSION
+    assert (
+        indexes.sqlite_version_of(store_of(written_by_old_sqlite("INDEX i ON t (v)")).freeze().pages) == store.VERSION
+    )
 
 
 @pytest.mark.parametrize(

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.lone_parts import seconds
 from txraft import Machine, migration
-from txraft.admin.cli.recover import carry_out, plan_recovery, remains_of
+from txraft.admin.cli.recover import carry_out, disk_state_of, plan_recovery
 from txraft.config.plugins import id_of
 from txraft.core.levels import Level
 from txraft.parts import Coordinator, LockLost, Locks
@@ -75,7 +75,7 @@ def recovered(old: Cluster, members: tuple[str, ...] = (), machine: Any = Coordi
     server = new.servers["s1"]
     server.disk = old.servers["s1"].disk.copy()
     store = new._store(server, server.disk, InlineWriter(), InlineWriter())
-    carry_out(plan_recovery(remains_of(store.open(must_exist=True)), members, random_bits=5), store)
+    carry_out(plan_recovery(disk_state_of(store.open(must_exist=True)), members, random_bits=5), store)
     store.close()
     new.record, new._invariants._committed = old.record, old._invariants._committed
     return new

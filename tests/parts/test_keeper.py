@@ -84,7 +84,7 @@ def test_a_renewal_without_an_answer_harms_no_other_lease(client: Client) -> Non
         client.run_to(time)
         if "quick" in client.calls:
             client.answer("quick", True)
-    assert (client.lost, quick.until(leases.TRUSTED) > 5) == ([("slow", 90)], True)
+    assert (client.lost, quick.until(leases.TRUSTED_FRACTION) > 5) == ([("slow", 90)], True)
 
 
 def test_a_late_answer_brings_no_lock_back(client: Client) -> None:
@@ -111,10 +111,10 @@ def test_a_job_is_renewed_after_an_outage_that_was_longer_than_its_lease(client:
     for time in range(40, 300, 10):
         client.run_to(time)
         client.answer("a", Unavailable("no leader"))
-    assert (lease.until(leases.TRUSTED) < 0, str(lease.problem)) == (True, "no leader")
+    assert (lease.until(leases.TRUSTED_FRACTION) < 0, str(lease.problem)) == (True, "no leader")
     client.run_to(300)
     client.answer("a", True)
-    assert (lease.until(leases.TRUSTED) > 0, lease.problem) == (True, None)
+    assert (lease.until(leases.TRUSTED_FRACTION) > 0, lease.problem) == (True, None)
 
 
 @pytest.mark.parametrize("time", [10, 40])

@@ -13,7 +13,7 @@ import pytest
 from tests.support.lone_parts import seconds
 from txraft.parts import Locks, Schedule
 from txraft.testing import pass_time
-from txraft.typed.model.machine import OF_ENTRY, attributes_of
+from txraft.typed.model.machine import ENTRY_ATTRIBUTES, attributes_of
 from txraft.typed.model.parts import parts_in
 from txraft.typed.model.transactions import Undo
 
@@ -60,7 +60,7 @@ def test_a_rollback_leaves_the_state_as_it_was(kind: Any, use: Callable[..., Non
     machine.now, parts = datetime(2030, 1, 1, tzinfo=UTC), parts_in(machine).values()
     if kind is Schedule:
         machine.jobs.set_limits(4)
-    undo = Undo([*map(vars, parts)], OF_ENTRY)
+    undo = Undo([*map(vars, parts)], ENTRY_ATTRIBUTES)
     for part in parts:
         vars(part).update(_txraft_undo=undo, _txraft_revision=revision)
 

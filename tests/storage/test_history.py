@@ -179,7 +179,7 @@ def test_a_failed_write_costs_history_only_if_space_can_cure_it(error, first):
 def test_the_history_stays_if_another_disk_is_full():
     server = Server().grow()
     server.disk.total_bytes = lambda path: GIB * (1 + (path == "/other"))
-    assert (server.history.give_way("/other"), server.starts()[0]) == (False, 0)
+    assert (server.history.release_space("/other"), server.starts()[0]) == (False, 0)
 
 
 @pytest.fixture

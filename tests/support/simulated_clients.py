@@ -13,7 +13,7 @@ from twisted.python.failure import Failure
 
 from tests.support.client_bank import Bank
 from txraft import Machine
-from txraft.client.driver import Driver, Link, news_of, result_of
+from txraft.client.driver import Driver, Link, decode_watch, result_of
 from txraft.client.protocol import ClientSettings
 from txraft.frontend import Connection, ConnectionFactory, Host
 from txraft.testing.checks.machine_truth import Witness
@@ -211,7 +211,7 @@ class Watcher:
 
     def _answered(self, outcome: bytes | Exception) -> None:
         try:
-            value, seen = news_of(Bank.balance, outcome)
+            value, seen = decode_watch(Bank.balance, outcome)
         except Exception as error:
             self.error = error
             return

@@ -79,7 +79,7 @@ def test_the_pause_after_a_failed_snapshot_is_awaited_although_the_log_has_room(
     simulation.faults.do_fail_snapshot("s1", "rename", "EIO", "1")
     leader.take_snapshot().addErrback(lambda _: None)
     assert cluster.run_until(lambda: leader.snapshots.taker.is_pausing(is_urgent=True))
-    simulation._endings._require_room()
+    simulation._endings._require_space()
     assert not leader.snapshots.taker.is_pausing(is_urgent=True)
 
 

@@ -50,8 +50,11 @@ class Connections(WrappingFactory):
     def refusing_at(self) -> int:
         """Return the connection limit if new connections are currently being refused because of it, or else 0."""
         # Counting the connections in use is slow, so do it only after a refusal.
-        is_full = self._refusals.go_on(False) and sum(map(self._is_in_use, self.protocols)) >= self._max_connections
-        return self._max_connections if self._refusals.go_on(is_full) else 0
+        is_full = (
+            self._refusals.has_refused_recently(False)
+            and sum(map(self._is_in_use, self.protocols)) >= self._max_connections
+        )
+        return self._max_connections if self._refusals.has_refused_recently(is_full) else 0
 
     def _make_room(self) -> bool:
         """

@@ -20,13 +20,13 @@ def read_private(path: str, key: str, forbidden: int = 0o077) -> str:
     Return the text of a file with a secret.
 
     :param key: the configuration key or option that names the file, for error messages.
-    :param forbidden: the permission bits that the file must not have. See `_excused` for exceptions.
+    :param forbidden: the permission bits that the file must not have. See `_ignored_mode_bits` for exceptions.
     :raises ConfigError: the file can't be read, isn't UTF-8 text, is too long, or other users may access it.
     """
     try:
         with open(path, "rb") as file:
             # Check the open file, not the path, which could be replaced in between.
-            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode) & ~_excused(file.fileno(), path)
+            mode = stat.S_IMODE(os.fstat(file.fileno()).st_mode) & ~_ignored_mode_bits(file.fileno(), path)
             content = file.read(_MAX_BYTES + 1)
     except OSError as error:
         raise ConfigError(f"{key}: {path} cannot be read: {error.strerror}") from None
@@ -54,7 +54,7 @@ def read_token(path: str, key: str = "admin_token_file") -> bytes:
     return token
 
 
-def _excused(descriptor: int, path: str) -> int:
+def _ignored_mode_bits(descriptor: int, path: str) -> int:
     """
     Return the permission bits to ignore for this open file, because the platform sets them and the user can't clear
     them.

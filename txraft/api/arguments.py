@@ -74,7 +74,7 @@ def _from_query(method: MethodInfo, pairs: list[tuple[str, str]]) -> dict[str, A
     for each in method.parameters:
         if not isinstance(each.kind, _SIMPLE) and (array := flat_array(each.kind)) is not None:
             texts = [text for name, text in pairs if name == each.name]
-            if len(texts) == 1 and _is_whole(texts[0], each.kind):
+            if len(texts) == 1 and _is_json_array(texts[0], each.kind):
                 continue
             if texts or (each.is_required and isinstance(array, kinds.CollectionType)):
                 types = [_types_at(place, [array]) or [kinds.StrType()] for place in range(len(texts))]
@@ -82,7 +82,7 @@ def _from_query(method: MethodInfo, pairs: list[tuple[str, str]]) -> dict[str, A
     return arguments_from_texts(method, [pair for pair in pairs if pair[0] not in arrays]) | arrays
 
 
-def _is_whole(text: str, kind: kinds.Type) -> bool:
+def _is_json_array(text: str, kind: kinds.Type) -> bool:
     """
     Return whether the single query value given for an array parameter is the whole array as JSON, rather than one item.
 
@@ -131,7 +131,7 @@ def _require_few_values(arguments: dict[str, Any]) -> None:
                 waiting += value
             elif type(value) is dict:
                 waiting += value.values()
-                waiting += [_in_key(key) for key in value if _JSON_KEY.match(key)]
+                waiting += [_parse_json_key(key) for key in value if _JSON_KEY.match(key)]
             elif type(value) is Decimal or (type(value) is int and not -_SHORT < value < _SHORT):
                 # Converting a 4,000-digit integer costs as much as hundreds of values, even if it is written as
                 # `1e4000`.
@@ -141,7 +141,7 @@ def _require_few_values(arguments: dict[str, Any]) -> None:
                 raise _too_many(name[:80], argument=name[:80])
 
 
-def _in_key(key: str) -> object:
+def _parse_json_key(key: str) -> object:
     """
     Parse an object key that is itself JSON, such as a tuple used as a dict key. Return None if it isn't valid JSON.
     """

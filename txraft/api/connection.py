@@ -36,15 +36,15 @@ REQUEST_S = 30
 ANSWER_S = 30
 """The timeout for answering a request. It is extended if `query_timeout` allows a slow query to take longer."""
 
-STAYED_S = 1.0
+GAVE_UP_S = 1.0
 """
 A client that half-closes the connection within this time after its request isn't considered to have given up.
 
 It may still be reading, or it may not need the response.
 """
-AT_ONCE_S = 0.1
+BUSY_GAVE_UP_S = 0.1
 """
-Replaces `STAYED_S` while the admitted requests amount to at least `STAYED_S` of work.
+Replaces `GAVE_UP_S` while the admitted requests amount to at least `GAVE_UP_S` of work.
 
 Otherwise, clients with a short timeout would flood the Raft log with commands that they no longer wait for.
 """
@@ -69,7 +69,7 @@ A client that is disconnected while it is still sending may never see the error 
 MAX_LINGERING = 16
 """How many connections over the port's limit may stay open after their 503, for up to `TICK_S`, so that they see it."""
 
-_MAY_BE_DONE = frozenset([200, 409, 410, 500, 504])
+_MAY_HAVE_RUN_STATUSES = frozenset([200, 409, 410, 500, 504])
 """The statuses after which a command may have been executed. Any other status means that nothing was done."""
 
 _LINE_BREAKS = re.compile("\x85|\u2028|\u2029".encode())
@@ -89,13 +89,14 @@ class Exchange(BaseExchange):
     """
     A request that arrived on one of this server's own HTTP connections.
 
-    :ivar is_passed: whether the request was forwarded to another server, or has waited for a server to forward it to.
+    :ivar is_forwarded: whether the request was forwarded to another server, or has waited for a server to forward it
+        to.
     :ivar may_have_run: whether an earlier attempt to forward the request may have been executed.
     :ivar waiting: while the request waits for a server that can serve it, the time at which the wait started and the
         last time at which there was a leader; else None.
     """
 
-    is_streaming = is_passed = may_have_run = False
+    is_streaming = is_forwarded = may_have_run = False
     may_wait = True
     waiting: tuple[float, float] | None = None
     _last_result = b""
@@ -103,14 +104,14 @@ class Exchange(BaseExchange):
     def __init__(self, connection: HttpConnection, request: Request) -> None:
         self.connection, self.server = connection, connection.host
         self.method, self.uri, self.headers = request.method, request.uri, request.headers
-        self.body, self._has_chunks = b"".join(request.pieces), request.is_modern
+        self.body, self._has_chunks = b"".join(request.pieces), request.is_http_1_1
 
     @property
     def is_behind(self) -> bool:
         return self.is_over or self.connection.is_behind
 
     def presence(self) -> Presence:
-        return Presence.HALF_CLOSED if self.connection.has_sent_all and not self.is_over else super().presence()
+        return Presence.HALF_CLOSED if self.connection.has_half_closed and not self.is_over else super().presence()
 
     def known_user(self, credentials: bytes) -> User | None:
         return self.connection.user if credentials == self.connection.credentials else None
@@ -143,7 +144,7 @@ class Exchange(BaseExchange):
         if self.is_streaming:
             self.send_event(b"event: problem\ndata: %b\n\n" % body)
             self.end_stream()
-        elif self.may_have_run and status not in _MAY_BE_DONE:
+        elif self.may_have_run and status not in _MAY_HAVE_RUN_STATUSES:
             why = f"a server may have executed the command, and a retry failed with status {status}"
             self.fail(Problem(Kind.OUTCOME_UNKNOWN, why))
         else:
@@ -161,7 +162,7 @@ class Exchange(BaseExchange):
         if result != self._last_result:
             self._last_result = result
             self.send_event(b"data: %b\n\n" % result)
-        if self.connection.has_sent_all:
+        if self.connection.has_half_closed:
             self.end_stream()
 
     def send_event(self, event: bytes) -> None:
@@ -193,7 +194,7 @@ class HttpConnection(Connection):
     :param pass_on: called with each failed request and its error. Returns whether it takes over the request.
     :param uploading: the port's connections whose current request has a long body.
     :ivar is_last: whether to close this connection after the current response.
-    :ivar has_sent_all: whether the client has closed its side of the connection.
+    :ivar has_half_closed: whether the client has closed its side of the connection.
     :ivar known_host: the last Host header that was checked.
     :ivar credentials: the Authorization header with which the client logged in as `user`.
     """
@@ -210,7 +211,7 @@ class HttpConnection(Connection):
         uploading: set[Connection],
     ) -> None:
         super().__init__(factory, address)
-        self.is_last = self.has_sent_all = False
+        self.is_last = self.has_half_closed = False
         self.known_host: bytes | None = None
         self.credentials: bytes | None = None
         self._handle, self.pass_on, self._uploading = handle, pass_on, uploading
@@ -234,7 +235,7 @@ class HttpConnection(Connection):
 
         This is indistinguishable from a client that has disconnected, so a watch ends as soon as it has sent a result.
         """
-        self.has_sent_all = True
+        self.has_half_closed = True
         if self._exchange is not None and self._exchange.is_streaming:
             self._exchange.end_stream()
         self._leave_queue(is_gone=False)
@@ -248,9 +249,9 @@ class HttpConnection(Connection):
         return self._arriving is not None or bool(self._buffer)
 
     @property
-    def is_passing(self) -> bool:
+    def is_forwarding(self) -> bool:
         """Whether the current request is being forwarded, so that its response may depend on another server."""
-        return self._exchange is not None and self._exchange.is_passed and not self._exchange.is_over
+        return self._exchange is not None and self._exchange.is_forwarded and not self._exchange.is_over
 
     def is_busy(self) -> bool:
         return self._exchange is not None and len(self._buffer) > MAX_HEAD_BYTES
@@ -280,7 +281,7 @@ class HttpConnection(Connection):
             return
         (line, since), admission = exchange.queued_in, admission_of(self.host)
         stayed_s = self.host.reactor.seconds() - since
-        has_given_up = stayed_s >= (STAYED_S if admission.backlog_s < STAYED_S else AT_ONCE_S)
+        has_given_up = stayed_s >= (GAVE_UP_S if admission.backlog_s < GAVE_UP_S else BUSY_GAVE_UP_S)
         if not has_given_up and exchange in line.tickets and line.tickets[exchange].kind == COMMANDS:
             admission.admit_now(line, [exchange])
         elif has_given_up or is_gone:
@@ -299,9 +300,9 @@ class HttpConnection(Connection):
                 return
             if request is not None:
                 self._begin(request)
-            elif self.has_sent_all and self._is_arriving:
+            elif self.has_half_closed and self._is_arriving:
                 self.end_with(Problem(Kind.BAD_REQUEST, "the connection has ended in the middle of the request"))
-            elif self.has_sent_all:
+            elif self.has_half_closed:
                 self.close()
         self.regulate()
 
@@ -319,7 +320,7 @@ class HttpConnection(Connection):
             expected = request.headers.get(b"Expect")
             if request.length and request.length > limit and (request.length > MAX_DISCARDED_BYTES or expected):
                 raise self._too_large()
-            if expected and expected[0].lower() == b"100-continue" and request.is_modern:
+            if expected and expected[0].lower() == b"100-continue" and request.is_http_1_1:
                 self.send(b"HTTP/1.1 100 Continue\r\n\r\n")
         request.take_body(self._buffer)
         if request.size > limit:
@@ -386,11 +387,11 @@ class HttpConnection(Connection):
         elif self._is_parsing:
             # A client may pipeline a thousand requests that are answered synchronously, so handle each in its own
             # reactor turn.
-            self.callLater(0, self._go_on)
+            self.callLater(0, self._start_next_request)
         else:
-            self._go_on()
+            self._start_next_request()
 
-    def _go_on(self) -> None:
+    def _start_next_request(self) -> None:
         exchange = self._exchange
         if exchange is not None and exchange.is_over and not self.is_behind:
             self._exchange = None
@@ -401,7 +402,7 @@ class HttpConnection(Connection):
         exchange = self._exchange
         if exchange is not None and not exchange.is_over and exchange.on_caught_up is not None:
             exchange.attempt(exchange.on_caught_up)
-        self._go_on()
+        self._start_next_request()
 
     def note_users(self) -> None:
         """

@@ -19,7 +19,13 @@ The name of the error schema. It can't collide with a user's class.
 Code generators convert it to `TxraftProblem`, as they did the old name.
 """
 
-_OF_COMMANDS = {Kind.ANSWER_NOT_KEPT, Kind.KEY_REUSED, Kind.TOO_MANY_KEYS, Kind.OUTCOME_UNKNOWN, Kind.NOT_ACCEPTABLE}
+_COMMAND_ONLY_PROBLEMS = {
+    Kind.ANSWER_NOT_KEPT,
+    Kind.KEY_REUSED,
+    Kind.TOO_MANY_KEYS,
+    Kind.OUTCOME_UNKNOWN,
+    Kind.NOT_ACCEPTABLE,
+}
 
 _KEY = {
     "name": "Idempotency-Key",
@@ -90,7 +96,7 @@ def _operations(method: MethodInfo, schemas: Schemas) -> _Json:
     description = "The result."
     if not method.is_command:
         description += " With `Accept: text/event-stream`, each event has the JSON of the next result instead."
-    statuses = {kind.status for kind in Kind if method.is_command or kind not in _OF_COMMANDS}
+    statuses = {kind.status for kind in Kind if method.is_command or kind not in _COMMAND_ONLY_PROBLEMS}
     common = {
         "tags": [method.part or ("commands" if method.is_command else "queries")],
         "summary": method.summary or method.name,

@@ -32,7 +32,7 @@ class Request:
 
     :ivar uri: the path and the query.
     :ivar headers: the values of each header, by name, capitalized as in `Content-Type`.
-    :ivar is_modern: whether the request uses HTTP/1.1 rather than 1.0.
+    :ivar is_http_1_1: whether the request uses HTTP/1.1 rather than 1.0.
     :ivar is_last: whether the connection is closed after the response.
     :ivar is_refused: whether the caller has no capacity for the body, and reads it only to discard it.
     :ivar length: the body size declared in the head. None if the body is chunked.
@@ -69,8 +69,8 @@ class Request:
             raise Problem(Kind.BAD_REQUEST, f"this port speaks HTTP/1.1, and not HTTP/{version}")
         if codings and b",".join(codings).lower() != b"chunked":
             raise Problem(Kind.BAD_REQUEST, "send no other Transfer-Encoding than chunked")
-        self.method, self.headers, self.is_modern = parser.get_method(), headers, version == "1.1"
-        self.is_last = not self.is_modern or asks_to_close(headers.get(b"Connection", ()))
+        self.method, self.headers, self.is_http_1_1 = parser.get_method(), headers, version == "1.1"
+        self.is_last = not self.is_http_1_1 or asks_to_close(headers.get(b"Connection", ()))
         self.length = None if codings else int(headers.get(b"Content-Length", (b"",))[0].lstrip(b"0") or 0)
         self.is_complete = self.length == 0
         self._data_bytes = self.length or 0  # data bytes still expected before the next framing line

@@ -34,7 +34,7 @@ from txraft.util.presence import Presence
 MIN_PAUSE_S, MAX_PAUSE_S = 0.002, 0.2
 """The bounds of the exponential backoff with which a request is retried while no server is serving."""
 
-MAX_PASSED = 2000
+MAX_FORWARDED = 2000
 """The maximum number of forwarded requests that a server accepts from one standby at a time."""
 
 
@@ -113,7 +113,7 @@ _from_leader = msgspec.msgpack.Decoder(_Response | _Result | _Declined).decode
 # -- on the standby
 
 
-class Passer:
+class StandbyForwarder:
     """
     Forwards HTTP requests to the leader while this server must not answer them from its own state.
 
@@ -133,29 +133,29 @@ class Passer:
         refusal = host.why_not_serving() or (error if isinstance(error, Quarantined) else None)
         if isinstance(refusal, Quarantined):
             leader_id = refusal.leader_id
-        elif refusal is not None and exchange.is_passed and host.tunnels.are_usable:
+        elif refusal is not None and exchange.is_forwarded and host.tunnels.are_usable:
             # This request waited for the switch, but the last server with the old code stops right after the switch.
             leader_id = host.tunnels.other_leader_id
         else:
             return False
         if leader_id is not None and host.tunnels.is_too_old(leader_id):
             return False
-        exchange.is_passed = True
+        exchange.is_forwarded = True
         exchange.on_over = exchange.on_caught_up = exchange.on_users = None
         exchange.is_submitted = exchange.may_have_run
         if isinstance(error, OutcomeUnknown):
-            self.begin_again(exchange, str(error), may_have_run=True)
+            self.retry_or_fail(exchange, str(error), may_have_run=True)
         elif leader_id is None or not self._route_to(leader_id).send(exchange, self._parts):
-            self.begin_again(exchange, str(refusal))
+            self.retry_or_fail(exchange, str(refusal))
         return True
 
     def _route_to(self, leader_id: str) -> _Route:
         route = self._routes.get(leader_id)
         if route is None or route.tunnel.is_closed:
-            route = self._routes[leader_id] = _Route(self._host.tunnels.open(leader_id), self.begin_again)
+            route = self._routes[leader_id] = _Route(self._host.tunnels.open(leader_id), self.retry_or_fail)
         return route
 
-    def begin_again(self, exchange: Exchange, why: str, may_have_run: bool = False) -> None:
+    def retry_or_fail(self, exchange: Exchange, why: str, may_have_run: bool = False) -> None:
         """
         Retry a request after a pause, or fail it with the message `why` if retrying is unsafe or has timed out.
 
@@ -199,7 +199,7 @@ class _Route:
     """
     A tunnel to one server, with the pending requests that this standby has forwarded through it.
 
-    :param again: retries a request; see `Passer.begin_again`.
+    :param again: retries a request; see `StandbyForwarder.retry_or_fail`.
     """
 
     def __init__(self, tunnel: Tunnel, again: Callable[[Exchange, str, bool], None]) -> None:
@@ -249,7 +249,7 @@ class _Route:
         self.tunnel.send(_encode(_Next(id_)))
 
     def _tick(self) -> None:
-        half_closed = {id_ for id_, each in self._exchanges.items() if each.connection.has_sent_all}
+        half_closed = {id_ for id_, each in self._exchanges.items() if each.connection.has_half_closed}
         for id_ in sorted(half_closed - self._half_closed):
             self.tunnel.send(_encode(_Next(id_, is_half_closed=True)))
         self._half_closed = half_closed
@@ -266,10 +266,10 @@ class _Route:
 # -- on the server that answers forwarded requests
 
 
-class PassedExchange(BaseExchange):
+class ForwardedExchange(BaseExchange):
     """A request that a standby has forwarded to this server."""
 
-    def __init__(self, host: Host, request: _Request, tunnel: Tunnel, pending: dict[int, PassedExchange]) -> None:
+    def __init__(self, host: Host, request: _Request, tunnel: Tunnel, pending: dict[int, ForwardedExchange]) -> None:
         self.server, self.parts, self.needs_login = host, request.parts, request.needs_login
         self.method, self.uri, self.headers, self.body = request.method, request.uri, request.headers, request.body
         self._id, self._address, self._tunnel, self._pending = request.id, request.address, tunnel, pending
@@ -336,16 +336,16 @@ class Receiver:
     :param handle: called with each request.
     """
 
-    def __init__(self, host: Host, handle: Callable[[PassedExchange], None], tunnel: Tunnel) -> None:
+    def __init__(self, host: Host, handle: Callable[[ForwardedExchange], None], tunnel: Tunnel) -> None:
         self._host, self._handle, self._tunnel = host, handle, tunnel
-        self._pending: dict[int, PassedExchange] = {}
+        self._pending: dict[int, ForwardedExchange] = {}
         tunnel.on_message, tunnel.on_tick, tunnel.on_closed = self._receive, self._tick, self._closed
 
     def _receive(self, data: bytes) -> None:
         message = _from_standby(data)
         if isinstance(message, _Request):
-            if len(self._pending) < MAX_PASSED and self._tunnel.has_space:
-                self._handle(PassedExchange(self._host, message, self._tunnel, self._pending))
+            if len(self._pending) < MAX_FORWARDED and self._tunnel.has_space:
+                self._handle(ForwardedExchange(self._host, message, self._tunnel, self._pending))
             else:
                 self._tunnel.send(_encode(_Declined(message.id, "too many requests of this standby are pending")))
         elif (exchange := self._pending.get(message.id)) is not None:

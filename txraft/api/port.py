@@ -21,7 +21,7 @@ from txraft.api.arguments import arguments_of, identity_of, key_of
 from txraft.api.connection import TICK_S, Exchange, HttpConnection
 from txraft.api.exchange import BaseExchange
 from txraft.api.openapi import document
-from txraft.api.passing import Passer, Receiver
+from txraft.api.passing import Receiver, StandbyForwarder
 from txraft.api.problems import Kind, Problem
 from txraft.errors import ConfigError, NotLeader, Refusal
 from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
@@ -37,7 +37,7 @@ from txraft.typed.state_machine import TypedStateMachine
 SMALL_BYTES = 2048
 """A request larger than this may take milliseconds to convert, so it is queued in `Turns`."""
 
-_OF_BROWSERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
+_BROWSER_HEADERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
 _READING = (b"GET", b"HEAD")
 
 
@@ -63,13 +63,13 @@ def listen(
             raise ConfigError(f"api_parts: the class has no part or part's method {name}{suggestion(name, known)}")
     api = Api(host, machine, frozenset(parts), frozenset(names))
     api.answer_standbys()
-    pass_on = Passer(host, frozenset(parts), api.handle).take
+    pass_on = StandbyForwarder(host, frozenset(parts), api.handle).take
     # Base64 makes bytes a third longer.
     limits = ConnectionLimits(2 * host.settings.max_command_bytes, idle_s=TICK_S)
     protocol = partial(HttpConnection, handle=api.handle, pass_on=pass_on, uploading=set())
     factory = host.listen(protocol, interface, port, limits=limits, has_users=True)
     connections: Collection[Any] = factory.connections
-    host.tunnels.is_needed = lambda: any(each.is_passing for each in connections)
+    host.tunnels.is_needed = lambda: any(each.is_forwarding for each in connections)
     return factory
 
 
@@ -159,7 +159,7 @@ class Api:
                 raise Problem(Kind.FORBIDDEN, f"unknown name {quoted(host.decode('latin-1'))} in Host; {advice}")
             exchange.connection.known_host = host
         # Other sites may link to the OpenAPI document, since they still can't read it.
-        if not _OF_BROWSERS.isdisjoint(headers) and exchange.uri != b"/openapi.json":
+        if not _BROWSER_HEADERS.isdisjoint(headers) and exchange.uri != b"/openapi.json":
             # Over plain HTTP, a GET for an image identifies the requesting page only in Referer.
             referer = exchange.header(b"Referer")
             origin = exchange.header(b"Origin") or (referer and b"/".join(referer.split(b"/", 3)[:3]))
@@ -221,7 +221,7 @@ class Api:
             try:
                 self._call(exchange, about.method(unquote(path[6:]), served), query, user)
             except (UnknownMethod, WrongArguments) as error:
-                self._require_no_repetition(exchange, user, error)
+                self._reject_if_already_run(exchange, user, error)
                 raise
         elif path != b"/openapi.json":
             why = f"unknown path {quoted(path.decode('latin-1'))}; call /call/NAME, and see /openapi.json for the names"
@@ -292,7 +292,7 @@ class Api:
             raise
         exchange.is_submitted = True
 
-    def _require_no_repetition(self, exchange: BaseExchange, user: User, misfit: Exception) -> None:
+    def _reject_if_already_run(self, exchange: BaseExchange, user: User, misfit: Exception) -> None:
         """
         Raise `ANSWER_NOT_KEPT` if a request that doesn't match the class is a retry of a command that already ran.
 

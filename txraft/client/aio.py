@@ -14,7 +14,7 @@ from typing import Any, Generic, TypeVar, cast
 from txraft.client.blocking_connection import RECEIVE_BYTES
 from txraft.client.blocking_pool import BlockingPool
 from txraft.client.connection import SERVER_CLOSED
-from txraft.client.driver import Driver, Link, Methods, in_turn, news_of, result_of
+from txraft.client.driver import Driver, Link, Methods, decode_watch, result_of, rotate_addresses
 from txraft.client.protocol import TIMEOUT_S, ClientSettings
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, AsyncioClient, typed_like
@@ -104,7 +104,7 @@ class AsyncClient(Generic[M]):
         """
         method, seen = self._methods[method], b""
         while True:
-            result, seen = news_of(method, await self._outcome(method, args, kwargs, seen))
+            result, seen = decode_watch(method, await self._outcome(method, args, kwargs, seen))
             # No request is pending while the caller handles the result, so a slow caller costs nothing and may stop
             # here.
             yield cast(R, result)
@@ -143,7 +143,7 @@ class AsyncClient(Generic[M]):
 async def _connect(link: Link, host: str, port: int, tls: ssl.SSLContext | None) -> None:
     loop, problem = asyncio.get_running_loop(), OSError(f"{host} has no address")
     try:
-        found = in_turn(await _find_addresses(host, port), link.turn)
+        found = rotate_addresses(await _find_addresses(host, port), link.turn)
     except OSError as error:
         found, problem = [], error
     make_connection = partial(_Connection, link) if tls is None else partial(_EncryptedConnection, link, tls)

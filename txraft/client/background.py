@@ -30,7 +30,7 @@ from math import inf
 from typing import Any
 
 from txraft.client.connection import CONNECT_S, SERVER_CLOSED
-from txraft.client.driver import Driver, Link, OnOutcome, in_turn
+from txraft.client.driver import Driver, Link, OnOutcome, rotate_addresses
 from txraft.client.protocol import ClientProtocol, ClientSettings
 from txraft.net.client_tls import Encryption, make_context
 from txraft.net.lookups import find_addresses
@@ -294,13 +294,13 @@ def open_socket(
     """
     Connect to the first reachable address of a host. This blocks. The socket has the timeout `limit_s`.
 
-    :param turn: selects the address to try first; see `in_turn`.
+    :param turn: selects the address to try first; see `rotate_addresses`.
     :param find: see `wait_for_sockets`.
     :raises OSError: no address can be reached.
     :raises TimeoutError: an address didn't respond within `limit_s`. The remaining addresses aren't tried.
     """
     problem = OSError(f"{host} has no address")
-    for address in in_turn(find_addresses(host, port, limit_s, find(time, "sleep")), turn):
+    for address in rotate_addresses(find_addresses(host, port, limit_s, find(time, "sleep")), turn):
         made: socket.socket | None = None
         try:
             with contextlib.ExitStack() as on_failure:

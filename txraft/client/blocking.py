@@ -15,7 +15,7 @@ import attrs
 
 from txraft.client.blocking_connection import BlockingConnection
 from txraft.client.blocking_pool import BlockingCaller, BlockingPool
-from txraft.client.driver import news_of, result_of
+from txraft.client.driver import decode_watch, result_of
 from txraft.client.protocol import TIMEOUT_S, ClientSettings
 from txraft.client.remote import Caller, StandIn
 from txraft.typed.model.machine import name_parts
@@ -104,7 +104,7 @@ def watch(query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterat
     seen = b""
     try:
         while True:
-            result, seen = news_of(query.method, client.outcome(query.method, args, kwargs, seen))
+            result, seen = decode_watch(query.method, client.outcome(query.method, args, kwargs, seen))
             yield cast(R, result)
     finally:
         client.close()

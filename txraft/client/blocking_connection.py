@@ -58,7 +58,7 @@ IDLE_S = 0.01
 
 CLOSED = "the client was closed"
 
-_NOT_NOW = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
+_WOULD_BLOCK = (BlockingIOError, ssl.SSLWantReadError, ssl.SSLWantWriteError)
 
 
 class _Call:
@@ -124,13 +124,13 @@ class BlockingConnection:
         self._disconnect()
         self.protocol = ClientProtocol(self.settings, random.Random())
         self.protocol.calls.numbering = numbering
-        self.protocol.patience.max_excuses = 0
+        self.protocol.patience.max_postponements = 0
         if self.is_closed:
             self.protocol.close(monotonic())
         self._tasks: dict[tuple[int, int], _Call] = {}
         self._calls: deque[_Call] = deque()  # The oldest first.
         # Calls that have started or ended, and that the protocol object hasn't been told about.
-        self._news: deque[_Call] = deque()
+        self._changed_calls: deque[_Call] = deque()
         self._begun: dict[int, _Call] = {}
         self._bell: Bell | None = None
         self._outcomes: list[tuple[int, bytes | Exception]] = []
@@ -187,7 +187,7 @@ class BlockingConnection:
             return Unavailable(CLOSED)
         now = monotonic()
         call = _Call(partial(begin, self.protocol, method, request, seen, now, timeout_s))
-        self._take_part(call, limit, now + timeout_s + LOST_S if seen is None else inf)
+        self._run_call(call, limit, now + timeout_s + LOST_S if seen is None else inf)
         if call.outcome is None:
             why = f"no answer within {timeout_s:g} s"
             return OutcomeUnknown(0, why) if signature_of(method).is_command else Unavailable(why)
@@ -198,7 +198,7 @@ class BlockingConnection:
         self.notice_fork()
         self._require_no_call()
         self.is_closed = True
-        self._take_part(_Call(None), None, inf)
+        self._run_call(_Call(None), None, inf)
 
     def wake(self) -> None:
         """Wake the thread that is waiting for the server, so that it notices new calls and rechecks its `Limit`."""
@@ -220,7 +220,7 @@ class BlockingConnection:
             )
         return task
 
-    def _take_part(self, call: _Call, limit: Limit | None, end: float) -> None:
+    def _run_call(self, call: _Call, limit: Limit | None, end: float) -> None:
         """
         Queue the call and block until it has an outcome. While it is the oldest, do the I/O for all calls, until `end`.
         """
@@ -230,7 +230,7 @@ class BlockingConnection:
         tasks[task] = call
         try:
             calls.append(call)
-            self._news.append(call)
+            self._changed_calls.append(call)
             if calls[0] is not call:
                 self.wake()
                 while calls[0] is not call and call.outcome is None:
@@ -244,7 +244,7 @@ class BlockingConnection:
                 calls.remove(call)
             finally:
                 if call.outcome is None:
-                    self._news.append(call)
+                    self._changed_calls.append(call)
                 try:
                     if calls:
                         calls[0].wake()
@@ -266,7 +266,7 @@ class BlockingConnection:
                 self._catch_up()
             now = -inf
             while call.outcome is None and now < end:
-                self._take_news()
+                self._register_calls()
                 now = monotonic()
                 if limit is not None:
                     self._apply_limit(call, limit, now)
@@ -291,11 +291,11 @@ class BlockingConnection:
                 self.protocol.interrupted(monotonic())
                 self._disconnect()
 
-    def _take_news(self) -> None:
+    def _register_calls(self) -> None:
         """
         Tell the protocol object about calls that have started or ended. If interrupted, the next thread resumes this.
         """
-        news = self._news
+        news = self._changed_calls
         if self._is_starting:
             # An earlier run was interrupted while starting a call. The protocol object may have it, but hasn't sent it.
             self.protocol.calls.give_up_all_but(self._begun)
@@ -340,7 +340,7 @@ class BlockingConnection:
                 del self._begun[call_id]
         self._outcomes = []
         if ready.disconnect:
-            self._say_last_words(ready.last_words)
+            self._send_last_words(ready.last_words)
             self._disconnect()
         self._unsent += ready.data
         if ready.connect or ready.scout or self._scouting:
@@ -348,7 +348,7 @@ class BlockingConnection:
             self._dial(ready)
         return ready
 
-    def _say_last_words(self, data: bytes) -> None:
+    def _send_last_words(self, data: bytes) -> None:
         try:
             if data and self._socket is not None:
                 self._socket.send(self._unsent + data)
@@ -418,9 +418,9 @@ class BlockingConnection:
                 raise_if_from_handler(error)
         if (bell := self._bell) is None:
             wait_s = min(wait_s, self._unshared_s)
-        # Set the flag before checking `_news`, so that each new call is either seen here or rings the bell.
+        # Set the flag before checking `_changed_calls`, so that each new call is either seen here or rings the bell.
         self._is_polling = self._is_waiting = True
-        has_news = self._news or (limit is not None and limit.closed.is_set)
+        has_news = self._changed_calls or (limit is not None and limit.closed.is_set)
         ready = wait_for_sockets({connection.fileno(): bool(self._unsent)}, bell, 0 if has_news else wait_s)
         self._is_polling = self._is_waiting = False
         if connection.fileno() in ready:
@@ -444,7 +444,7 @@ class BlockingConnection:
         try:
             if not (data := connection.recv(RECEIVE_BYTES)):
                 raise ConnectionError(SERVER_CLOSED)
-        except _NOT_NOW as error:
+        except _WOULD_BLOCK as error:
             raise_if_from_handler(error, connection)
             return False
         except OSError as error:
@@ -459,7 +459,7 @@ class BlockingConnection:
         assert self._socket is not None
         try:
             self._unsent = self._unsent[self._socket.send(self._unsent) :]
-        except _NOT_NOW as error:
+        except _WOULD_BLOCK as error:
             raise_if_from_handler(error, self._socket)
         except OSError as error:
             self._fail(error)

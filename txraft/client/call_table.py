@@ -144,7 +144,7 @@ def _cause_of(call: Call, is_leaving: bool) -> Cause:
     return Cause.MUST_RUN if call.may_have_run else Cause.MOVES
 
 
-def _is_better_apart(pack: Call, refused: Refused) -> bool:
+def _should_split(pack: Call, refused: Refused) -> bool:
     """Return whether to resend the calls of a refused pack individually and immediately."""
     if refused.reason is Reason.OVERLOADED:
         # The pack was withdrawn because one caller gave up. Sent alone, the others can't lose their place again.
@@ -485,7 +485,7 @@ class CallTable:
         elif refused.reason is Reason.OVERLOADED and call.is_due:
             self._margin.overloaded_at = now
             self._fail(call, Unavailable(refused.text))
-        elif call.members and not call.may_have_run and _is_better_apart(call, refused):
+        elif call.members and not call.may_have_run and _should_split(call, refused):
             members = unpack(call)
             for member in members:
                 member.is_alone = True
@@ -545,7 +545,7 @@ class CallTable:
         - The client doesn't move early. It leaves only when the connection times out.
         - If no other calls are waiting, it stays even beyond that timeout, because only this server can still answer.
         - If it leaves for the sake of other calls, the query fails, unless a slow command explains the silence. The
-          next server knows whether there was one, because every server runs all commands. See `judge_suspects`.
+          next server knows whether there was one, because every server runs all commands. See `fail_stalling_queries`.
 
         Only the first point applies to a watch, which must survive any number of server failures. After a lost
         connection or a refusal, all calls are resent.
@@ -556,7 +556,7 @@ class CallTable:
             elif call.kind in (QUERY, WATCH) and not call.is_over:
                 self._repeats.add(call.id)
 
-    def judge_suspects(self, welcome: Welcome) -> None:
+    def fail_stalling_queries(self, welcome: Welcome) -> None:
         """
         Fail the queries that may have stalled two servers, so that they aren't sent to the new server.
 

@@ -206,7 +206,7 @@ class ServerConnection:
             return why
         before, self.welcome = self.welcome, welcome
         self.dead_at, self.excuses = inf, 0
-        self._calls.judge_suspects(welcome)
+        self._calls.fail_stalling_queries(welcome)
         in_flight = self._calls.in_flight
         self.hello_at = now + (self.check_s if in_flight.pending or in_flight.watches else REFRESH_S)
         choice, needs_leader = self._choice, self._calls.needs_leader
@@ -230,7 +230,7 @@ class ServerConnection:
 
     # -- looking for a better server
 
-    def look_around(self, now: float, home: Callable[[], str]) -> float:
+    def probe_others(self, now: float, home: Callable[[], str]) -> float:
         """
         Probe other servers, and set `leave_at` if the client should move. Return the time at which to call this again.
 
@@ -323,7 +323,7 @@ class ServerConnection:
             # server itself.
             is_gateway = self._is_gateway(scout.address)
             dead_at = scout.dead_at + (SILENCE_S if scout.is_made and self.welcome and not is_gateway else 0)
-            if self._patience.max_excuses and now > dead_at + LATE_S:
+            if self._patience.max_postponements and now > dead_at + LATE_S:
                 dead_at = scout.dead_at = now + silence.witness_s  # This client is overloaded itself.
             if now < dead_at and not scout.is_lost:
                 return dead_at
@@ -373,7 +373,7 @@ class ServerConnection:
             # Check again soon, since another call may start.
             self.dead_at = now + MIN_CHECK_S
             return False
-        if late_s >= LATE_S and self.excuses != self._patience.max_excuses:
+        if late_s >= LATE_S and self.excuses != self._patience.max_postponements:
             # This client is running late. The answer may be waiting in its own event loop, and connecting takes several
             # turns of that loop.
             self.dead_at, self.excuses = now + min(10 * late_s, CONNECT_S), self.excuses + 1

@@ -14,7 +14,7 @@ from twisted.python.failure import Failure
 from twisted.python.threadable import isInIOThread
 
 from txraft.client.blocking_pool import BlockingPool
-from txraft.client.driver import Driver, Link, Start, in_turn, news_of, result_of
+from txraft.client.driver import Driver, Link, Start, decode_watch, result_of, rotate_addresses
 from txraft.client.protocol import TIMEOUT_S, ClientSettings
 from txraft.client.remote import LoopCaller, part_for
 from txraft.client.signatures import AnyClient, TwistedClient, typed_like
@@ -98,7 +98,7 @@ class DeferredClient(Generic[M]):
         """
         method, seen = self._driver.methods[method], b""
         while True:
-            result, seen = news_of(method, await self._outcome(method, args, kwargs, seen))
+            result, seen = decode_watch(method, await self._outcome(method, args, kwargs, seen))
             yield cast(R, result)
 
     @typed_like(AnyClient.part)
@@ -121,7 +121,7 @@ class DeferredClient(Generic[M]):
         self._driver.close(why)
 
     def _connect(self, link: Link, host: str, port: int) -> None:
-        arrange = partial(in_turn, turn=link.turn)
+        arrange = partial(rotate_addresses, turn=link.turn)
         endpoint = self._secure(host_endpoint(self._reactor, host, port, TIMEOUT_S, arrange))
         attempt = endpoint.connect(Factory.forProtocol(lambda: _Connection(link)))
         link.abort = attempt.cancel

@@ -24,7 +24,7 @@ from txraft.typed.calls.narrowing import narrow
 from txraft.typed.calls.wire import digest
 from txraft.typed.model.machine import name_parts
 from txraft.typed.model.numbering import Numbering, marked
-from txraft.typed.model.parts import layout_of, original, why_hidden
+from txraft.typed.model.parts import layout_of, original, why_shadowed
 from txraft.typed.values.generics import class_of
 
 FORKED = "this client or server belongs to the process that this one was forked from; create a new client here"
@@ -82,7 +82,7 @@ class Methods(dict[Any, Callable[..., Any]]):
         # Don't compare with `is`: a wrapt decorator creates a new object at each lookup.
         if found is None or original(found) != original(method) or inspect.ismethod(method):
             for key, member in inspect.getmembers(owner := class_of(self._machine)) if found else ():
-                if member is original(method) and hasattr(member, "txraft_kind") and (why := why_hidden(owner, key)):
+                if member is original(method) and hasattr(member, "txraft_kind") and (why := why_shadowed(owner, key)):
                     raise TypeError(why)
             raise TypeError(
                 f"{method!r} isn't a command or query of {self._machine.__name__}; pass a method of the class, such as "
@@ -111,7 +111,7 @@ class Link:
     One connection or connection attempt. The event loop's transport code reports events by calling its methods.
 
     :ivar abort: closes the connection, or cancels the attempt, immediately.
-    :ivar turn: selects the address to try first; see `in_turn`.
+    :ivar turn: selects the address to try first; see `rotate_addresses`.
     :ivar scout: receives this link's events until it becomes the driver's `link`.
     """
 
@@ -165,7 +165,8 @@ class Driver:
     :ivar pid: the process that may use this client. None means the first process that connects.
     :ivar methods: maps a method to the function that must be passed to `result_of`.
     :ivar own_reads: set by a server in this process, which may answer a stale query before `call` returns.
-    :ivar outsiders: the callbacks registered with `tell_when_closed`. Whoever removes one decides whether to call it.
+    :ivar close_callbacks: the callbacks registered with `tell_when_closed`. Whoever removes one decides whether to call
+        it.
     """
 
     def __init__(
@@ -187,7 +188,7 @@ class Driver:
         self.methods = Methods(machine)
         self.login = settings.login
         self.own_reads: OwnReads | None = None
-        self.outsiders: dict[object, OnOutcome] = {}
+        self.close_callbacks: dict[object, OnOutcome] = {}
         self._call_later = call_later
         self.call_soon = call_soon
         self.connect = connect
@@ -231,7 +232,7 @@ class Driver:
             method = method.function
         method = self.methods[method]
         request = encode_call(method, args, kwargs)
-        kind, narrowing, bound_ms = _way_of(method, seen is not None)
+        kind, narrowing, bound_ms = _call_traits(method, seen is not None)
         if bound_ms and (own := self.own_reads) is not None:
             outcome = own.outcome(marked(request, self.protocol.calls.numbering.mark_of(request)), bound_ms)
             if outcome:
@@ -396,26 +397,26 @@ class Driver:
             if timer is not None:
                 timer.cancel()
         self._timer = self._soon = None
-        self._tell_outsiders()
+        self._run_close_callbacks()
         # Do this last, because the callbacks may make further calls, which need a timer in order to fail.
         self.run()
 
     def tell_when_closed(self, key: object, on_outcome: OnOutcome) -> None:
         """
-        Call `on_outcome` with an error when the driver closes, unless `key` is removed from `outsiders` first.
+        Call `on_outcome` with an error when the driver closes, unless `key` is removed from `close_callbacks` first.
         Thread-safe.
         """
-        self.outsiders[key] = on_outcome
+        self.close_callbacks[key] = on_outcome
         if self.protocol.is_closed:
-            self._tell_outsiders()
+            self._run_close_callbacks()
 
-    def _tell_outsiders(self) -> None:
-        for key in self.outsiders.copy():
-            if on_outcome := self.outsiders.pop(key, None):
+    def _run_close_callbacks(self) -> None:
+        for key in self.close_callbacks.copy():
+            if on_outcome := self.close_callbacks.pop(key, None):
                 on_outcome(Unavailable(self.protocol.calls.why_closed))
 
 
-def in_turn(addresses: Sequence[tuple[str, int]], turn: int) -> list[tuple[str, int]]:
+def rotate_addresses(addresses: Sequence[tuple[str, int]], turn: int) -> list[tuple[str, int]]:
     """
     Return a host's addresses rotated by `turn`, which is the client's attempt counter and starts at a random number.
 
@@ -441,12 +442,12 @@ def begin(
     :param seen: None: an ordinary call. Else the call watches a query. See `ClientProtocol.watch`.
     :raises TypeError: the method can't be called like this.
     """
-    kind, narrowing, bound_ms = _way_of(method, seen is not None)
+    kind, narrowing, bound_ms = _call_traits(method, seen is not None)
     return protocol.calls.begin(kind, request, now, narrowing, seen or b"", bound_ms, timeout_s)
 
 
 @cache
-def _way_of(method: Callable[..., Any], is_watched: bool) -> tuple[int, Narrow, int]:
+def _call_traits(method: Callable[..., Any], is_watched: bool) -> tuple[int, Narrow, int]:
     """Return the kind of a method's calls, their `Narrow` function, and their maximum age in ms (0 unless stale)."""
     kind = COMMAND if signature_of(method).is_command else QUERY
     if is_watched:
@@ -463,7 +464,7 @@ def result_of(method: Callable[..., Any], outcome: bytes | Exception) -> Any:
     return decode_outcome(method.function if type(method) is Timed else method, outcome)
 
 
-def news_of(method: Callable[..., Any], outcome: bytes | Exception) -> tuple[Any, bytes]:
+def decode_watch(method: Callable[..., Any], outcome: bytes | Exception) -> tuple[Any, bytes]:
     """
     Decode a watch's outcome: return its result and the digest to pass as `seen` next time, or raise its exception.
     """

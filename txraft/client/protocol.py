@@ -239,7 +239,7 @@ class ClientProtocol:
         if (connection := self._connection) is not None and now >= connection.overdue_at:
             connection.begin_silence(now)
         if connection is not None and (connection.wants_better or connection.silence):
-            deadline = min(deadline, connection.look_around(now, self.home))
+            deadline = min(deadline, connection.probe_others(now, self.home))
             if now >= connection.leave_at:
                 connect = self._move(connection, now)
                 deadline = calls.end_late_calls(now, self._last_problem)

@@ -15,10 +15,10 @@ import attrs
 
 from txraft.client.calls import Goodbye
 from txraft.client.deadlines import untimed
-from txraft.client.driver import method_named, news_of, result_of
+from txraft.client.driver import decode_watch, method_named, result_of
 from txraft.typed.calls.methods import probe_of
 from txraft.typed.model.machine import PartName, is_machine
-from txraft.typed.model.parts import full_name, layout_of, why_hidden
+from txraft.typed.model.parts import full_name, layout_of, why_shadowed
 from txraft.typed.values.generics import class_of
 
 P = ParamSpec("P")
@@ -174,7 +174,7 @@ class Remote:
             outcome = await self._caller.outcome(function, args, kwargs, seen, left_s)
             if isinstance(outcome, TimeoutError) and if_late is not _RAISE:
                 return if_late
-            result, seen = news_of(function, outcome)
+            result, seen = decode_watch(function, outcome)
             if is_wanted(result):
                 return result
 
@@ -300,7 +300,7 @@ class StandIn:
             found = self.txraft_part(full_name(path, name))
         elif callable(member) and hasattr(member, "txraft_helper"):
             found = MethodType(member, self)
-        elif hasattr(member, "txraft_kind") and (why := why_hidden(owner, name)):
+        elif hasattr(member, "txraft_kind") and (why := why_shadowed(owner, name)):
             raise AttributeError(why)
         elif hasattr(member, "txraft_kind") and (method := method_named(machine, full_name(path, member.__name__))):  # type: ignore[union-attr]
             found = self.txraft_bind(method)

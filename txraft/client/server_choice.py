@@ -122,7 +122,7 @@ class ServerChoice:
         if self.members and not members:
             return ""
         # A gateway may be an alias of the silent server, so prefer the members unless they seem to be unreachable.
-        if self._needs_gateway([connected, *(each for each in self._avoided if not self._may_follow(each, now))]):
+        if self._needs_gateway([connected, *(each for each in self._avoided if not self._may_try(each, now))]):
             return self._next_of(self.gateways)
         others = self._reachable(members, now) or [each for each in [*self._configured, *members] if each != silent]
         # As a last resort, use the silent server's address, because it may turn out to be a gateway to another server.
@@ -178,12 +178,12 @@ class ServerChoice:
         """
         leader = self.leader
         self.leader = ""
-        return leader if self._may_follow(leader, now) else ""
+        return leader if self._may_try(leader, now) else ""
 
     def _reachable(self, addresses: list[str], now: float) -> list[str]:
-        return [each for each in addresses if self._may_follow(each, now)]
+        return [each for each in addresses if self._may_try(each, now)]
 
-    def _may_follow(self, leader: str, now: float) -> bool:
+    def _may_try(self, leader: str, now: float) -> bool:
         """Return whether the address is non-empty and isn't currently being avoided after a failure."""
         return leader != "" and now >= self._avoided.get(leader, (0, -inf))[1]
 
@@ -253,7 +253,7 @@ class ServerChoice:
             self.leader = home
         # If the leader can't be reached from here, the connected server may still forward requests to it.
         # A tunnel to a follower may have the very address that the leader advertises.
-        return self._may_follow(self.leader, now) and address not in (home, self.leader)
+        return self._may_try(self.leader, now) and address not in (home, self.leader)
 
     def find_own(self, address: str, welcome: Welcome, now: float) -> bool:
         """
@@ -270,7 +270,7 @@ class ServerChoice:
         elif self.spreads and self.own not in self.members and self._avoided.get(self.own, (0,))[0] >= MAX_RETURN_S:
             self.own = self._configured[0]  # The server has been replaced, or has a new address.
         self.leader = self.own or self.leader
-        return self._may_follow(self.own, now)
+        return self._may_try(self.own, now)
 
 
 def pause_s(rng: random.Random, attempts: int) -> float:

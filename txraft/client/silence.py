@@ -46,14 +46,14 @@ class Patience:
     :ivar seconds: an answer is overdue after this long. Call `reset` at the time `until`.
     :ivar crowded_until: until this time, the client doesn't ask a witness about a server that hasn't sent a `Welcome`
         yet.
-    :ivar max_excuses: how often the client may postpone a timeout that it noticed late. 0 for a driver without an event
-        loop.
+    :ivar max_postponements: how often the client may postpone a timeout that it noticed late. 0 for a driver without an
+        event loop.
     """
 
     seconds: float = MIN_PATIENCE_S
     until: float = inf
     crowded_until: float = -inf
-    max_excuses: int = 3
+    max_postponements: int = 3
 
     def learn(self, late_s: float, now: float) -> None:
         """

@@ -70,7 +70,7 @@ class ThreadCall:
                 raise
 
     def _begin(self) -> None:
-        if on_outcome := self._driver.outsiders.pop(self, None):
+        if on_outcome := self._driver.close_callbacks.pop(self, None):
             method, args, kwargs, *limits = self._call
             try:
                 self._id = self._driver.call(method, args, kwargs, on_outcome, *limits)
@@ -78,7 +78,7 @@ class ThreadCall:
                 on_outcome(error)
 
     def _give_up(self) -> None:
-        self._driver.outsiders.pop(self, None)
+        self._driver.close_callbacks.pop(self, None)
         if self._id is not None:
             self._driver.give_up(self._id)
 

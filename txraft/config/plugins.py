@@ -190,7 +190,7 @@ def check_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, str]) 
     declared = declared_keys(plugin)
     known = {*map(plain_key, [*(declared or ()), *options])}
     plain = sorted(plain_key(str(name)) for name in names)
-    if not any(name.startswith(prefix) or name in KEYS or _meant(name, known, prefix) for name in plain):
+    if not any(name.startswith(prefix) or name in KEYS or _closest_key(name, known, prefix) for name in plain):
         return
     start = f"service_keys of the plugin {plugin.name}"
     if isinstance(listed, str):
@@ -202,12 +202,12 @@ def check_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, str]) 
             raise ConfigError(f"{start} has {name!r}; is a comma missing after {parts[0]}?")
         is_valid = re.fullmatch(re.escape(prefix) + r"[^\s,*?]+", name) if declared is None else name in known
         if name in KEYS or not is_valid:
-            meant = _meant(name, known, prefix)
+            meant = _closest_key(name, known, prefix)
             advice = f"did you mean {meant}?" if meant else f"list full names, which begin with {prefix}"
             raise ConfigError(f"{start} has {name!r}, which isn't one of its keys; {advice}")
 
 
-def _meant(name: str, known: Iterable[str], prefix: str) -> str:
+def _closest_key(name: str, known: Iterable[str], prefix: str) -> str:
     """Return the key in `known` of which `name` may be a misspelling, even with a wrong or missing prefix; else ""."""
     endings = {each.removeprefix(prefix): each for each in known}
     for ending in (name.removeprefix(prefix), name.partition("_")[2]):
@@ -216,7 +216,7 @@ def _meant(name: str, known: Iterable[str], prefix: str) -> str:
     return ""
 
 
-def doubts_on_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> Iterator[str]:
+def service_keys_warnings(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> Iterator[str]:
     """
     Yield warnings if `service_keys` is ignored, or seems to have a typo that can't be confirmed without declared keys.
     """
@@ -228,7 +228,7 @@ def doubts_on_service_keys(plugin: IStateMachinePlugin, options: Mapping[str, st
         )
     given = {*map(plain_key, options)}
     for name in sorted(listed - given) if declared_keys(plugin) is None else ():
-        if meant := _meant(name, given - listed, prefix):
+        if meant := _closest_key(name, given - listed, prefix):
             yield (
                 f"service_keys has {name}, but the settings have {meant}, whose value is stored on disk. If they are "
                 "the same key, correct the typo in the plugin or in the settings."
@@ -246,8 +246,12 @@ def counted_values(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> d
     for name, text in _counted_texts(plugin, options).items():
         if (key := declared.get(name)) is None:
             values[name] = text
-        elif key.default is None or variables_in(key.default) or _meaning(key, text) != _meaning(key, key.default):
-            values[name] = _meaning(key, text)
+        elif (
+            key.default is None
+            or variables_in(key.default)
+            or _normalized_text(key, text) != _normalized_text(key, key.default)
+        ):
+            values[name] = _normalized_text(key, text)
     return values
 
 
@@ -266,7 +270,7 @@ def _counted_texts(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> d
     return {name: text for name, text in sorted(build_options(plugin, texts).items()) if name not in addresses}
 
 
-def _meaning(key: Key, text: str) -> str:
+def _normalized_text(key: Key, text: str) -> str:
     """
     Return the normalized text of a declared key. Only numbers are parsed, since other `repr`s may vary by process.
     """
@@ -361,12 +365,12 @@ def _import_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStat
         plugin = attrgetter(attribute)(import_module(module))
     except Exception as error:
         # The module may raise anything while it is imported.
-        why = _why_a_file(error, module, attribute) or _why_not_imported(error, module, searched)
+        why = _file_path_advice(error, module, attribute) or _why_not_imported(error, module, searched)
         raise ConfigError(f"state_machine={wanted} can't be imported: {why}") from error
     return plugin_of(plugin, f"state_machine={wanted}")
 
 
-def _why_a_file(error: Exception, module: str, attribute: str) -> str:
+def _file_path_advice(error: Exception, module: str, attribute: str) -> str:
     """
     If the import failed because `module` is a file path, return advice on what to write instead. Otherwise return "".
     """

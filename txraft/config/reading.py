@@ -96,7 +96,7 @@ def check_client_port(config: Config, key: str, host: str, port: int) -> None:
             raise ConfigError(_SAME_PORT.format(f"{key}={port}", f"{port_key}={port}"))
 
 
-def _knows_operators(config: Config) -> bool:
+def _authenticates_operators(config: Config) -> bool:
     """Return True if the admin port authenticates its clients, by a token or a certificate."""
     return config.admin_token_file is not None or (config.tls_dir is not None and not config.accept_no_tls)
 
@@ -120,7 +120,7 @@ def _own_files(key: str, path: str) -> set[str]:
     return {path, f"{path}.tmp", f"{path}.reserve"} if key == "core_map_file" else {path}
 
 
-def _are_apart(key: str, other: str, config: Config) -> bool:
+def _paths_are_distinct(key: str, other: str, config: Config) -> bool:
     """
     Return False if the paths of two keys collide: they need the same name, or one needs the other's file as a
     directory.
@@ -154,18 +154,18 @@ _RULES = (
     ),
     Rule(
         ("http_bind_ip", "admin_token_file"),
-        lambda config: is_loopback(config.http_bind_ip) or _knows_operators(config),
+        lambda config: is_loopback(config.http_bind_ip) or _authenticates_operators(config),
         "{0} lets other hosts connect, so it needs admin_token_file, or tls_dir without accept_no_tls",
     ),
     Rule(
         ("monitor_token_file", "admin_token_file"),
-        lambda config: config.monitor_token_file is None or _knows_operators(config),
+        lambda config: config.monitor_token_file is None or _authenticates_operators(config),
         "{0} has no effect, because everybody may change the cluster; set admin_token_file, too",
     ),
     *(
         Rule(
             (key, "log_file"),
-            functools.partial(_are_apart, key, "log_file"),
+            functools.partial(_paths_are_distinct, key, "log_file"),
             "{0} is the name of a file of the log, because {1}; use another name",
         )
         for key in ("core_map_file", "snapshot_dir", "manhole_host_key")
@@ -173,7 +173,7 @@ _RULES = (
     *(
         Rule(
             (key, other),
-            functools.partial(_are_apart, key, other),
+            functools.partial(_paths_are_distinct, key, other),
             "{0} is a name that the server needs for other data, because {1}; use another name",
         )
         for key, other in itertools.combinations(("core_map_file", "snapshot_dir", "manhole_host_key", "data_dir"), 2)
@@ -280,7 +280,7 @@ def parse_config(
     reading.add(from_overrides(overrides, problems, reading.warnings))
     options = reading.machine_options(machine_name, machine_keys)
     values = reading.values()
-    reading.judge_variables_like_servers(values["core_map_file"])
+    reading.check_variables_resembling_servers(values["core_map_file"])
     reading.warn_of_data_left_behind(values, file_alone)
     if not problems:
         reading.resolve_addresses(values)
@@ -410,7 +410,7 @@ class _Reading:
             self.warn(f"this variable is ignored, because there is no key {name}", name)
             del self.found[name]
 
-    def judge_variables_like_servers(self, core_map_file: str | None) -> None:
+    def check_variables_resembling_servers(self, core_map_file: str | None) -> None:
         """
         Report variables that resemble TXRAFT_SERVERS, such as TXRAFT_SERVER, which clients use for their own purposes.
 

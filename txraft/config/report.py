@@ -46,12 +46,12 @@ def ports(config: Config, clients: tuple[str, int] | None) -> str:
 
 def origins(config: Config, service_keys: Collection[str] = ()) -> list[str]:
     """Return a line for each key that is set, showing its parsed value and where it was set. Secrets are masked."""
-    settings = {name: f"{name}={_understood(config, name, service_keys)}" for name in config.places}
+    settings = {name: f"{name}={_parsed_text(config, name, service_keys)}" for name in config.places}
     width = min(60, max(map(len, settings.values()), default=0))
     return [f"{setting:{width}}  # {config.places[name]}" for name, setting in settings.items()]
 
 
-def _understood(config: Config, name: str, service_keys: Collection[str]) -> str:
+def _parsed_text(config: Config, name: str, service_keys: Collection[str]) -> str:
     key, text = KEYS.get(name) or config.machine_keys.get(name), config.texts[name]
     # A plugin's key may hold a secret, and this line may go to the log of a deployment.
     if may_be_secret(name, service_keys) or (name not in KEYS and re.search("passw|secret|token", name.lower())):

@@ -55,11 +55,11 @@ async def are_random(parts: Iterable[str], in_child: InChild, clock: Any) -> boo
     Return whether all of the named `parts` of the state differ between the two replays.
     """
     first = await in_child(False)
-    second = await _once_more(in_child, clock)
+    second = await _replay_again(in_child, clock)
     return all(first.hashes.get(name) != second.hashes.get(name) for name in parts)
 
 
-async def _once_more(in_child: InChild, clock: Any) -> ControlResult:
+async def _replay_again(in_child: InChild, clock: Any) -> ControlResult:
     # Wait a second, because a command or a snapshot may use a timestamp in whole seconds.
     await deferLater(clock, 1.0)
     return await in_child(False)
@@ -110,7 +110,7 @@ async def run_control(digester: Digester, in_child: InChild, clock: Any) -> Cont
             return found
         # If two children also differ from each other, the difference proves nothing: the snapshot may be compressed, or
         # contain a timestamp.
-        return None if (await _once_more(in_child, clock)).hashes == found.hashes else found._replace(lacked=())
+        return None if (await _replay_again(in_child, clock)).hashes == found.hashes else found._replace(lacked=())
     except CancelledError:
         raise
     except FailedAtEntry:

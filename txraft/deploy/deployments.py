@@ -229,7 +229,7 @@ class Deployments:
             may_accept=self._override.may_accept,
             accepted_entry=self._override.accepted_entry,
             has_waited=waited_s >= recovery.wait_s(self.replays.progress, state.unconfirmed, self._table.code),
-            has_waited_briefly=waited_s >= recovery.RESULTS_WAIT_S,
+            has_short_wait_expired=waited_s >= recovery.RESULTS_WAIT_S,
             has_digests=self._has_digests,
             can_compare=self.comparison.can_compare,
             opts_out=self.is_wanted is False,
@@ -308,13 +308,13 @@ class Deployments:
         needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self.comparison.takes_snapshot)
         # A new member with new code has applied the whole log with that code, and has no archive of the active code
         # with which to repair its state.
-        needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self.replays.why_no_copy)
+        needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self.replays.archive_error)
         was_compared = self.comparison.was_compared
         rebuild_index = self.replicas.quarantine.rebuild_index
         request = "" if rebuild_index else switch.request_of(facts, last, was_compared, needs_snapshot)
         is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
         serves = is_confirmed and not facts.has_inactive_code
-        has_copy = self.replays.why_no_copy == "" and not (active and self.replays.lacks_libraries_of(active))
+        has_copy = self.replays.archive_error == "" and not (active and self.replays.lacks_libraries_of(active))
         newest_index = self._snapshots.newest_index
         has_right_snapshot = self._state.is_confirmed_by(newest_index) and newest_index >= facts.changed_index
         return DeploymentStatus(
@@ -584,7 +584,7 @@ class Deployments:
             self.replicas.quarantine.restore_confirmed(raft)
         self._check_tentative(raft)
         facts = self.facts(raft)
-        if recovery.settles_for_equal(facts) and state.settle_for_equal():
+        if recovery.accepts_equal_state(facts) and state.accept_equal_state():
             facts = self.facts(raft)
         self._enforce_stage(raft, facts)
         self._settle_mismatch(facts)
@@ -634,7 +634,7 @@ class Deployments:
         self.snapshot_requests.update(facts, status.wants)
         if any(each.is_hashing for each in facts.others.values()):
             self.replicas.own.hashed_at = self._clock.seconds()
-        given = switch.help_of(facts, self._state.changed_index, self._snapshots.newest_index)
+        given = switch.follower_repairs(facts, self._state.changed_index, self._snapshots.newest_index)
         self.replicas.share(given.snapshots)
         if given.checks:
             self.replicas.checks.hurry()

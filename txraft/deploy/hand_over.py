@@ -37,9 +37,9 @@ with its commands.
 
 In a final state, the stop continues as on any server. `RaftNode.leave` transfers leadership, and the new leader
 activates its code. A plugin's held calls are forwarded to that leader (`plugin_relay`), while other clients retry
-there. If no code has a majority, the held calls are refused instead (`HandOver.must_return`). Then the ports close, the
-node drains, `stopping` saves the state, and the process exits. Without a successor, the standbys recover as they do
-after a crash (`rules.recovery`).
+there. If no code has a majority, the held calls are refused instead (`HandOver.leaves_no_majority`). Then the ports
+close, the node drains, `stopping` saves the state, and the process exits. Without a successor, the standbys recover as
+they do after a crash (`rules.recovery`).
 
 To add a state or a timeout, change `next_state`, which decides all transitions and has no side effects. Its inputs are
 collected in `HandOver._observe`, and whatever must happen once per state belongs in `HandOver._enter`.
@@ -92,7 +92,10 @@ class State(Enum):
     """The server applies its remaining entries. From now on, it also refuses the commands that peers forward."""
     SAVING = auto()
     SENDING = auto()
-    """The final snapshot is offered to the standbys (`switch.help_of`). A standby is confirmed once it restores it."""
+    """
+    The final snapshot is offered to the standbys (`switch.follower_repairs`). A standby is confirmed once it restores
+    it.
+    """
     SENDING_AND_COMPARING = auto()
     COMPARING_INSTEAD = auto()
     LEAVING = auto()
@@ -288,7 +291,7 @@ class HandOver:
         is_readable = max(tracked.origin, tracked.changed_index) <= self._readable_index
         return tracked.extras.running_class is not None and is_readable and self.state is not State.LEAVING
 
-    def must_return(self, raft: Raft) -> bool:
+    def leaves_no_majority(self, raft: Raft) -> bool:
         """
         Return whether this server is about to exit, and the cluster can't answer clients until this server or another
         voter starts again, because no code has a majority.
@@ -402,9 +405,9 @@ class HandOver:
         changed_index = self._tracked.changed_index
         compared = {each.server_id for each in self._replicas.digests_after(changed_index)}
         is_found = has_successor(facts, raft.leader().successors(), changed_index, compared)
-        if is_found and self._is_idle(raft) and (not compares or self._avoids_check(facts)):
+        if is_found and self._is_idle(raft) and (not compares or self._should_skip_check(facts)):
             return True
-        if not (compares and self._replicas.check_at_once(raft)):
+        if not (compares and self._replicas.check_immediately(raft)):
             return False
         if all(each.differs and each.needs_rebuild_entry for each in facts.staying.values()):
             # A txraft 0.4 server accepts no snapshot once its state has differed, so waiting is useless.
@@ -415,7 +418,7 @@ class HandOver:
     def _prefers_copy(self, facts: Facts) -> bool:
         """Return whether to send a snapshot right away, because a slow comparison would be useless or take longer."""
         findings = self._tracked.sessions.comparisons.last
-        if findings is None or not self._avoids_check(facts):
+        if findings is None or not self._should_skip_check(facts):
             return False
         all_differ = all(each.differs or name in findings.changed for name, each in facts.staying.items())
         # A supervisor may kill this server during the transfer. So choose a copy just for speed only if a standby could
@@ -433,7 +436,7 @@ class HandOver:
         is_attributes = extras.running_class is not None and 2 * database_bytes <= self._snapshots.newest_size
         return is_attributes and 2 * self._snapshots.taker.cost_s < self._replicas.check_s
 
-    def _avoids_check(self, facts: Facts) -> bool:
+    def _should_skip_check(self, facts: Facts) -> bool:
         """
         Return whether to avoid comparing digests: the comparison is slow, and isn't needed to decide which of several
         differing states is correct.

@@ -188,13 +188,15 @@ class Migrations:
                 _log.error("{sentence}", sentence=_failed(switching))
         if self._announced_index != switching.switched_index and self._is_done(raft, switching):
             self._announced_index = switching.switched_index
-            _log.info("{sentence}", sentence=_can_go(switching))
+            _log.info("{sentence}", sentence=_old_class_unused(switching))
 
     def _is_done(self, raft: Raft, switching: Switching) -> bool:
         """Return whether all members have finished the migration, so that the user may delete the old classes."""
-        return bool(switching.old_files) and not switching.is_old and not self._needing(raft, switching)
+        return (
+            bool(switching.old_files) and not switching.is_old and not self._members_needing_old_class(raft, switching)
+        )
 
-    def _needing(self, raft: Raft, switching: Switching) -> list[str]:
+    def _members_needing_old_class(self, raft: Raft, switching: Switching) -> list[str]:
         members = self._members(raft).items()
         return [name for name, status in members if (status.clean_index if status else -1) < switching.switched_index]
 
@@ -223,7 +225,7 @@ class Migrations:
         leader.append_unreserved(EntryKind.COMMAND, entry)
         self._appended = leader, leader.raft.log.last_index
 
-    def _lacking(self, raft: Raft, switching: Switching) -> list[str]:
+    def _members_without_offer(self, raft: Raft, switching: Switching) -> list[str]:
         """
         Return the members that haven't reported the same migration code as this server. The migration can't start until
         they do.
@@ -236,7 +238,7 @@ class Migrations:
         raft = leader.raft
         if switching.problem or not switching.may_begin or self._clock.seconds() < self._begin_at:
             return
-        if self._lacking(raft, switching) or raft.membership.is_changing or self._unready(raft):
+        if self._members_without_offer(raft, switching) or raft.membership.is_changing or self._unready(raft):
             return
         self._append(leader, switching.begin())
 
@@ -318,9 +320,9 @@ class Migrations:
         elif switching.offer:
             yield self._why_not_begun(raft, switching)
         elif self._is_done(raft, switching):
-            yield Reason(reason_codes.OLD_CLASS_UNUSED, _can_go(switching), grace_s=math.inf)
+            yield Reason(reason_codes.OLD_CLASS_UNUSED, _old_class_unused(switching), grace_s=math.inf)
         elif switching.old_files and switching.switched_index and not switching.is_old:
-            names = ", ".join(self._needing(raft, switching))
+            names = ", ".join(self._members_needing_old_class(raft, switching))
             sentence = f"Keep {switching.old_files}: no snapshot after the migration is known yet on {names}."
             yield Reason(reason_codes.OLD_CLASS_NEEDED, sentence, grace_s=math.inf)
 
@@ -331,7 +333,7 @@ class Migrations:
             return Reason(
                 reason_codes.MIGRATION_FAILED, _failed(switching), private=private_in_migration(switching.problem)
             )
-        if lacking := self._lacking(raft, switching):
+        if lacking := self._members_without_offer(raft, switching):
             verb = "runs" if len(lacking) == 1 else "run"
             why = f"until {', '.join(lacking)} {verb} the same code and the same release of txraft as this server"
         else:
@@ -347,7 +349,7 @@ def _failed(switching: Switching) -> str:
     )
 
 
-def _can_go(switching: Switching) -> str:
+def _old_class_unused(switching: Switching) -> str:
     return (
         f"No member needs {switching.old_files} any more. The next deployment can leave it out, with its @migration. "
         "Older backups still need both."

@@ -276,7 +276,7 @@ class PluginRelay:
             # On the leader, queued calls don't time out during the replay.
             return
         must_fail_now = server.phase is not Phase.RUNNING and self._tunnels.other_leader_id is None
-        if self._waiting and self._deployments.hand_over.must_return(raft):
+        if self._waiting and self._deployments.hand_over.leaves_no_majority(raft):
             # The switch waits for this server to restart, so these calls must not delay its shutdown.
             must_fail_now = True
         while self._waiting and (must_fail_now or self._waiting[0].deadline <= now):

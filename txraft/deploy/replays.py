@@ -138,7 +138,7 @@ class Replays:
         return state.other_state is not None and bool(state.activations) and not self._is_tested
 
     @property
-    def why_no_copy(self) -> str | None:
+    def archive_error(self) -> str | None:
         """The error from test-importing the source archive of the active code; "" if it works, None if untested."""
         active = self._state.sessions.comparisons.code
         return self._probed[1] if active is not None and active == self._probed[0] else None
@@ -198,7 +198,7 @@ class Replays:
 
         self._probe.cancel()
         if self.archive is None or not self.archive.has(code):
-            self._probed = code, _no_copy(code.fingerprint)
+            self._probed = code, _no_archive_message(code.fingerprint)
             return
         self._probed = code, None
         self._probe = self.archive.probe(code)
@@ -251,7 +251,7 @@ class Replays:
             return
         code, ends = _first_source(self._codes_from(self._first_change(raft, first_index)))
         if self.archive is None or not self.archive.has(code):
-            self.problem = _no_copy(code.fingerprint)
+            self.problem = _no_archive_message(code.fingerprint)
             return
         if lacks_evidence(code) and self._controlled is None and state.failure is None:
             self._begin_control(self._control(raft, self.archive, snapshot, raft.applied_index))
@@ -352,7 +352,7 @@ class Replays:
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:
                 self._warn(tolerance.value)
-            elif _lacks_old_content(request.code):
+            elif _has_overwritten_file(request.code):
                 self._warn(texts.OTHER_FILES)
         elif not outcome.check(CancelledError):
             why = outcome.getErrorMessage()
@@ -368,7 +368,7 @@ class Replays:
 
     def _next_tolerance(self, failed: ReplayRequest, raised: str) -> Tolerance:
         if raised == OtherResults.__name__:
-            return Tolerance.NONE if _lacks_old_content(failed.code) else Tolerance.RESULTS
+            return Tolerance.NONE if _has_overwritten_file(failed.code) else Tolerance.RESULTS
         may_be_gone = not {*(failed.code.libraries or ())} <= {*(self._state.code_id.libraries or ())}
         if not failed.ignores_libraries and (may_be_gone or self.lacks_libraries_of(failed.code)):
             return Tolerance.LIBRARIES
@@ -403,10 +403,10 @@ def _first_source(codes: list[Activate]) -> tuple[Activate, list[int]]:
     return code, [each.first_index - 1 for each in later]
 
 
-def _lacks_old_content(code: Activate) -> bool:
+def _has_overwritten_file(code: Activate) -> bool:
     """Return whether a data file was overwritten after this code read it, so that the archive has the wrong content."""
     return any(each.startswith(OVERWRITTEN) for each in (code.dependencies or {}).values())
 
 
-def _no_copy(fingerprint: str) -> str:
+def _no_archive_message(fingerprint: str) -> str:
     return f"this server has no source archive of code {fingerprint}"

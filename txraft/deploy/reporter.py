@@ -44,7 +44,7 @@ class Reporter:
         self._replays = deployments.replays
         self._warned = set[str]()
         self._announced: Activate | None = None
-        self._told: tuple[str, float, bool] = "", 0.0, False
+        self._last_reason: tuple[str, float, bool] = "", 0.0, False
         """
         The last reason for not answering clients: its code, when it first applied, and whether it has been logged.
         """
@@ -61,7 +61,7 @@ class Reporter:
         Return the error for clients while a deployment keeps this server from answering. The error redirects them to
         the leader, unless the leader can't answer either.
         """
-        if self._deployments.hand_over.must_return(raft):
+        if self._deployments.hand_over.leaves_no_majority(raft):
             why = "this server is stopping, and no majority of the others has the same code"
             return Quarantined(None, why=why, advice="try again when it has restarted")
         leader = self._server.not_leader(raft)
@@ -75,7 +75,7 @@ class Reporter:
         status = self._deployments.statuses.others(raft).get(leader.leader_id)
         if leader.leader_id != raft.server_id and (status is None or status.serves):
             return Quarantined(leader.leader_id, leader.client_address, leader.admin_address, why)
-        if outage := texts.FOR_CLIENTS.get(self._told[0]):
+        if outage := texts.FOR_CLIENTS.get(self._last_reason[0]):
             return Quarantined(None, why=outage, advice="an operator must act, and `raftctl health` says how")
         why = "the cluster can't answer yet, since it is confirming its state or switching to changed code"
         return Quarantined(None, why=why, advice="try again soon")
@@ -93,7 +93,7 @@ class Reporter:
         # longer than the leader's stop. So require a source archive of the active code, which can replay the log
         # instead.
         comparison = self._deployments.comparison
-        can_take_over = self._replays.why_no_copy == "" if comparison.differs else comparison.was_compared
+        can_take_over = self._replays.archive_error == "" if comparison.differs else comparison.was_compared
         return can_take_over and peer_codes.is_served_or_switching(self._deployments.facts(raft))
 
     def codes(self, raft: Raft) -> dict[str, MemberCode]:
@@ -181,9 +181,9 @@ class Reporter:
             yield Reason(reason_codes.NO_COMMON_CODE, texts.minority_keys(self._minority_keys))
         if active is None:
             if not (facts.has_digests or facts.knows_members):
-                yield Reason(reason_codes.UNPROTECTED, texts.never_heard(facts), grace_s=math.inf)
+                yield Reason(reason_codes.UNPROTECTED, texts.unprotected_until_all_up(facts), grace_s=math.inf)
             if odd := [each for each, one in facts.others.items() if one.code.fingerprint != facts.code.fingerprint]:
-                yield Reason(reason_codes.CHANGED_CODE, texts.never_alike(odd), grace_s=texts.USUAL_ROLLOUT_S)
+                yield Reason(reason_codes.CHANGED_CODE, texts.code_never_matched(odd), grace_s=texts.USUAL_ROLLOUT_S)
         elif reason := self._why_not_serving(raft, facts):
             yield reason
         if keys := recording.keys_of_hosts(facts):
@@ -216,8 +216,8 @@ class Reporter:
             parts=last.parts if last.result is Result.DIFFERS else (),
             differs=self._deployments.comparison.differs,
             is_proven=self.is_proven,
-            why_no_copy=self._replays.why_no_copy,
-            why_no_replay=self._replays.problem,
+            archive_error=self._replays.archive_error,
+            replay_error=self._replays.problem,
             difference=self._deployments.verifier.difference(raft),
             fatal_index=self._replays.fatal_index,
             removable_snapshot=self._deployments.removable_snapshot(),
@@ -249,13 +249,13 @@ class Reporter:
         now = self._clock.seconds()
         if server.is_replaying or server.phase is not Phase.RUNNING or raft.leader_id is None:
             return
-        if self._state.is_trusted and (active is not self._announced or self._told[0]):
-            if active is not None and self._told[0]:
+        if self._state.is_trusted and (active is not self._announced or self._last_reason[0]):
+            if active is not None and self._last_reason[0]:
                 _log.info("this server's code {code} is active", code=active.fingerprint)
             self._announced = active
-            self._told = ("", now, False)
+            self._last_reason = ("", now, False)
         self._track_keys(facts)
-        sentences = [self._early_write, texts.libraries_never_alike(facts), texts.uncounted(active)]
+        sentences = [self._early_write, texts.libraries_never_matched(facts), texts.uncounted(active)]
         if (keys := recording.keys_of_hosts(facts)) and facts.knows_members:
             sentences.append(texts.uncounted_keys(keys))
         for sentence in sentences:
@@ -266,13 +266,13 @@ class Reporter:
             return
         if reason.code == reason_codes.PAST_UNCONFIRMED and len(raft.membership.members) == 1:
             raise WrongVersion(reason.sentence[0].lower() + reason.sentence[1:].rstrip("."))
-        if reason.code != self._told[0]:
-            self._told = reason.code, now, False
+        if reason.code != self._last_reason[0]:
+            self._last_reason = reason.code, now, False
         # Wait before logging an error, because when all servers start, the one with the newest snapshot may come up
         # last.
         wait_s = USUAL_WAIT_S if reason.is_out and reason.code != reason_codes.CODE_DIFFERS else 0.0
-        if not self._told[2] and now >= self._told[1] + wait_s:
-            self._told = reason.code, now, True
+        if not self._last_reason[2] and now >= self._last_reason[1] + wait_s:
+            self._last_reason = reason.code, now, True
             say = _log.error if reason.is_out and reason.code != reason_codes.CONFIRMING else _log.info
             say("{sentence}", sentence=reason.sentence)
 

@@ -78,8 +78,8 @@ class Found(NamedTuple):
     :ivar parts: the parts of the state that differed when the replicas were last compared.
     :ivar differs: whether the new code has computed a different state than the old code.
     :ivar is_proven: whether this server could take over, so that the operator may deploy to the next server.
-    :ivar why_no_copy: why the source archive of the old code can't be imported; empty if it can, None if untested.
-    :ivar why_no_replay: why replaying the log with the old code has failed; else empty.
+    :ivar archive_error: why the source archive of the old code can't be imported; empty if it can, None if untested.
+    :ivar replay_error: why replaying the log with the old code has failed; else empty.
     :ivar difference: how this server's own replay differs from the recorded digests and result checksums, or None.
     :ivar fatal_index: the entry at which the replay with the old code crashed or hung; else 0.
     :ivar removable_snapshot: the file name of the newest timed snapshot, if the server could start without it; else
@@ -90,8 +90,8 @@ class Found(NamedTuple):
     parts: Sequence[str]
     differs: bool
     is_proven: bool
-    why_no_copy: str | None
-    why_no_replay: str
+    archive_error: str | None
+    replay_error: str
     difference: Mismatch | None
     fatal_index: int
     removable_snapshot: str
@@ -104,16 +104,16 @@ def reason_of(facts: Facts, found: Found) -> Reason:
         return _refusal(facts, found)
     if found.is_proven:
         code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
-        risk = found.why_no_copy if found.why_no_copy and own_code.lacks_evidence(facts.active) else ""
-        return Reason(code, _standby(found, risk) + _way_out(facts), grace_s=USUAL_ROLLOUT_S, private=risk)
+        risk = found.archive_error if found.archive_error and own_code.lacks_evidence(facts.active) else ""
+        return Reason(code, _standby(found, risk) + _key_advice(facts), grace_s=USUAL_ROLLOUT_S, private=risk)
     if keys := peer_codes.undecided_keys(facts):
         return Reason(reason_codes.CONFIRMING, _undecided(facts, keys), is_out=True)
     if facts.knows_voters and not facts.is_paused and not peer_codes.is_served_or_switching(facts):
         if reason := _outage(facts, found):
             return reason
-    elif found.differs and found.why_no_copy:
-        sentence = _difference(found) + _way_out(facts)
-        return Reason(reason_codes.CODE_DIFFERS, sentence, is_out=True, private=found.why_no_copy)
+    elif found.differs and found.archive_error:
+        sentence = _difference(found) + _key_advice(facts)
+        return Reason(reason_codes.CODE_DIFFERS, sentence, is_out=True, private=found.archive_error)
     return Reason(reason_codes.CONFIRMING, _confirming(facts, found), is_out=True)
 
 
@@ -153,7 +153,7 @@ def changes(own: Code | None, active: Activate) -> str:
     forms = own.forms if own else ()
     fitting = [form for form in forms if form.fingerprint == active.fingerprint] or forms
     names = min((_changed_names(form, active) for form in fitting), key=len, default=[])
-    return f" (in {_some(names)})" if names else ""
+    return f" (in {_abbreviated(names)})" if names else ""
 
 
 def _changed_names(own: Code, active: Activate) -> list[str]:
@@ -184,7 +184,7 @@ def _keys(names: Sequence[str]) -> str:
     return ", ".join(_as_keys(names))
 
 
-def _some(names: Sequence[str]) -> str:
+def _abbreviated(names: Sequence[str]) -> str:
     more = f" and {len(names) - _MAX_NAMES} more" if len(names) > _MAX_NAMES else ""
     return f"{', '.join(names[:_MAX_NAMES])}{more}"
 
@@ -217,13 +217,13 @@ def _standby(found: Found, risk: str) -> str:
     )
 
 
-def _way_out(facts: Facts) -> str:
+def _key_advice(facts: Facts) -> str:
     """Return the advice for a server that differs from the cluster only in the plugin's settings; else empty."""
     if not (keys := peer_codes.changed_keys(facts.active, facts.code)):
         return ""
     return (
-        f" Check {_some(keys)} for a typo. If no command depends on a key, list it in the plugin's `service_keys`, and "
-        f"it may differ between the hosts. {_KEYS_PAGE}"
+        f" Check {_abbreviated(keys)} for a typo. If no command depends on a key, list it in the plugin's "
+        f"`service_keys`, and it may differ between the hosts. {_KEYS_PAGE}"
     )
 
 
@@ -244,7 +244,7 @@ def _confirming(facts: Facts, found: Found) -> str:
             f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
             "its log with the source archive of the old code. Commands wait until then."
         )
-    if recovery.after_replay(facts) and found.why_no_replay and _down(facts) and not peer_codes.is_served(facts):
+    if recovery.after_replay(facts) and found.replay_error and _down(facts) and not peer_codes.is_served(facts):
         return (
             f"The code has changed{found.changes}, and the old code can't replay the last commands here. To keep their "
             f"results, start {', '.join(_down(facts))} as it was. After {recovery.RESULTS_WAIT_S:g} s, the cluster "
@@ -272,7 +272,7 @@ def minority_keys(keys: Sequence[str]) -> str:
 def _difference(found: Found) -> str:
     return (
         f"This server's changed code{found.changes} computes a different state, in {', '.join(found.parts)}. No "
-        f"client has seen it, but this server couldn't take over after a crash, because {found.why_no_copy}. If this "
+        f"client has seen it, but this server couldn't take over after a crash, because {found.archive_error}. If this "
         "host is new or missed a deployment, install the active code here. To deploy this code, continue the rollout "
         "anyway, and stop the last old server with SIGTERM. "
         "See docs/deploy-reference.md#if-the-source-archive-cant-run."
@@ -312,15 +312,15 @@ def _refusal(facts: Facts, found: Found) -> Reason:
     value = facts.code.fingerprint + (f"@{index}" if (index := recovery.entry_to_accept(facts)) else "")
     flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
     if facts.dispute is not None and peer_codes.is_served(facts):
-        sentence = _left_behind(facts.dispute, flag)
+        sentence = _peers_continued(facts.dispute, flag)
     elif facts.unconfirmed >= Unconfirmed.FILES:
         sentence = _other_code(facts, found, others, flag)
     else:
         sentence = _wrong_replay(facts, found, others, flag)
-    return Reason(reason_codes.PAST_UNCONFIRMED, sentence, is_out=True, private=found.why_no_replay.rstrip("."))
+    return Reason(reason_codes.PAST_UNCONFIRMED, sentence, is_out=True, private=found.replay_error.rstrip("."))
 
 
-def _left_behind(dispute: Mismatch, flag: str) -> str:
+def _peers_continued(dispute: Mismatch, flag: str) -> str:
     return (
         f"In a replay of the log, {dispute}. The other servers continued without verifying these entries, so check "
         "their data. If it is wrong, `kill -9` all servers (a clean stop would save it), restart them with the "
@@ -347,11 +347,11 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
 def _other_code(facts: Facts, found: Found, others: str, flag: str) -> str:
     result = f"The result differs in {', '.join(found.parts)}" if found.parts else "Nothing confirms the result"
     old = "files, keys" if facts.active is not None and facts.active.differing_keys(facts.code) else "files"
-    replay = f"The old code can't replay them here: {found.why_no_replay.rstrip('.')}. " if found.why_no_replay else ""
-    if found.why_no_replay and found.fatal_index:
+    replay = f"The old code can't replay them here: {found.replay_error.rstrip('.')}. " if found.replay_error else ""
+    if found.replay_error and found.fatal_index:
         entry = f"entry {found.fatal_index}"
         return (
-            f"The code has changed{found.changes}, and {found.why_no_replay.rstrip('.')}. This server serves nothing. "
+            f"The code has changed{found.changes}, and {found.replay_error.rstrip('.')}. This server serves nothing. "
             f"No data is lost. {others}If {entry} stopped all servers and you have fixed that, restart with {flag}. "
             f"The new code then applies {entry} and later ones, and all earlier results stay. If a server got past "
             f"{entry}, that can change acknowledged results, so run the old code once instead, and stop it cleanly "
@@ -386,14 +386,14 @@ def last_with_active_code(server_ids: Sequence[str]) -> str:
     )
 
 
-def never_alike(server_ids: Sequence[str]) -> str:
+def code_never_matched(server_ids: Sequence[str]) -> str:
     return (
         f"The code of {', '.join(server_ids)} differs from this server's. Until all members have the same code, "
         f"nothing keeps a deployment from changing acknowledged results. {_PAGE}"
     )
 
 
-def never_heard(facts: Facts) -> str:
+def unprotected_until_all_up(facts: Facts) -> str:
     return (
         f"A change of this plugin's code can change acknowledged results until {', '.join(_down(facts))} is up, and "
         "has txraft 0.7 or later and this code. See docs/deploy.md#plugins."
@@ -407,7 +407,7 @@ def uncounted(active: Activate | None) -> str:
     if active is None or not active.uncounted:
         return ""
     return (
-        f"The servers differ in {_some(active.uncounted)}, so a change there doesn't count as a deployment. If "
+        f"The servers differ in {_abbreviated(active.uncounted)}, so a change there doesn't count as a deployment. If "
         f"commands depend on these files, make them equal on all servers, and restart the servers. {_PAGE}"
     )
 
@@ -424,7 +424,7 @@ def uncounted_keys(keys: Sequence[str]) -> str:
     )
 
 
-def libraries_never_alike(facts: Facts) -> str:
+def libraries_never_matched(facts: Facts) -> str:
     """
     Return a warning if library updates aren't tracked yet, because the members' versions have never matched; else
     empty.

@@ -224,7 +224,7 @@ class TrackedState(State):
         if (additions := self.extras.txraft_additions) is not None and additions.is_protected:
             self.run(additions.drop_writes)
 
-    def settle_for_equal(self) -> bool:
+    def accept_equal_state(self) -> bool:
         """
         Confirm the state up to the last entry at which it was `==` to a trusted peer's, even if the order of dicts
         differed.
@@ -239,7 +239,7 @@ class TrackedState(State):
     def confirm(self, index: int) -> None:
         """Mark the state as known to be right up to `index`, the entry that was just applied."""
         self.mark_equal(index)
-        self.settle_for_equal()
+        self.accept_equal_state()
 
     def mark_unconfirmed(self, index: int, cause: Unconfirmed) -> None:
         """

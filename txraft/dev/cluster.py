@@ -231,7 +231,7 @@ class DevCluster:
         self._afresh, self._port_advice = afresh, port_advice
         self._settings = [word for setting in settings for word in ("--set", setting)]
         self._may_kill = False
-        self._last_words: list[str] = []
+        self._final_lines: list[str] = []
         self.exit_status = 0
         self._asker = asker
         self._advice = advice
@@ -279,7 +279,7 @@ class DevCluster:
             raise CancelledError
 
     def _new_process(self, server: Server) -> ServerProcess:
-        return ServerProcess(server, self._logs, self._server_ended, self._told)
+        return ServerProcess(server, self._logs, self._server_ended, self._handle_message)
 
     def _spawn(self, process: ServerProcess, order: dict[str, Any] | None = None) -> None:
         """
@@ -301,7 +301,7 @@ class DevCluster:
                 process.terminate()
                 self._reactor.callLater(KILL_S, process.signal, "KILL")
 
-    def _told(self, process: ServerProcess, message: list[Any]) -> None:
+    def _handle_message(self, process: ServerProcess, message: list[Any]) -> None:
         terminal = self._terminal if len(self._processes) == 1 else None
         match message:
             case [Message.SLOW, stack] if process.server is self._processes[0].server:
@@ -427,7 +427,7 @@ class DevCluster:
         """
         Shut down with exit status 1. `lines` are printed last, after the servers' output, where the user will see them.
         """
-        self._last_words = [f"raftctl: {line}" for line in lines if line]
+        self._final_lines = [f"raftctl: {line}" for line in lines if line]
         self.exit_status = 1
         if not self._is_stopping:
             self._is_stopping = True
@@ -439,7 +439,7 @@ class DevCluster:
         if not self._has_leader:
             self.exit_status = 1
         self._logs.release(is_serving=False)
-        if not self._last_words:
+        if not self._final_lines:
             self._say("raftctl: stopping the servers")
         self._discard(self._spawned)
         for process in self._spawned:
@@ -451,7 +451,7 @@ class DevCluster:
             for timer in timers:
                 if timer.active():
                     timer.cancel()
-            for line in self._last_words:
+            for line in self._final_lines:
                 self._say(line)
 
         return gone.addCallback(stopped)

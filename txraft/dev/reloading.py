@@ -92,7 +92,7 @@ class ReloadingCluster(DevCluster):
         self._say(f"raftctl: {state}" + ". Correct the code, and save it" * (not is_declined))
         if not self._is_serving:
             self._say("raftctl: if a server advises `--set`, press Ctrl-C, and add that option to `raftctl dev`")
-        if not is_declined and (not self._is_serving or _need_of(self._loaders)):
+        if not is_declined and (not self._is_serving or _requirement_of(self._loaders)):
             self._say(f"raftctl: or, after Ctrl-C, {afresh_advice(self._directory)}")
 
     # -- the files
@@ -150,7 +150,7 @@ class ReloadingCluster(DevCluster):
         except NotServing:
             # Code that has hung or failed at an entry would do so again.
             if self._serving_code and not self._is_serving and not all(each.has_failed for each in old):
-                await self._go_back()
+                await self._roll_back()
             raise
         finally:
             self._discard(self._loaders)
@@ -193,8 +193,8 @@ class ReloadingCluster(DevCluster):
             "the reload waits for the debugger; type c",
         )
         await self._until(
-            lambda: not self._outsiders() or is_over(),
-            f"the reload waits until you stop the process that has the ports of {self._outsiders()}",
+            lambda: not self._externally_running() or is_over(),
+            f"the reload waits until you stop the process that has the ports of {self._externally_running()}",
         )
         self._may_prompt = True
         if not is_over():
@@ -206,7 +206,7 @@ class ReloadingCluster(DevCluster):
             raise NotServing(problems[0])
         return False
 
-    def _outsiders(self) -> str:
+    def _externally_running(self) -> str:
         """
         Return the names of our exited servers whose RPC port is in use, as when the user has restarted them elsewhere.
         """
@@ -249,14 +249,14 @@ class ReloadingCluster(DevCluster):
 
         :raises NotServing: the user wants to keep data that the class would drop, or the data can't be converted.
         """
-        if not (need := _need_of(self._loaders)):
+        if not (need := _requirement_of(self._loaders)):
             return True
         self._say(f"raftctl: in production, this edit needs {need}")
         carried = await self._dry_run()
         # Clients may write until the servers stop. So there may be further losses, and a second question.
         while not carried.last_index:
             if carried.losses and not self._is_serving:
-                await self._go_back()
+                await self._roll_back()
             if self._changes() or (carried.losses and not await self._may_drop(carried.losses)):
                 return False
             await self._stop_servers()
@@ -334,28 +334,28 @@ class ReloadingCluster(DevCluster):
             # An archive doesn't record file modes, so treat every data file as a secret.
             write_files(self._old_copy, files | data_files, secrets=data_files)
 
-    async def _go_back(self) -> None:
+    async def _roll_back(self) -> None:
         """Start the servers from the copy of the last working code, if possible."""
         if not self._serving_code:
             self._copy_active_code()
         loaders = self._spawn_loaders(import_from=self._old_copy)
         with contextlib.suppress(NotServing):
-            if await self._prepare(loaders) and await self._give_data_back(loaders):
+            if await self._prepare(loaders) and await self._undo_carry_over(loaders):
                 self._serving_code = loaders[0].code
                 if (answers := await self._switch(loaders)) and not self._has_leader:
                     self._show_table(answers)
         self._discard(loaders)
 
-    async def _give_data_back(self, loaders: Sequence[ServerProcess]) -> bool:
+    async def _undo_carry_over(self, loaders: Sequence[ServerProcess]) -> bool:
         """
         Undo a failed class's data conversion, if any. Return whether `loaders` have the old code, and it fits the data.
         """
         if not self._serving_code:
-            return not _need_of(loaders)
+            return not _requirement_of(loaders)
         if any(each.code != self._serving_code for each in loaders):
             return False
         carried = self._loaders[0].carried or Carried({})
-        if not (carried.last_index or _need_of(loaders)):
+        if not (carried.last_index or _requirement_of(loaders)):
             return True
         return bool((await self._order(loaders[0], Step.UNDO, *carried)).last_index)
 
@@ -367,5 +367,5 @@ class ReloadingCluster(DevCluster):
         self._say("raftctl: its servers have ended. The next code change starts them again")
 
 
-def _need_of(loaders: Sequence[ServerProcess]) -> str:
+def _requirement_of(loaders: Sequence[ServerProcess]) -> str:
     return next((each.need for each in loaders if each.need), "")

@@ -105,7 +105,7 @@ def _load(
     Import and check the user's code, without serving yet.
 
     Return a text with the code's hashes (empty without source), the class's version (0 for a plugin), and the result of
-    `_need`.
+    `_deployment_requirement`.
 
     :param copy_to: a directory to which to copy the code's files, or empty.
     :param import_from: a directory with such a copy, to run instead of the current files; or empty.
@@ -127,7 +127,7 @@ def _load(
     plan: Plan = options.subOptions.plan
     built, identity = build_machine(plan), ""
     read_code(plan, built)
-    need = _need(plan, built) if checks_fit else ""
+    need = _deployment_requirement(plan, built) if checks_fit else ""
     if checks_fit and not need:
         make_server(plan, reactor, machine=built)
     signal.signal(signal.SIGTERM, signal.SIG_DFL)
@@ -149,7 +149,7 @@ def _load(
     return identity, version_of(plan.plugin.machine), need
 
 
-def _need(plan: Plan, built: IStateMachine) -> str:
+def _deployment_requirement(plan: Plan, built: IStateMachine) -> str:
     """
     Return a phrase for what production would need to deploy this code, such as a migration; empty if it fits the data.
     """

@@ -90,7 +90,7 @@ class ServerLogs:
             return line if not self._is_serving or self._is_first(name, "", line) else None
         source, level, text = event["source"], event["level"], event["text"]
         if source.startswith(_VERDICT) and level != "critical":
-            self._shows_rest[name] = self._is_news(text)
+            self._shows_rest[name] = self._has_health_changed(text)
         else:
             self._shows_rest[name] = self._matters(source, level, text) and self._is_first(name, source, text)
         if not self._shows_rest[name]:
@@ -100,7 +100,7 @@ class ServerLogs:
         is_harmless = source == "stderr" or (source.startswith(_VERDICT) and text.startswith("Healthy"))
         return f"{event['time']} {'' if is_harmless else _LEVELS.get(level, '')}{text}"
 
-    def _is_news(self, verdict: str) -> bool:
+    def _has_health_changed(self, verdict: str) -> bool:
         """
         Record a logged verdict, and return whether its state has changed. The reason is ignored, as it varies by
         server.

@@ -140,7 +140,7 @@ class Connection(Protocol, TimeoutMixin):
         The server's health status shows for how long the refusals continue.
         """
         factory = self.factory
-        if not factory.txraft_refusals.go_on(False):
+        if not factory.txraft_refusals.has_refused_recently(False):
             self._log.warn(
                 "refusing {address} and further clients while this port has {limit} connections ({key})",
                 address=self.address,

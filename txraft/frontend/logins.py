@@ -105,7 +105,7 @@ class Logins:
         """By user name: the stored password hash, and a fast keyed hash of the correct password."""
         self._wrong: dict[bytes, None] = {}
         """The `_mark` of each recent wrong login, the oldest first."""
-        self._at_work = DeferredLock()
+        self._hashing_lock = DeferredLock()
         self._lanes: dict[tuple[str, str], DeferredLock] = {}
         """
         The locks that serialize logins, by address and user name. One exists while a login is pending or being delayed.
@@ -150,9 +150,9 @@ class Logins:
             self.on_open()
         if not self._is_change_due:
             self._is_change_due = True
-            self._clock.callLater(0, self._tell)
+            self._clock.callLater(0, self._notify_connections)
 
-    def _tell(self) -> None:
+    def _notify_connections(self) -> None:
         self._is_change_due = False
         if self.is_ready:
             self.on_change()
@@ -190,8 +190,8 @@ class Logins:
         if user is not None and not user.password:
             return succeed(user)
         # All users whose passwords would need hashing share one lane, which limits the work that one address can cause.
-        key = address, name if user is not None and self._remembers(user) else ""
-        if key not in self._lanes and user is not None and self._is_remembered(user, password):
+        key = address, name if user is not None and self._has_cached_password(user) else ""
+        if key not in self._lanes and user is not None and self._matches_cached_password(user, password):
             return succeed(user)
         same = address, name, self._digest(password), user
         is_new, check = same not in self._checks, self._checks.setdefault(same, _Check([]))
@@ -300,23 +300,23 @@ class Logins:
 
     async def _is_right(self, user: User, password: bytes) -> bool:
         # Hash one password at a time. Usually the first login fills the cache, which saves the others the work.
-        if not self._remembers(user):
-            return await self._at_work.run(lambda: Deferred.fromCoroutine(self._hash(user, password)))
-        return self._is_remembered(user, password)
+        if not self._has_cached_password(user):
+            return await self._hashing_lock.run(lambda: Deferred.fromCoroutine(self._hash(user, password)))
+        return self._matches_cached_password(user, password)
 
     async def _hash(self, user: User, password: bytes) -> bool:
-        if self._remembers(user):
-            return self._is_remembered(user, password)
+        if self._has_cached_password(user):
+            return self._matches_cached_password(user, password)
         is_right: bool = await self._run_in_thread(lambda: PasswordHash.parse(user.password).matches(password))
         if is_right:
             self._remembered[user.name] = user.password, self._digest(password)
         return is_right
 
-    def _remembers(self, user: User) -> bool:
+    def _has_cached_password(self, user: User) -> bool:
         """Return whether the user's current password is cached, so that it can be checked without scrypt."""
         return user.name in self._remembered and self._remembered[user.name][0] == user.password
 
-    def _is_remembered(self, user: User, password: bytes) -> bool:
+    def _matches_cached_password(self, user: User, password: bytes) -> bool:
         stored, digest = self._remembered.get(user.name, ("", b""))
         return stored == user.password and hmac.compare_digest(digest, self._digest(password))
 

@@ -61,7 +61,7 @@ class Port(ReservedPort):
     def _reasons(self) -> list[Reason]:
         """Return a health reason if clients are being refused at the port's connection limit. See `RaftNode.checks`."""
         factory, limit = self.factory, self.factory.limits.connections
-        if not factory.txraft_refusals.go_on(factory.accepted >= limit):
+        if not factory.txraft_refusals.has_refused_recently(factory.accepted >= limit):
             return []
         more = f", or raise {factory.txraft_limit_key}" if factory.txraft_limit_key else ""
         sentence = (

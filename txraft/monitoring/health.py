@@ -29,7 +29,7 @@ _KIND = NoticeKind(ReportKind.HEALTH, repeat_s=math.inf, decode=reports.decode, 
 MANY_LEADERS = 6
 """This many elections within a minute are reported as a problem. A rolling restart causes fewer."""
 
-MAX_GOALS = 600
+MAX_LAG_TARGETS = 600
 """How many of the leader's applied indexes a lagging follower remembers to measure its lag. One arrives each second."""
 
 _WHY_DOWN = {
@@ -121,7 +121,7 @@ class Health:
         self._last_reports: dict[str, ServerReport] = {}
         self._known: dict[str, ServerReport] = {}
         """The reports, by server id, on which the last `look` based its verdict."""
-        self._grace = _Grace()
+        self._grace = _Debouncer()
         self._down_since: dict[str, float] = {}
         self._elections: deque[tuple[int, float]] = deque(maxlen=MANY_LEADERS)
         """The most recent terms that had a leader, each with the time at which this server noticed it."""
@@ -132,9 +132,9 @@ class Health:
         earliest.
         """
         self._has_caught_up = False
-        self._calm: object = None
+        self._healthy_glance: object = None
         """
-        The result of `inspector.glance()` at the last `look`, for `stays_calm`.
+        The result of `inspector.glance()` at the last `look`, for `is_still_healthy`.
 
         None unless the cluster was healthy then, and no peer has reported a problem since.
         """
@@ -146,7 +146,7 @@ class Health:
             return
         self._last_reports[sender] = report
         if report.failure or report.findings or report.down:
-            self._calm = None
+            self._healthy_glance = None
         if not report.failure:
             self.notices.keep(sender, report)
 
@@ -166,7 +166,7 @@ class Health:
         self.leaders = known.get(leader_id or "")
         servers = tuple(self._server(member, leader_id, verdict, down, known) for member in status.members)
         is_calm = verdict.state == HEALTHY and not self._grace.is_counting
-        self._calm, replicas = self.node.inspector.glance() if is_calm else None, status.comparison.result
+        self._healthy_glance, replicas = self.node.inspector.glance() if is_calm else None, status.comparison.result
         return ClusterHealth(
             own_id, status.cluster_id, status.term, leader_id, replicas, verdict, servers, status.machine
         )
@@ -192,12 +192,12 @@ class Health:
         is_refused = self.node.inspector.link(server_id).state is LinkState.REFUSED
         return not is_refused and server_id != self.node.settings.server_id and (last is None or last.is_stopping)
 
-    def stays_calm(self) -> bool:
+    def is_still_healthy(self) -> bool:
         """
         Return whether the cluster was healthy at the last `look` and a quick check finds no change, so no look is
         needed.
         """
-        if self._calm is None or self._calm != self.node.inspector.glance():
+        if self._healthy_glance is None or self._healthy_glance != self.node.inspector.glance():
             return False
         self._looked = self._seconds()
         return True
@@ -227,7 +227,7 @@ class Health:
         lag = self._lag
         if leaders is not None and leaders.leader_id == status.leader_id:
             is_news = not lag or lag[-1].index < leaders.applied_index
-            if is_news and len(lag) < MAX_GOALS:
+            if is_news and len(lag) < MAX_LAG_TARGETS:
                 lag.append(Target(leaders.applied_index, now))
         if lag:
             self._has_caught_up |= lag.advance(status.applied_index) is not None
@@ -357,7 +357,7 @@ class Health:
         )
 
 
-class _Grace:
+class _Debouncer:
     """
     Debounces reasons: reports each one only after it has lasted for its `grace_s`.
 

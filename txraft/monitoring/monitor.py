@@ -106,7 +106,7 @@ class Monitor(Periodic):
         self._has_failed = False
         self._has_warned = False
         """Whether a warning was logged since the cluster was last healthy."""
-        self._excused_until: float | None = None
+        self._routine_until: float | None = None
         """Until when the current problems count as routine, so that they are logged as info instead of as a warning."""
 
     def startService(self) -> None:
@@ -148,7 +148,7 @@ class Monitor(Periodic):
         if is_due:
             self._measure_load(now)
             self._measure_busy_share(now)
-        elif self._is_settled and self._health.stays_calm():
+        elif self._is_settled and self._health.is_still_healthy():
             return
         health = self._health.look()
         self._send()
@@ -244,7 +244,7 @@ class Monitor(Periodic):
     def _log_verdict(self, health: ClusterHealth, now: float) -> None:
         verdict = health.verdict
         gist = verdict.state, {(problem.code, problem.server_ids) for problem in verdict.problems}
-        is_overdue = self._excused_until is not None and now >= self._excused_until
+        is_overdue = self._routine_until is not None and now >= self._routine_until
         if gist == self._logged and not is_overdue:
             self._outdated_since = None
             return
@@ -255,25 +255,25 @@ class Monitor(Periodic):
         if is_starting or now - self._outdated_since < SETTLE_S - LOOK_S / 2:
             return
         is_new, self._logged, self._outdated_since = gist != self._logged, gist, None
-        level, text = self._level_of(verdict, is_first, now), _in_full(verdict)
+        level, text = self._level_of(verdict, is_first, now), _full_text(verdict)
         codes = [problem.code for problem in verdict.problems]
         self._log.emit(level, "{text}", text=text, verdict=verdict.state, problems=codes)
         if is_new:
-            self._record_event(verdict.state, text, _in_full(self._health.public_verdict()))
+            self._record_event(verdict.state, text, _full_text(self._health.public_verdict()))
 
     def _level_of(self, verdict: Verdict, is_first: bool, now: float) -> Any:
         """
         Return the log level for a verdict, and update the warning state. Starts and restarts warn only if they take
         long.
         """
-        had_warned, until = self._has_warned, self._excused_until
-        self._has_warned, self._excused_until = False, None
+        had_warned, until = self._has_warned, self._routine_until
+        self._has_warned, self._routine_until = False, None
         if verdict.state == HEALTHY:
             # After a warning, log the recovery as a warning too, so that it reaches everyone who saw the problem.
             return LogLevel.warn if had_warned else LogLevel.info
         is_in_time = not had_warned and (until is None or now < until)
         if is_in_time and self._is_routine(verdict, expects_election=is_first or until is not None):
-            self._excused_until = now + USUAL_ABSENCE_S if until is None else until
+            self._routine_until = now + USUAL_ABSENCE_S if until is None else until
             return LogLevel.info
         self._has_warned = True
         # A server that waits to be added, or was removed, is no outage.
@@ -290,7 +290,7 @@ class Monitor(Periodic):
         return not others and all(map(self._health.may_be_absent, absent))
 
 
-def _in_full(verdict: Verdict) -> str:
+def _full_text(verdict: Verdict) -> str:
     return " ".join([verdict.summary, *(problem.sentence for problem in verdict.problems[1:])])
 
 

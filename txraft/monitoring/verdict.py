@@ -180,8 +180,8 @@ def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[st
     said: dict[Reason, list[str]] = {}
     for sender, report in sorted(reports.items()):
         for finding in report.findings:
-            is_known = meaning_of(finding.code).follows_from_down and finding.server_id in down
-            if not is_known and (sender == own_id or not meaning_of(finding.code).is_only_own):
+            is_known = meaning_of(finding.code).is_implied_by_down and finding.server_id in down
+            if not is_known and (sender == own_id or not meaning_of(finding.code).is_local_only):
                 # Ignore `private` when merging, since each release marks the private part differently.
                 said.setdefault(attrs.evolve(finding, private=""), []).append(sender)
     # A server's report about itself is more precise than the leader's report about it.

@@ -142,7 +142,7 @@ class Acceptor(Factory):
             if older.hello is not None and older.hello.start != hello.start:
                 self._replaced[hello.server_id] = older.hello.start
         elif hello.server_id not in self._registry.peers:
-            self._make_room_for_stranger()
+            self._limit_non_member_links()
         self._logger.forget(link.name)
         link.accept(hello, self._max_message_bytes)
         self._links[hello.server_id] = link
@@ -159,7 +159,7 @@ class Acceptor(Factory):
         link.accept(hello, MAX_FRAME_BYTES)
         self._snapshot_links[hello.server_id] = link
 
-    def _make_room_for_stranger(self) -> None:
+    def _limit_non_member_links(self) -> None:
         """
         Close the oldest link from a non-member if there are already `MAX_STRANGERS` such links.
 

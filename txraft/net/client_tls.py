@@ -91,12 +91,12 @@ def _shared_context(directory: str, *state_of_files: object) -> ssl.SSLContext:
 
     Creating a context takes half as long as a handshake.
     """
-    context = _Renewing(ssl.PROTOCOL_TLS_CLIENT)
+    context = _ReloadingContext(ssl.PROTOCOL_TLS_CLIENT)
     context.watched = Watched(partial(own_files, directory), partial(_load, directory))
     return context
 
 
-class _Renewing(ssl.SSLContext):
+class _ReloadingContext(ssl.SSLContext):
     """
     An `SSLContext` that delegates each new connection to a context loaded from the current files.
 

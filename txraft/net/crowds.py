@@ -44,7 +44,7 @@ def limit_turns(port: Any) -> None:
     """
     if not isinstance(port, tcp.Port) or "doRead" in vars(port) or not isinstance(port.transport, type):
         return
-    readers, writers = _Crowd(port.reactor, is_reading=True), _Crowd(port.reactor, is_reading=False)
+    readers, writers = _TransportGroup(port.reactor, is_reading=True), _TransportGroup(port.reactor, is_reading=False)
     accept = port.doRead
 
     def accept_some() -> None:
@@ -67,7 +67,7 @@ def limit_turns(port: Any) -> None:
     vars(port).update(doRead=accept_some, transport=type(port.transport.__name__, (port.transport,), methods))
 
 
-class _Crowd:
+class _TransportGroup:
     """
     Multiplexes the reading (or the writing) transports of one port, and appears to the reactor as a single reader.
 

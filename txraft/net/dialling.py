@@ -80,7 +80,8 @@ class Peer(Dialler["DialledLink"]):
     :ivar diagnosis: `status` in machine-readable form.
     :ivar when_answered: called after each attempt, whether it succeeded or failed.
     :ivar is_refused: whether the last attempt failed with "connection refused". `when_refused` is called each time.
-    :ivar is_sending_much: whether part of a large message has arrived from the server since the last silence check.
+    :ivar is_sending_large_message: whether part of a large message has arrived from the server since the last silence
+        check.
     :ivar dropped_messages: the number of messages dropped because they were too large or the queue was full. Messages
         sent while the link is down aren't counted.
     """
@@ -107,8 +108,8 @@ class Peer(Dialler["DialledLink"]):
         self.status, self.diagnosis = CONNECTING, LinkDiagnosis(LinkState.CONNECTING)
         self.when_answered: Callable[[], None] = lambda: None
         self.when_refused: Callable[[], None] = lambda: None
-        self.is_refused = self.is_sending_much = False
-        self.dialled_at, self._may_hurry = 0.0, True
+        self.is_refused = self.is_sending_large_message = False
+        self.dialled_at, self._may_retry_quickly = 0.0, True
         self._quick_retries: list[float] = []
         self.dropped_messages = 0
         self.max_queue_bytes = max_queue_bytes
@@ -183,8 +184,12 @@ class Peer(Dialler["DialledLink"]):
         if link.was_stable or link.has_timed_out:
             self._failures = 0
         # Don't retry quickly every time: a peer may close every link right after the handshake.
-        if link.end_state is LinkState.CLOSED and link.hello is not None and (self._may_hurry or link.was_stable):
-            self._may_hurry, self._quick_retries = False, [*QUICK_RETRIES_S]
+        if (
+            link.end_state is LinkState.CLOSED
+            and link.hello is not None
+            and (self._may_retry_quickly or link.was_stable)
+        ):
+            self._may_retry_quickly, self._quick_retries = False, [*QUICK_RETRIES_S]
         self.diagnosis = LinkDiagnosis(link.end_state)
         self._down(reason, link.is_premature)
 
@@ -195,7 +200,7 @@ class Peer(Dialler["DialledLink"]):
             self.diagnosis = LinkDiagnosis(LinkState.UNREACHABLE, why_not_connected(failure.value))
         self.is_refused = failure.check(ConnectionRefused) is not None
         if self.is_refused:
-            self._may_hurry, self._quick_retries = True, []
+            self._may_retry_quickly, self._quick_retries = True, []
         super()._not_connected(failure)
         if self.is_refused:
             self.when_refused()
@@ -269,7 +274,7 @@ class DialledLink(Link):
             self._check = self.reactor.callLater(wait_s, self._check_silence)
 
     def _check_silence(self) -> None:
-        self._check, is_crowded, self._peer.is_sending_much = None, self._peer.is_sending_much, False
+        self._check, is_crowded, self._peer.is_sending_large_message = None, self._peer.is_sending_large_message, False
         if self._silent_checks is None or not self.is_up:
             return
         self._silent_checks += 1 / CROWDED_FACTOR if is_crowded else 1

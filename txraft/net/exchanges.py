@@ -38,7 +38,7 @@ def distrust(server_id: str, source: str, has_certificate: bool) -> str | None:
     return "without TLS, auto_join works only between loopback addresses: set tls_dir, or run `raftctl add`"
 
 
-def _distrust_on(link: Link, hello: Hello) -> str | None:
+def _link_trust_error(link: Link, hello: Hello) -> str | None:
     source, _ = describe_address(link.transport.getPeer())
     return distrust(hello.server_id, source, certificate_of(link.transport) is not None)
 
@@ -77,7 +77,7 @@ class Exchanges:
 
     def reply(self, link: Link, hello: Hello) -> bytes:
         """Return the frame that answers or refuses a peer's join request."""
-        own_id, refusal = self._registry.us.server_id, _distrust_on(link, hello)
+        own_id, refusal = self._registry.us.server_id, _link_trust_error(link, hello)
         if refusal is None and hello.receiver_id != own_id:
             refusal = f"{quoted(own_id)} has this address: write that id in `servers`"
         if refusal is not None:
@@ -105,7 +105,7 @@ class _AskingLink(Link):
         self.transport.write(self._first_frame)
 
     def hello_received(self, hello: Hello) -> None:
-        refusal = refusal_in(hello) or wrong_server(hello, self._server_id) or _distrust_on(self, hello)
+        refusal = refusal_in(hello) or wrong_server(hello, self._server_id) or _link_trust_error(self, hello)
         if refusal is None:
             self._answer = hello.join
         # A refusal from an earlier release has no `level`.

@@ -79,13 +79,13 @@ def refusal_of(hello: Hello, us: Identity, peers: Collection[str], incarnations:
         return f"{peer} is not a valid server id"
     is_welcome = _may_be_our_cluster(hello, us) or (not us.cluster_id and bool(hello.cluster_id or hello.wish))
     if hello.server_id not in peers and not is_welcome:
-        return _stranger(hello)
+        return _non_member_refusal(hello)
     if is_other_machine(hello.machine, us.machine):
         return (
             f"{peer} runs the state machine {quoted(machine_name(hello.machine))}, but {we} runs "
             f"{quoted(machine_name(us.machine))}: set the same `state_machine` in raft.conf"
         )
-    if not is_welcome and is_another(hello, incarnations):
+    if not is_welcome and has_different_incarnation(hello, incarnations):
         return f"{peer} has lost its data, or has another server's data: remove it from the cluster and add it again"
     return None
 
@@ -143,7 +143,7 @@ def wrong_server(hello: Hello, wanted_id: str) -> str | None:
     return f"{quoted(hello.server_id)} answers at the address of {wanted}: correct the address of {wanted}"
 
 
-def is_another(hello: Hello, incarnations: Mapping[str, int]) -> bool:
+def has_different_incarnation(hello: Hello, incarnations: Mapping[str, int]) -> bool:
     """Return True if the peer's data directory differs from the one known for its id, so its earlier votes are lost."""
     return incarnations.get(hello.server_id, hello.incarnation) != hello.incarnation
 
@@ -153,7 +153,7 @@ def not_added(server_id: str) -> str:
     return f"{quoted(server_id)} is not a member of the cluster: run `raftctl add` to make it one"
 
 
-def _stranger(hello: Hello) -> str:
+def _non_member_refusal(hello: Hello) -> str:
     peer = quoted(hello.server_id)
     if not hello.cluster_id:
         return not_added(hello.server_id)
@@ -216,7 +216,7 @@ class Registry:
         self._known: dict[str, Hello] = {}
         # Each server's latest handshake, kept for the address in it. None while the membership lists this server with
         # its current data directory.
-        self._stated: dict[str, Hello] | None = {}
+        self._handshakes_for_address: dict[str, Hello] | None = {}
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -232,18 +232,20 @@ class Registry:
         by_id = {contact.server_id: contact for contact in contacts}
         own = by_id.pop(self.us.server_id, None)
         self.own_address = (own.address or own.server_id) if own else ""
-        self._stated = None if own and own.incarnation == self.us.incarnation else self._stated or {}
+        self._handshakes_for_address = (
+            None if own and own.incarnation == self.us.incarnation else self._handshakes_for_address or {}
+        )
         before, self.contacts = self.contacts, dict(sorted(by_id.items()))
-        pinned = self._pinned
+        pinned = self._incarnations_in_log
         new = {server_id for server_id, contact in by_id.items() if _is_new(before.get(server_id), contact)}
         self._known = {
             server_id: hello
             for server_id, hello in self._known.items()
-            if server_id in self.contacts and server_id not in new and not is_another(hello, pinned)
+            if server_id in self.contacts and server_id not in new and not has_different_incarnation(hello, pinned)
         }
 
     @property
-    def _pinned(self) -> dict[str, int]:
+    def _incarnations_in_log(self) -> dict[str, int]:
         """The data directory ids recorded in the replicated log, by server id. They override what a peer claims."""
         return {contact.server_id: contact.incarnation for contact in self.contacts.values() if contact.incarnation}
 
@@ -264,7 +266,7 @@ class Registry:
 
     def refusal_of(self, hello: Hello) -> str | None:
         """Return why this server refuses a peer, or None if it accepts the peer."""
-        refusal = refusal_of(hello, self.us, self.contacts, self.incarnations | self._pinned)
+        refusal = refusal_of(hello, self.us, self.contacts, self.incarnations | self._incarnations_in_log)
         if refusal is None and _identity(hello).level < self.required_level:
             release = self.required_level.release
             return (
@@ -306,8 +308,8 @@ class Registry:
             address.
         """
         # This ignores the peer's data directory, because an outdated membership may list an earlier one for the leader.
-        if self._stated is not None:
-            self._remember(self._stated, hello)
+        if self._handshakes_for_address is not None:
+            self._remember(self._handshakes_for_address, hello)
         # An empty server doesn't rely on any peer's data directory yet, so it may replace the record. But anybody can
         # connect and claim to be a listed server.
         may_replace = not self.us.cluster_id and (bool(hello.cluster_id) or not is_claim)
@@ -339,7 +341,7 @@ class Registry:
         be outdated. So until its log lists the joining server with its own data directory, it prefers the address from
         the peer's handshake.
         """
-        hello = self._stated.get(server_id) if self._stated else None
+        hello = self._handshakes_for_address.get(server_id) if self._handshakes_for_address else None
         if hello is not None and _is_well_formed(hello.address) and _may_be_our_cluster(hello, self.us):
             return hello.address
         contact = self.contacts.get(server_id)
@@ -409,13 +411,13 @@ class Registry:
             receiver_id=hello.server_id[:_MAX_QUOTED],
             incarnation=0,
             refusal=refusal,
-            lost_data=self._is_old_founder_without_place(hello),
+            lost_data=self._is_displaced_old_founder(hello),
             role=hello.role,
             is_outdated=is_outdated,
         )
         return frame(encode_hello(answer))
 
-    def _is_old_founder_without_place(self, hello: Hello) -> bool:
+    def _is_displaced_old_founder(self, hello: Hello) -> bool:
         """
         Return whether a refused peer runs a release before 0.3, and was wiped or removed.
 

@@ -298,12 +298,12 @@ class PeerTransport:
 
     def _on_arriving(self, server_id: str) -> None:
         if server_id in self._peers:
-            self._peers[server_id].is_sending_much = True
+            self._peers[server_id].is_sending_large_message = True
         self._arriving(server_id)
 
     def _disconnected(self, server_id: str) -> None:
         self._check_port(server_id)
-        self._drop_stranger(server_id)
+        self._drop_non_member(server_id)
 
     def _check_port(self, server_id: str) -> None:
         """
@@ -331,7 +331,7 @@ class PeerTransport:
         peer.when_answered = lambda: None
         peer.retry_now()
 
-    def _drop_stranger(self, server_id: str) -> None:
+    def _drop_non_member(self, server_id: str) -> None:
         """
         Close our outgoing link to a non-member that has disconnected. Links to peers are left alone.
 
@@ -342,6 +342,6 @@ class PeerTransport:
             return
         strangers = [other for other in self._peers if other not in self._registry.peers]
         if peer.status == CONNECTING and len(strangers) <= MAX_STRANGERS:
-            peer.when_answered = lambda: self._drop_stranger(server_id)
+            peer.when_answered = lambda: self._drop_non_member(server_id)
         else:
             self._stop_peer(server_id, "the peer has disconnected")

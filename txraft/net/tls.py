@@ -383,7 +383,7 @@ class _EncryptedEndpoint:
         return connected.addCallback(lambda protocol: protocol.wrappedProtocol)
 
 
-class _Entrance(WrappingFactory):
+class _HoldingFactory(WrappingFactory):
     """
     Base class for factories that hold new connections back from the wrapped factory, and limit how many are waiting.
 
@@ -409,37 +409,37 @@ class _Entrance(WrappingFactory):
 
 
 class _Waiting(Protocol):
-    """The placeholder protocol for a connection that an `_Entrance` hasn't yet handed to the wrapped factory."""
+    """The placeholder protocol for a connection that an `_HoldingFactory` hasn't yet handed to the wrapped factory."""
 
     transport: Any
 
-    def __init__(self, entrance: _Entrance, address: Any) -> None:
-        self._entrance = entrance
+    def __init__(self, entrance: _HoldingFactory, address: Any) -> None:
+        self._holding_factory = entrance
         self._address = address
 
     def connectionMade(self) -> None:
-        waiting = self._entrance.waiting
+        waiting = self._holding_factory.waiting
         waiting[self] = None
-        if len(waiting) > self._entrance.max_waiting:
+        if len(waiting) > self._holding_factory.max_waiting:
             oldest = next(iter(waiting))
             del waiting[oldest]
             oldest.transport.abortConnection()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
-        self._entrance.waiting.pop(self, None)
+        self._holding_factory.waiting.pop(self, None)
 
     def successor(self, factory: IProtocolFactory) -> Any:
         """
         Build and return the protocol that takes over this connection. If the factory refuses, abort and return None.
         """
-        self._entrance.waiting.pop(self, None)
+        self._holding_factory.waiting.pop(self, None)
         protocol = factory.buildProtocol(self._address)
         if protocol is None:
             self.transport.abortConnection()
         return protocol
 
 
-class _EitherFactory(_Entrance):
+class _EitherFactory(_HoldingFactory):
     """Accepts connections with and without TLS. The first byte of a connection shows which it is."""
 
     def __init__(
@@ -453,24 +453,24 @@ class _EitherFactory(_Entrance):
 
     def close_waiting(self) -> None:
         super().close_waiting()
-        if isinstance(self.encrypted.wrappedFactory, _Entrance):
+        if isinstance(self.encrypted.wrappedFactory, _HoldingFactory):
             self.encrypted.wrappedFactory.close_waiting()
 
 
 class _FirstByte(_Waiting):
     """A placeholder protocol that selects TLS or plaintext by the first byte, or plaintext after `silence_s`."""
 
-    _entrance: _EitherFactory
+    _holding_factory: _EitherFactory
     _timer: Any = None
 
     def connectionMade(self) -> None:
         super().connectionMade()
-        if self._entrance.silence_s:
-            self._timer = self._entrance.clock.callLater(self._entrance.silence_s, self._end_silence)
+        if self._holding_factory.silence_s:
+            self._timer = self._holding_factory.clock.callLater(self._holding_factory.silence_s, self._end_silence)
 
     def _end_silence(self) -> None:
         # Wait one more turn, so that a reactor that has been busy can read pending data first.
-        self._timer = self._entrance.clock.callLater(0, self.dataReceived, b"")
+        self._timer = self._holding_factory.clock.callLater(0, self.dataReceived, b"")
 
     def _stop_timer(self) -> None:
         if self._timer is not None and self._timer.active():
@@ -483,7 +483,9 @@ class _FirstByte(_Waiting):
     def dataReceived(self, data: bytes) -> None:
         self._stop_timer()
         is_encrypted = data.startswith(TLS_HANDSHAKE)
-        protocol = self.successor(self._entrance.encrypted if is_encrypted else self._entrance.wrappedFactory)
+        protocol = self.successor(
+            self._holding_factory.encrypted if is_encrypted else self._holding_factory.wrappedFactory
+        )
         if protocol is not None:
             self.transport.protocol = protocol
             protocol.makeConnection(self.transport)
@@ -491,7 +493,7 @@ class _FirstByte(_Waiting):
                 protocol.dataReceived(data)
 
 
-class _AfterHandshake(_Entrance):
+class _AfterHandshake(_HoldingFactory):
     """
     Hands connections to the wrapped factory only after their TLS handshake, so it never sees unverified clients.
 
@@ -511,7 +513,7 @@ class _AfterHandshake(_Entrance):
 class _Handshake(_Waiting):
     """The placeholder protocol for a client connection during its TLS handshake."""
 
-    _entrance: _AfterHandshake
+    _holding_factory: _AfterHandshake
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         super().connectionLost(reason)
@@ -525,18 +527,18 @@ class _Handshake(_Waiting):
             self._log_refusal(why)
 
     def _log_refusal(self, why: str) -> None:
-        self._entrance.logger.log(f"from client {getattr(self._address, 'host', '')}", f"refused, as {why}")
+        self._holding_factory.logger.log(f"from client {getattr(self._address, 'host', '')}", f"refused, as {why}")
 
     def handshakeCompleted(self) -> None:
         """
         Called by Twisted before any application data. Check that the client is allowed, and hand the connection over.
         """
-        needs_login = self._entrance.needs_login
+        needs_login = self._holding_factory.needs_login
         if needs_login is not None and not needs_login() and certificate_of(self.transport) is None:
             self._log_refusal("it shows no certificate, and the cluster asks for no password: see `raftctl user`")
             self.transport.abortConnection()
             return
-        protocol = self.successor(self._entrance.wrappedFactory)
+        protocol = self.successor(self._holding_factory.wrappedFactory)
         if protocol is not None:
             self.transport.wrappedProtocol = protocol
             protocol.makeConnection(self.transport)

@@ -139,7 +139,11 @@ class Forker:
         try:
             for limit_s in LOCK_TESTS_S:
                 pid, reports = self._start(job, take_locks, limit_s)
-                if take_locks is None or limit_s == LOCK_TESTS_S[-1] or not _dies_at_once(reports, limit_s + _START_S):
+                if (
+                    take_locks is None
+                    or limit_s == LOCK_TESTS_S[-1]
+                    or not _exits_before_keepalive(reports, limit_s + _START_S)
+                ):
                     break
                 os.close(reports)
                 with contextlib.suppress(ChildProcessError):
@@ -162,7 +166,7 @@ class Forker:
         try:
             pid = _fork()
             if pid == 0:
-                _be_child(job, parent, _Pipe(reports, report_to), self._kept, take_locks, limit_s)
+                _run_child(job, parent, _Pipe(reports, report_to), self._kept, take_locks, limit_s)
         except OSError:
             os.close(reports)
             raise
@@ -174,7 +178,7 @@ class Forker:
         return pid, reports
 
 
-def _dies_at_once(reports: int, wait_s: float) -> bool:
+def _exits_before_keepalive(reports: int, wait_s: float) -> bool:
     """Wait up to `wait_s` for a child's first keep-alive. Return whether the child exited without sending one."""
     return _is_readable(reports, wait_s) and not os.read(reports, len(_ALIVE))
 
@@ -190,7 +194,7 @@ def _fork() -> int:
             raise OSError(0, str(error)) from None
 
 
-def _be_child(
+def _run_child(
     job: Job, parent: int, pipe: _Pipe, kept: Collection[int], take_locks: Callable[[], None] | None, limit_s: float
 ) -> NoReturn:
     try:
@@ -221,8 +225,8 @@ def _be_child(
             result = (job.in_child if isinstance(job, Bounded) else job)(alive) or b""
         pipe.send(_DONE, result)
     except BaseException as error:
-        # Send a keep-alive before the error, because `_dies_at_once` consumes the first byte and then assumes that the
-        # child is running.
+        # Send a keep-alive before the error, because `_exits_before_keepalive` consumes the first byte and then assumes
+        # that the child is running.
         signal.setitimer(signal.ITIMER_REAL, 0)
         pipe.alive()
         pipe.send(_FAILED, f"{type(error).__name__}: {error}".encode(errors="replace")[:1000])
@@ -348,10 +352,10 @@ class _Child:
             self._ended()
             return
         self._heard += text
-        if self._take_reports() and self._watchdog.active():
+        if self._process_reports() and self._watchdog.active():
             self._watchdog.reset(self._silence_s)
 
-    def _take_reports(self) -> bool:
+    def _process_reports(self) -> bool:
         """
         Process the child's buffered keep-alives and output. Return whether the child has shown progress.
 

@@ -39,7 +39,7 @@ from txraft.node.machine.state import State
 from txraft.node.reason import Reason
 from txraft.node.slow_leader import REST_S, SlowLeader
 
-LOOK_S = 0.1
+CHECK_INTERVAL_S = 0.1
 """How often a leader checks whether another server should lead."""
 
 RETRY_S = 1.0
@@ -108,7 +108,7 @@ class Succession:
         self._takeovers: dict[str, tuple[float, float]] = {}
         """For each server that was asked to lead because of its priority: when, and the delay before the next try."""
         # Timestamps, in seconds of the node's clock.
-        self._look_at = 0.0
+        self._next_check_at = 0.0
         self._had_space_at = 0.0
         self._ordered_until = 0.0
         self._ready_since: dict[str, float] = {}
@@ -129,9 +129,9 @@ class Succession:
         self.speed.tick(raft, is_current=not (self._server.is_replaying or self._backlog.is_behind))
         self.update(raft)
         self._tell(raft, now)
-        if self._leader is not None and now >= self._look_at and not self._leader.lease.holds_commits:
-            self._look_at = now + LOOK_S
-            self._look(self._leader, now)
+        if self._leader is not None and now >= self._next_check_at and not self._leader.lease.holds_commits:
+            self._next_check_at = now + CHECK_INTERVAL_S
+            self._consider_transfer(self._leader, now)
 
     def begin_probe(self, leader: Leader) -> None:
         """Time the write of the entry just appended, to detect a slow disk. Call this if `speed.wants_probe`."""
@@ -146,7 +146,7 @@ class Succession:
             self._leader = leader
             self._server.planned_transfer = None
             self._ready_since = {}
-            self._look_at = now
+            self._next_check_at = now
             self._had_space_at = now
             self._ordered_until = now
         for_speed = self.speed.update(raft, leader, now)
@@ -282,7 +282,7 @@ class Succession:
             readiness = Readiness.UNREADY
         else:
             readiness = Readiness.READY
-        priority = 0 if now < self.speed.rests_until else server.settings.leader_priority
+        priority = 0 if now < self.speed.cooldown_until else server.settings.leader_priority
         if priority != raft.hints.priority:
             raft.report_priority(priority)
         if readiness is not raft.hints.readiness:
@@ -314,7 +314,7 @@ class Succession:
             return []
         return [each for each in self._best([raft.server_id, *self._ready(leader)]) if each != raft.server_id]
 
-    def _look(self, leader: Leader, now: float) -> None:
+    def _consider_transfer(self, leader: Leader, now: float) -> None:
         raft = leader.raft
         ready = self._ready(leader)
         self._ready_since = {server_id: self._ready_since.get(server_id, now) for server_id in ready}
@@ -327,7 +327,7 @@ class Succession:
             self._ordered_until = now + REST_S
         if not ready or self._server.planned_transfer is not None or leader.reconfiguration.transfer_to is not None:
             return
-        if why := self._why_unable(now):
+        if why := self._why_cannot_lead(now):
             # Don't wait for earlier entries: this server may never write or apply them.
             self._had_space_at = now
             self._begin(leader, PlannedTransfer(successors[0], why, now), now)
@@ -339,7 +339,7 @@ class Succession:
             self._server.planned_transfer = self._for_priority(leader, now)
         self.has_work |= self._server.planned_transfer is not None
 
-    def _why_unable(self, now: float) -> str:
+    def _why_cannot_lead(self, now: float) -> str:
         """Return why this server must not stay the leader; empty if it may."""
         server = self._server
         if self._is_leaving:
@@ -377,12 +377,12 @@ class Succession:
             return
         self._server.planned_transfer = None
         raft.request_ready()
-        self.speed.count_anew()
+        self.speed.reset_slow_periods()
         if transfer.successor in self._ready(leader):
             self._begin(leader, transfer, now)
 
     def _begin(self, leader: Leader, transfer: PlannedTransfer, now: float) -> None:
-        self._look_at = now + RETRY_S + leader.raft.liveness.longest_timeout_s()
+        self._next_check_at = now + RETRY_S + leader.raft.liveness.longest_timeout_s()
         with suppress(ChangeRefused):
             leader.reconfiguration.transfer(transfer.successor)
             if transfer.is_for_speed:

@@ -31,7 +31,7 @@ class Links:
 
     def contacts(self) -> tuple[Contact, ...]:
         """Return the servers to stay connected to. Until the log names members, these include the bootstrap list."""
-        claimed = self._raft.membership.members if _knows_the_members(self._raft) else ()
+        claimed = self._raft.membership.members if _trusts_membership(self._raft) else ()
         found = tuple(replace(each, is_claimed=each.server_id in claimed) for each in contacts(self._raft))
         if self._raft.membership.members:
             return found
@@ -51,7 +51,7 @@ class Links:
         self._met(raft)
 
 
-def _knows_the_members(raft: Raft) -> bool:
+def _trusts_membership(raft: Raft) -> bool:
     """
     Return whether this server may assume that its membership is the newest one in the cluster.
 
@@ -73,8 +73,8 @@ def contacts_key(raft: Raft) -> tuple[object, ...]:
     named = named_servers(raft) if role.leader_id is None else ()
     is_committed = raft.commit_index >= index
     is_leaderless = raft.leaderless_ticks >= CLAIM_TIMEOUTS * raft.settings.max_election_ticks
-    # Otherwise, `_knows_the_members` depends only on who leads.
-    knows = _knows_the_members(raft) if is_leaderless else None
+    # Otherwise, `_trusts_membership` depends only on who leads.
+    knows = _trusts_membership(raft) if is_leaderless else None
     # Include the membership itself, because a restarted leader may replace the entry at `index` with a different one.
     return index, raft.memberships.current, is_committed, role.leader_id, role.name, progress_count, named, knows
 

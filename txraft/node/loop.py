@@ -128,7 +128,7 @@ class Loop:
     ticker: Ticker = attrs.field(init=False)
 
     def __attrs_post_init__(self) -> None:
-        self.ticker = Ticker(self._server.clock, self._server.settings.tick_s, self._tick, self._make_up_tick)
+        self.ticker = Ticker(self._server.clock, self._server.settings.tick_s, self._tick, self._run_skipped_tick)
 
     # -- inputs from the network and the clock
 
@@ -240,7 +240,7 @@ class Loop:
             return False
         return server.extension.is_idle() and can_wait(raft, self._state, REST_MS)
 
-    def _make_up_tick(self, due: float) -> None:
+    def _run_skipped_tick(self, due: float) -> None:
         """Give the core a tick that the server skipped while it was asleep. `due` is when the tick was scheduled."""
         if (raft := self._server.live) is not None:
             raft.tick()
@@ -300,10 +300,10 @@ class Loop:
             self._watches.update(raft.applied_index)
         if self._succession.has_work:
             self._succession.update(raft)
-        has_snapshot_work = ready.snapshots or raft.log.added_bytes >= self._snapshots.look_at_bytes
+        has_snapshot_work = ready.snapshots or raft.log.added_bytes >= self._snapshots.update_at_bytes
         if self._has_chores or has_snapshot_work or self._store.full:
             self._has_chores = False
-            self._keep_space(raft, ready.snapshots)
+            self._manage_space(raft, ready.snapshots)
         if raft.has_news:
             self._server.arm_flush()
 
@@ -341,7 +341,7 @@ class Loop:
         self._apply_index = max(self._apply_index, ready.apply_index)
         return ready
 
-    def _keep_space(self, raft: Raft, lacking: tuple[str, ...]) -> None:
+    def _manage_space(self, raft: Raft, lacking: tuple[str, ...]) -> None:
         """
         Check free disk space, take and send snapshots, and tell the core whether its log may grow.
 

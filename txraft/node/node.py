@@ -725,7 +725,7 @@ class Node(Service):
             return
         if isinstance(error, TwoHistories) and self.raft is not None:
             error = HistoryDiffers(self.raft.leader_id, str(error))
-            self._store.bar(str(error)).addErrback(self._not_barred)
+            self._store.bar(str(error)).addErrback(self._on_bar_failed)
         failure = error if isinstance(error, FatalError) else FatalError(f"{type(error).__name__}: {error}")
         self._server.failure = failure
         if self.on_failing is not None:
@@ -740,7 +740,7 @@ class Node(Service):
         self._close().addCallback(lambda _: self._failed.callback(failure))
         self._mark_drained()
 
-    def _not_barred(self, failure: Failure) -> None:
+    def _on_bar_failed(self, failure: Failure) -> None:
         _log.error(
             "don't restart this server, or it loses its history; blocking its next start failed: {why}",
             why=failure.getErrorMessage(),

@@ -43,7 +43,7 @@ class _Peer:
     """
     The measurements of the round trip to one peer.
 
-    :ivar sent: the pending ping's payload, when it was sent, and the result of `_work` at that time.
+    :ivar sent: the pending ping's payload, when it was sent, and the result of `_activity_marker` at that time.
     :ivar longer: the times of the latest consecutive pings that far exceeded the estimate in an idle cluster.
     :ivar shortest_s: the shortest time since `period_began`.
     """
@@ -77,11 +77,11 @@ class RoundTrips:
         self._server = server
         self._clock = server.clock
         self._peers: dict[str, _Peer] = {}
-        self._look_at = -math.inf
+        self._next_check_at = -math.inf
 
     def met(self) -> None:
         """Repeat the unanswered pings soon after a handshake, since they may have been lost with the old connection."""
-        self._look_at = -math.inf
+        self._next_check_at = -math.inf
         for peer in self._peers.values():
             if peer.sent is not None:
                 peer.ping_at = -math.inf
@@ -89,9 +89,9 @@ class RoundTrips:
     def tick(self, raft: Raft) -> None:
         """Ping each peer whose ping interval has elapsed."""
         now = self._clock.seconds()
-        if now < self._look_at:
+        if now < self._next_check_at:
             return
-        self._look_at = now + PING_S / 4
+        self._next_check_at = now + PING_S / 4
         peer_ids = peers_with(self._server, ReportKind.PING.level)
         self._peers = {each: self._peers.get(each) or _Peer(now) for each in peer_ids}
         for server_id in raft.liveness.round_trips_us.keys() - self._peers.keys():
@@ -112,7 +112,7 @@ class RoundTrips:
     def _ping(self, raft: Raft, server_id: str, now: float) -> None:
         peer = self._peers[server_id]
         mark = _TIME.pack(now)
-        peer.sent = (mark, now, _work(raft))
+        peer.sent = (mark, now, _activity_marker(raft))
         peer.ping_at = now + LOST_S
         broadcast(self._server, _PING + mark, [server_id])
 
@@ -151,7 +151,7 @@ class RoundTrips:
         if self._server.was_busy_at > sent_at:
             return
         before_s = known.get(server_id, math.inf) / 1e6
-        round_trip_s = peer.estimate(before_s, now - sent_at, work is not None and work == _work(raft), now)
+        round_trip_s = peer.estimate(before_s, now - sent_at, work is not None and work == _activity_marker(raft), now)
         raft.liveness.measured(server_id, round(round_trip_s * 1e6))
         peer.sent = None
         peer.ping_at = now + PING_S
@@ -163,7 +163,7 @@ def _is_much_longer(one_s: float, other_s: float) -> bool:
     return one_s > 1.25 * other_s + 0.002
 
 
-def _work(raft: Raft) -> object:
+def _activity_marker(raft: Raft) -> object:
     """
     Return an activity marker. If it is the same before and after a ping, the cluster was idle during that ping.
 

@@ -12,7 +12,7 @@ TICKS_PER_HEARTBEAT = 8
 DEFAULT_REPLAY_MS = 3000
 """The default `max_replay_time` for typed classes and the built-in machines."""
 
-MAX_MADE_UP_TICKS = 2
+MAX_MISSED_TICKS = 2
 """
 The maximum number of missed ticks that a server catches up on after a late tick.
 

@@ -70,15 +70,15 @@ class SlowLeader:
 
     :ivar wants_probe: whether to call `begin_probe` after commands were appended.
     :ivar last_transfer: the last leadership transfer that this server started because it was slow.
-    :ivar rests_until: until this time, this server reports neither speed nor priority, so that it isn't made the leader
-        again.
+    :ivar cooldown_until: until this time, this server reports neither speed nor priority, so that it isn't made the
+        leader again.
     """
 
     def __init__(self, server: LocalServer, applier: Applier, candidates: Callable[[Leader], list[str]]) -> None:
         """:param candidates: returns the servers that may take over."""
         self.wants_probe = False
         self.last_transfer: PlannedTransfer | None = None
-        self.rests_until = -math.inf
+        self.cooldown_until = -math.inf
         self._server = server
         self._applier = applier
         self._candidates = candidates
@@ -113,7 +113,7 @@ class SlowLeader:
         if server.peers_busy_until > server.clock.seconds() + server.settings.max_election_timeout / 1000:
             # The followers may still be applying the same slow command. If they are much faster, they elect another
             # leader by themselves.
-            self.count_anew()
+            self.reset_slow_periods()
         if not is_current and (self._leader is None or self._server.is_replaying):
             # Timings of old commands can't be compared with timings of the current ones.
             self._applier.take_measurements()
@@ -124,7 +124,7 @@ class SlowLeader:
         self._probe = _Probe(leader.raft.log.last_index, self._server.clock.seconds())
         self.wants_probe = False
 
-    def count_anew(self) -> None:
+    def reset_slow_periods(self) -> None:
         """Reset the count of consecutive periods in which this leader was slower than its followers."""
         self._slow_disk_periods = 0
         self._slow_machine_periods = 0
@@ -132,7 +132,7 @@ class SlowLeader:
     def rest(self, raft: Raft, transfer: PlannedTransfer) -> None:
         """Make this server the last choice to lead for `REST_S`, after it has begun a transfer because it is slow."""
         self.last_transfer = transfer
-        self.rests_until = transfer.decided_at + REST_S
+        self.cooldown_until = transfer.decided_at + REST_S
         raft.report_apply_time(0)
 
     def update(self, raft: Raft, leader: Leader | None, now: float) -> PlannedTransfer | None:
@@ -141,14 +141,14 @@ class SlowLeader:
             self._leader = leader
             self._probe = None
             self._writes = _Writes()
-            self.count_anew()
+            self.reset_slow_periods()
         if leader is not None:
             self._follow_probe(leader, now)
         if now < self._period_ends or not (self._writes.count or self._applier.command_count):
             return None
         self._period_ends = now + PERIOD_S
-        for_machine = self._judge_machine(raft, now)
-        for_disk = self._judge_disk(leader, now) if leader is not None and self._writes.count else None
+        for_machine = self._check_machine_speed(raft, now)
+        for_disk = self._check_disk_speed(leader, now) if leader is not None and self._writes.count else None
         return for_machine or for_disk
 
     def _follow_probe(self, leader: Leader, now: float) -> None:
@@ -165,7 +165,7 @@ class SlowLeader:
             writes.quorum_s += (now if probe.committed_at is None else probe.committed_at) - probe.appended_at
             writes.quick = probe.quick or writes.quick
 
-    def _judge_disk(self, leader: Leader, now: float) -> PlannedTransfer | None:
+    def _check_disk_speed(self, leader: Leader, now: float) -> PlannedTransfer | None:
         writes, self._writes = self._writes, _Writes()
         own_s = writes.own_s / writes.count
         quorum_s = writes.quorum_s / writes.count
@@ -178,13 +178,13 @@ class SlowLeader:
         why = f"its disk needs {_ms(own_s)} for a write that the others commit in {_ms(quorum_s)}"
         return PlannedTransfer(able[0], why, now, write_s=own_s) if able else None
 
-    def _judge_machine(self, raft: Raft, now: float) -> PlannedTransfer | None:
+    def _check_machine_speed(self, raft: Raft, now: float) -> PlannedTransfer | None:
         count, busy_s = self._applier.take_measurements()
         if not count:
             return None
         own_s = busy_s / count
-        self._rest_while_slow(own_s, now)
-        raft.report_apply_time(0 if now < self.rests_until else max(1, int(own_s * 1e9)))
+        self._extend_cooldown_if_slow(own_s, now)
+        raft.report_apply_time(0 if now < self.cooldown_until else max(1, int(own_s * 1e9)))
         able = []
         if self._leader is not None and busy_s >= NOTABLE_S and own_s >= NOTABLE_COMMAND_S:
             able = [(apply_s, peer) for apply_s, peer in self._speeds(self._leader) if 0 < FACTOR * apply_s <= own_s]
@@ -195,19 +195,19 @@ class SlowLeader:
         why = f"its state machine needs {_ms(own_s)} for a command, and that of {peer} {_ms(apply_s)}"
         return PlannedTransfer(peer, why, now, command_s=own_s)
 
-    def _rest_while_slow(self, command_s: float, now: float) -> None:
+    def _extend_cooldown_if_slow(self, command_s: float, now: float) -> None:
         """Extend the time in which this server avoids leading, if it is still about as slow as when it stepped down."""
         write_s = self._longest_write_ticks * self._server.settings.tick_s
         self._longest_write_ticks = 0
         last = self.last_transfer
-        if last is None or now >= self.rests_until:
+        if last is None or now >= self.cooldown_until:
             return
         # The threshold is a third, because the others needed at most a quarter of the time, and a probe may have waited
         # for two writes.
         is_unchanged = 3 * write_s >= last.write_s or 3 * command_s >= last.command_s
         self._unchanged_periods = self._unchanged_periods + 1 if is_unchanged else 0
         if self._unchanged_periods >= SLOW_PERIODS:
-            self.rests_until = now + REST_S
+            self.cooldown_until = now + REST_S
 
     def _speeds(self, leader: Leader) -> list[tuple[float, str]]:
         """Return (seconds per command, id) for each possible successor, by priority and then speed. 0 means unknown."""

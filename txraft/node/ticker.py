@@ -20,7 +20,7 @@ from txraft.core.follower import Follower
 from txraft.core.leader import Leader
 from txraft.core.progress import REPLICATE
 from txraft.core.raft import Raft
-from txraft.node.settings import MAX_MADE_UP_TICKS
+from txraft.node.settings import MAX_MISSED_TICKS
 
 REST_MS = 250
 """On an idle server, the components other than the Raft core are ticked only this often."""
@@ -68,7 +68,7 @@ class Ticker:
 
     def _fire(self) -> None:
         """
-        Run a tick, and schedule the next one. If this tick is late, up to `MAX_MADE_UP_TICKS` follow immediately.
+        Run a tick, and schedule the next one. If this tick is late, up to `MAX_MISSED_TICKS` follow immediately.
 
         Each of these ticks has its own reactor turn. So after a pause, the server reads the messages that have arrived
         before it counts further toward a timeout.
@@ -76,7 +76,7 @@ class Ticker:
         if self.skipped:
             self.catch_up()
         now = self._clock.seconds()
-        self._due = max(self._due, now - MAX_MADE_UP_TICKS * self._tick_s) + self._tick_s
+        self._due = max(self._due, now - MAX_MISSED_TICKS * self._tick_s) + self._tick_s
         self._timer = self._clock.callLater(max(0.0, self._due - now), self._fire)
         self._tick()
 

@@ -125,7 +125,7 @@ class Upgrades:
         if self._machine is None or not isinstance(leader, Leader):
             return
         if leader.reconfiguration.catching_up:
-            leader.reconfiguration.keep_from_voting(self._unfit(leader))
+            leader.reconfiguration.keep_from_voting(self._too_old_to_vote(leader))
         if self._server.may_append_own_entries:
             self._propose_upgrade(leader)
         else:
@@ -190,7 +190,7 @@ class Upgrades:
         # Apply the existing log first, since it may activate a version that this machine hasn't seen yet.
         return raft.applied_index >= self._earlier_index
 
-    def _unfit(self, leader: Leader) -> dict[str, str]:
+    def _too_old_to_vote(self, leader: Leader) -> dict[str, str]:
         """
         Return the new servers that must not become voters because their state machine is too old, each with a reason.
         """

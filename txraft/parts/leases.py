@@ -26,14 +26,14 @@ from txraft.errors import AnswerNotKept, OutcomeUnknown, Refusal, SessionExpired
 
 R = TypeVar("R")
 
-TRUSTED = 0.9
+TRUSTED_FRACTION = 0.9
 """A holder relies on its lease for this fraction of its duration. The rest allows for clock drift and cleanup."""
-RENEWED = 1 / 3
+RENEW_FRACTION = 1 / 3
 """A holder renews its lease after this fraction of its duration."""
-FRESH = 0.5
+FRESH_FRACTION = 0.5
 """Work must not start after this fraction of a lease has passed, because too little time would be left to renew it."""
 
-TOGETHER = 1 / 50
+EARLY_RENEW_FRACTION = 1 / 50
 """A renewal may be sent early by this fraction of the lease, so that the renewals of many leases are batched."""
 
 RETRY_S = 0.05
@@ -41,7 +41,7 @@ MAX_RETRY_S = 1.0
 GOODBYE_S = 3.0
 """How long a client tries to release a lock or return a job. If it fails, the lease simply expires."""
 
-PASSING = (Unavailable, OutcomeUnknown, SessionExpired, AnswerNotKept)
+TRANSIENT_ERRORS = (Unavailable, OutcomeUnknown, SessionExpired, AnswerNotKept)
 """Transient errors, after which retrying the same call may succeed."""
 
 log = logging.getLogger("txraft.parts")
@@ -111,7 +111,7 @@ class Keeper:
     Renews all leases of one client in one process, in the client's background thread.
 
     Renewals are sent concurrently, so a slow one doesn't delay the others. Code that runs in this thread must not
-    block; see `starter`. Any thread may call the methods.
+    block; see `work_starter`. Any thread may call the methods.
     """
 
     def __init__(self, remote: Remote) -> None:
@@ -133,9 +133,9 @@ class Keeper:
         """
         Keep renewing a lease with `command`, until `lease.stop()` is called or the command returns False.
 
-        :param on_lost: called once if a renewal is refused, or if none succeeds within the fraction `TRUSTED` of the
-            lease. Renewals then stop. With None, keep trying after that time: the lease may still be valid, since the
-            cluster's clock stands still while the cluster is down.
+        :param on_lost: called once if a renewal is refused, or if none succeeds within the fraction `TRUSTED_FRACTION`
+            of the lease. Renewals then stop. With None, keep trying after that time: the lease may still be valid,
+            since the cluster's clock stands still while the cluster is down.
         """
         lease._renewals = _Renewals(self, lease, command, arguments, on_lost)
         lease._renewals.start()
@@ -175,7 +175,7 @@ class _Renewals:
         self._keeper.kept[self] = None
         self._plan(0)
         if self._on_lost is not None:
-            self._later(self._lease.until(TRUSTED), self._watch)
+            self._later(self._lease.until(TRUSTED_FRACTION), self._watch)
 
     def stop(self) -> None:
         self._is_stopped = True
@@ -192,15 +192,15 @@ class _Renewals:
             timer.cancel()
 
     def _plan(self, least_s: float) -> None:
-        wait_s = self._lease.until(RENEWED)
-        wait_s -= (clock() + wait_s) % (TOGETHER * self._lease.seconds)
+        wait_s = self._lease.until(RENEW_FRACTION)
+        wait_s -= (clock() + wait_s) % (EARLY_RENEW_FRACTION * self._lease.seconds)
         self._later(max(wait_s, least_s), self.send)
 
     def send(self) -> None:
         if self._is_stopped or self._notice_loss():
             return
         # Time out a little before the lease counts as lost, so that `LockLost` can say why there was no answer.
-        limit_s = None if self._on_lost is None else self._lease.until(TRUSTED - TOGETHER)
+        limit_s = None if self._on_lost is None else self._lease.until(TRUSTED_FRACTION - EARLY_RENEW_FRACTION)
         if limit_s is None or limit_s > 0:
             self._keeper.remote.within(limit_s)._send(self._command, self._arguments, partial(self._answered, clock()))
 
@@ -219,7 +219,7 @@ class _Renewals:
 
     def _watch(self) -> None:
         if not (self._is_stopped or self._notice_loss()):
-            self._later(self._lease.until(TRUSTED), self._watch)
+            self._later(self._lease.until(TRUSTED_FRACTION), self._watch)
 
     def _notice_loss(self) -> bool:
         """Return whether the lease is lost. If it is, stop renewing, and call `on_lost` if there is one."""
@@ -228,7 +228,7 @@ class _Renewals:
             if lease.is_refused:
                 self.stop()
             return lease.is_refused
-        if lease.is_lost or lease.until(TRUSTED) <= 0:
+        if lease.is_lost or lease.until(TRUSTED_FRACTION) <= 0:
             lease.is_lost = True
             self.stop()
             self._on_lost()
@@ -242,7 +242,7 @@ class Outage:
         self._who = who
         self._is_logged = False
 
-    async def endure(self, remote: Remote, error: Exception) -> None:
+    async def pause_before_retry(self, remote: Remote, error: Exception) -> None:
         """Pause before the next retry, and log the outage if it is new. Raise `error` if the client is closed."""
         if remote.is_closed:
             raise error
@@ -279,7 +279,7 @@ def start_thread(name: str, work: Callable[[], object], is_daemon: bool = True) 
     return thread
 
 
-def starter() -> Callable[[str, Callable[[], object]], object]:
+def work_starter() -> Callable[[str, Callable[[], object]], object]:
     """
     Return a function like `start_thread`, with which the keeper's thread can start work that may block.
 
@@ -303,7 +303,7 @@ def real_lock() -> Any:
     return _thread.RLock()
 
 
-def expect_news() -> Callable[[], object]:
+def keep_hub_alive() -> Callable[[], object]:
     """
     Tell gevent that the keeper's thread may wake the current thread. Return a function that undoes this.
 

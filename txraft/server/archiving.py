@@ -27,7 +27,7 @@ from txraft.server.plan import Plan
 from txraft.storage.history import History
 
 
-def around_node(
+def set_up_source_archives(
     plan: Plan, machine: IStateMachine, node: RaftNode, reactor: Any, history: History
 ) -> tuple[list[Service], ...]:
     """Set up the node's source archives. Return two lists: the services to start before the node, and after it."""

@@ -51,7 +51,7 @@ from txraft.node.members.cluster_identity import bootstrap_list_warnings, restor
 from txraft.node.reason import Reason
 from txraft.node.settings import DEFAULT_REPLAY_MS, NodeSettings
 from txraft.server.collector import COUNTING_S, Collector
-from txraft.server.full_ports import FullPorts, lack_of_files
+from txraft.server.full_ports import FullPorts, open_files_warnings
 from txraft.server.history.service import HistoryService, make_history
 from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
 from txraft.server.plain_ports import PlainPorts
@@ -164,7 +164,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
 
 def _advice(config: Config, node: RaftNode) -> list[str]:
     """Return the warnings to log about a started server's open files limit and bootstrap list."""
-    return [*lack_of_files(config), *bootstrap_list_warnings(node.raft, node.settings.bootstrap)]
+    return [*open_files_warnings(config), *bootstrap_list_warnings(node.raft, node.settings.bootstrap)]
 
 
 def _node_services(
@@ -183,10 +183,10 @@ def _node_services(
     if not (extras_of(machine).code or code_of(type(machine))):
         return [service, earlier]
     # Imported only if needed: txraft's built-in machines have no source to archive.
-    from txraft.server.archiving import around_node
+    from txraft.server.archiving import set_up_source_archives
 
     node.evidence.store = ChecksumFile(plan.config.data_dir)
-    before, after = around_node(plan, machine, node, reactor, history)
+    before, after = set_up_source_archives(plan, machine, node, reactor, history)
     return [*before, service, earlier, *after]
 
 

@@ -44,7 +44,7 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
     try:
         version = active_version(data.first_chunk, data.entries(EntryKind.COMMAND))
         if (old := _old_class_for(machine, version)) is not None:
-            wrong_copy = _why_no_copy(old, machine, active)
+            wrong_copy = _describe_copy_mismatch(old, machine, active)
         require_fit(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)
@@ -76,7 +76,7 @@ def _old_class_for(machine: Any, version: int) -> Any:
     return min(olds, key=version_of, default=None)
 
 
-def _why_no_copy(old: Any, new: Any, active: Activate | None) -> str:
+def _describe_copy_mismatch(old: Any, new: Any, active: Activate | None) -> str:
     """Describe how the modules of an old class's copy differ from the active code; empty if they don't."""
     code, newest = fingerprinted(old), fingerprinted(new)
     if code is None or active is None or code.has_fingerprint(active.fingerprint):

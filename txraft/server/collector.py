@@ -45,7 +45,7 @@ Survivors are frozen only if their collection took at least this long, so nothin
 MEASURE_S = 1.0
 """How often to measure memory usage."""
 
-FEW_BLOCKS = 500_000
+SMALL_HEAP_BLOCKS = 500_000
 """With fewer allocated memory blocks than this, a full collection is short enough for any server at any time."""
 
 GARBAGE_PERCENT = 25
@@ -134,16 +134,16 @@ class Collector(Periodic):
         now = self._clock.seconds()
         if self._due_since is not None:
             if (raft := self._node.live_raft()) is not None:
-                self._collect_if_harmless(raft, now - self._due_since)
+                self._collect_if_safe(raft, now - self._due_since)
         elif now >= self._measure_at and self._counting is None:
             self._measure_at = now + MEASURE_S
-            self._look_at_growth(self.usage(), self._clean)
+            self._check_growth(self.usage(), self._clean)
 
-    def _look_at_growth(self, usage: Usage, clean: Usage) -> None:
+    def _check_growth(self, usage: Usage, clean: Usage) -> None:
         is_short = usage.blocks > 1.1 * clean.blocks and self.is_short_of_memory()
         if not is_short and usage.blocks < 2 * clean.blocks and usage.resident_bytes < 2 * clean.resident_bytes:
             return
-        if 0 < usage.blocks < FEW_BLOCKS:
+        if 0 < usage.blocks < SMALL_HEAP_BLOCKS:
             self._collect_all()
         elif is_short or self._forker is None or not usage.blocks:
             # Don't measure the garbage. A forked child would copy the memory that it visits, and without Python's own
@@ -174,7 +174,7 @@ class Collector(Periodic):
             return
         self._due_since = self._clock.seconds()
 
-    def _collect_if_harmless(self, raft: Raft, waited_s: float) -> None:
+    def _collect_if_safe(self, raft: Raft, waited_s: float) -> None:
         members = sorted(raft.membership.members)
         if not raft.membership.is_voter(raft.server_id) or len(raft.membership.voters) == 1:
             self._collect_all()
@@ -203,7 +203,7 @@ class Collector(Periodic):
         gc.collect()
         gc.freeze()
         self._collected_at_cpu_s, self._due_since, self._clean = self.cpu_s(), None, self.usage()
-        if before.blocks >= FEW_BLOCKS:
+        if before.blocks >= SMALL_HEAP_BLOCKS:
             self._log.info(
                 "a full garbage collection took {ms:.0f} ms, and freed {percent} % of all objects",
                 ms=1000 * (self._collected_at_cpu_s - began),

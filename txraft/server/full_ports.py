@@ -12,7 +12,7 @@ from txraft.node.reason import Reason
 from txraft.util.refusals import Refusals
 
 
-def lack_of_files(config: Config) -> Iterator[str]:
+def open_files_warnings(config: Config) -> Iterator[str]:
     """Yield a warning if the configured `max_clients` needs more file descriptors than the process may open."""
     # The extra `MAX_SHARE` is for the server's own open files.
     needed = config.max_clients * (1 if config.api_port is None else 2) + (Peers.CLIENTS + 1) * MAX_SHARE
@@ -43,7 +43,7 @@ class FullPorts:
         # see a connection.
         if is_full := not would_accept(Peers.CLIENTS):
             self._no_descriptor.record()
-        if self._no_descriptor.go_on(is_full):
+        if self._no_descriptor.has_refused_recently(is_full):
             sentence = (
                 f"New clients are refused, because the process has nearly reached its limit of {open_files_limit()} "
                 f"open files. Each connection uses one. {limit_advice()}, and restart the server."

@@ -12,7 +12,7 @@ import google_crc32c
 from txraft.config import report
 from txraft.config.disk import stored_ids
 from txraft.config.keys import Config
-from txraft.config.plugins import check_service_keys, declared_keys, doubts_on_service_keys, find_state_machine
+from txraft.config.plugins import check_service_keys, declared_keys, find_state_machine, service_keys_warnings
 from txraft.config.reading import load_config
 from txraft.config_values import Key, NotInDns, may_be_secret, service_keys_of
 from txraft.errors import CannotStart, ConfigError
@@ -33,7 +33,7 @@ class Plan:
     def warnings(self, machine: object = None) -> list[str]:
         """Return warnings about likely mistakes in the configuration, the state machine and the installation."""
         doubts = self.plugin.doubts() if isinstance(self.plugin, Plugin) else []
-        doubts = [*doubts, *doubts_on_service_keys(self.plugin, self.config.machine_options)]
+        doubts = [*doubts, *service_keys_warnings(self.plugin, self.config.machine_options)]
         return [*report.warnings(self.config), *doubts, *undeclared_interfaces(self.plugin, machine), *slow_checksums()]
 
 
@@ -87,11 +87,11 @@ def make_plan(
         check_service_keys(find(config.state_machine), config.machine_options)
     except ConfigError as error:
         raise CannotStart(str(error)) from None
-    _require_ipv4_as_before(config)
+    _require_stored_address_family(config)
     return Plan(config, find(config.state_machine))
 
 
-def _require_ipv4_as_before(config: Config) -> None:
+def _require_stored_address_family(config: Config) -> None:
     """
     Refuse to start yet if the server's stored id is an IPv4 address, but its interface has only an IPv6 address.
 

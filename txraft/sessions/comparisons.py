@@ -98,7 +98,7 @@ class Report(Struct, frozen=True, tag="report"):
     is_partial: bool | UnsetType = UNSET
     exact: bytes | UnsetType = UNSET
 
-    def says_same(self, other: Report) -> bool:
+    def agrees_with(self, other: Report) -> bool:
         """Return whether both describe the same state, or have the same problem."""
         return (self.method, self.digests, self.problem) == (other.method, other.digests, other.problem)
 
@@ -203,7 +203,7 @@ class Round(Struct):
 
     def like(self, report: Report) -> list[str]:
         """Return the ids of the servers that reported the same state as `report`."""
-        return [other.server_id for other in self.compared if other.says_same(report)]
+        return [other.server_id for other in self.compared if other.agrees_with(report)]
 
     def majority(self) -> Report | None:
         """Return a report of the state that a majority of the voters has, or None."""
@@ -341,7 +341,7 @@ class Findings(Struct):
         self.sources = hashed.like(majority)
         for report in hashed.compared:
             known = self.suspicions.get(report.server_id, Suspicion(report.directory, 0))
-            if report.says_same(majority):
+            if report.agrees_with(majority):
                 self.suspicions.pop(report.server_id, None)
                 self.agreed[report.server_id] = hashed.at
             elif hashed.check.attempt == known.count + 1 and len(self.sources) > 1:
@@ -360,7 +360,7 @@ class Findings(Struct):
         for report in current.compared:
             if majority is None or report.method != majority.method:
                 self._compare(report, serving, is_outvoted=False)
-            elif report.says_same(majority):
+            elif report.agrees_with(majority):
                 self.alarms.pop(report.server_id, None)
                 self.agreed[report.server_id] = current.at
             else:

@@ -76,13 +76,13 @@ Beyond it, commands are still executed only once, but their answers aren't store
 answers, so never change this.
 """
 
-MIN_TOGETHER = 8
+MIN_BATCH_COMMANDS = 8
 """The smallest batch for which `SessionTable.admit_all` is faster than calling `admit` for each command."""
 
 _OPENING = struct.Struct(">III")
 _COMMAND = struct.Struct(">cQIQQ")
 _COMMAND_BYTES = _COMMAND.size
-_OF_SESSION = struct.calcsize(">cQI")  # The length of the prefix that all commands of a session share.
+_SESSION_PREFIX_BYTES = struct.calcsize(">cQI")  # The length of the prefix that all commands of a session share.
 _SESSION = struct.Struct(">QIQI")
 _ANSWER = struct.Struct(">QI")
 _CHECKSUM = struct.Struct(">I")
@@ -359,9 +359,9 @@ class SessionTable:
         Return None, and admit nothing, unless all entries are new commands of one session. That is the usual case when
         a client has many commands in flight.
         """
-        if len(entries) < MIN_TOGETHER or min(map(len, entries)) < _COMMAND_BYTES:
+        if len(entries) < MIN_BATCH_COMMANDS or min(map(len, entries)) < _COMMAND_BYTES:
             return None
-        if entries[0][:_OF_SESSION] != entries[-1][:_OF_SESSION]:
+        if entries[0][:_SESSION_PREFIX_BYTES] != entries[-1][:_SESSION_PREFIX_BYTES]:
             # This cheap test catches most batches that mix several sessions.
             return None
         letters, indexes, nonces, sequences, lowests = zip(*map(_COMMAND.unpack_from, entries), strict=True)

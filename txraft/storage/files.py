@@ -128,7 +128,7 @@ _HINTS = {
 }
 """Advice for the operator to append to an error message, by `errno`."""
 
-_CURABLE = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EACCES, errno.EPERM)
+_RECOVERABLE_ERRNOS = (errno.ENOSPC, errno.EDQUOT, errno.EFBIG, errno.EACCES, errno.EPERM)
 """
 Errors that are reported as `NoSpace`, because an operator can fix them while the server runs.
 
@@ -152,7 +152,7 @@ def storage_error(path: str, call: str, number: int, reason: str) -> StorageErro
     """
     Return the `StorageError` for a failed system call, with advice. `number` is the `errno`, and `reason` its text.
     """
-    kind = NoSpace if number in _CURABLE and "sync" not in call else StorageError
+    kind = NoSpace if number in _RECOVERABLE_ERRNOS and "sync" not in call else StorageError
     hint = _HINTS.get(number, "")
     if (call, number) == ("create", errno.ENOSPC):
         hint += ". If `df` shows free space, delete small files: `df -i` shows that there are too many"

@@ -114,7 +114,7 @@ class History:
         Return how many bytes must stay free on a directory's disk, for the next snapshot, a database and the log.
 
         `prune` aims for twice this amount, as a margin and for the temporary files of a replay. If a write still finds
-        the disk full, the writer calls `give_way` to delete more archived files.
+        the disk full, the writer calls `release_space` to delete more archived files.
         """
         return 2 * self._snapshot_bytes + min(GIB // 8, self._files.total_bytes(directory) // 16)
 
@@ -128,7 +128,7 @@ class History:
             return self._files.free_bytes(directory) >= self.needed_bytes(directory)
         return False
 
-    def give_way(self, directory: str) -> bool:
+    def release_space(self, directory: str) -> bool:
         """
         Delete the oldest archived files after a write found the disk full. Return True if a retry may now succeed.
         """
@@ -155,7 +155,7 @@ class History:
             self._files.unlink(path)
         limit = _bytes_in(found) - freed_bytes
         if not self.is_held:
-            found = self._delete(found, [*_superfluous(found)])
+            found = self._delete(found, [*_redundant_snapshots(found)])
             limit = min(limit, self._limit_bytes())
         for start, following in pairwise([None, *found.starts]):
             assert following is not None
@@ -231,7 +231,7 @@ def _before(found: Inventory, index: int) -> list[ArchivedFile]:
     ]
 
 
-def _superfluous(found: Inventory) -> Iterator[ArchivedFile]:
+def _redundant_snapshots(found: Inventory) -> Iterator[ArchivedFile]:
     """
     Yield the snapshots to delete because they are larger than the log entries that can recompute their state.
 

@@ -38,7 +38,7 @@ from txraft.storage.stopped import Paths
 
 _VISIBLE, _HIDDEN = "history", ".history"
 
-_PASSING = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
+_TRANSIENT_ERRNOS = (errno.EMFILE, errno.ENFILE, errno.ENOMEM)
 """
 Transient errors of a process that is out of file descriptors or memory. They must not make a file count as damaged.
 """
@@ -198,7 +198,9 @@ class LogArchive:
             # After a power failure, a moved file may have two paths. Only one of them counts.
             by_name = {os.path.basename(at[-1]): at for at in [*((path,) for path in reversed(retired)), *live]}
             places = [by_name[name] for name in sorted(by_name) if name.startswith(os.path.basename(prefix))]
-            found.append([*filter(None, (self._known.get(at) or _at_any(at, partial(read, at)) for at in places))])
+            found.append(
+                [*filter(None, (self._known.get(at) or _read_first_intact(at, partial(read, at)) for at in places))]
+            )
             junk += sorted({*retired} - {each.paths[-1] for each in found[-1]})
         self._known = {each.paths: each for files in found for each in files if each.time_ms}
         return Inventory(found[0], found[1], found[2], junk)
@@ -261,7 +263,7 @@ class LogArchive:
 
     def open(self, paths: Sequence[str]) -> SnapshotFileReader:
         """Open a snapshot at the first of these paths that exists."""
-        if (reader := _at_any(paths, partial(SnapshotFileReader, self.files))) is None:
+        if (reader := _read_first_intact(paths, partial(SnapshotFileReader, self.files))) is None:
             raise StorageError(f"{paths[0]}: this snapshot was deleted, or can't be read")
         return reader
 
@@ -278,14 +280,16 @@ class LogArchive:
         """
         found = self.look()
         earlier = [each.index for each in found.segments if each.time_ms is not None and each.time_ms < since_ms]
-        for run in self._proven(found.segments_from(max([first_index, *earlier[-1:]])), head, first_index):
+        for run in self._committed_runs(found.segments_from(max([first_index, *earlier[-1:]])), head, first_index):
             if run.first_index > head[0]:
                 return
             if min(run.last_index, head[0]) >= first_index and run.time_ms >= since_ms:
                 yield run.starting_at(first_index).before(head[0] + 1)
                 first_index = run.last_index + 1
 
-    def _proven(self, segments: list[ArchivedSegment], head: tuple[int, int], first_index: int) -> Iterator[EntryRun]:
+    def _committed_runs(
+        self, segments: list[ArchivedSegment], head: tuple[int, int], first_index: int
+    ) -> Iterator[EntryRun]:
         """
         Yield only the committed entries of these log segments, which may also contain uncommitted entries.
 
@@ -303,7 +307,7 @@ class LogArchive:
                 # A snapshot has replaced the pending entries, or a missing record may have replaced them.
                 pending.clear()
             checksum = segment.header.previous_checksum
-            data = _at_any(segment.paths, self._content) or b""
+            data = _read_first_intact(segment.paths, self._content) or b""
             for record in _records(segment.header, data, _seek(segment.header, data, first_index)):
                 runs, commit_index, checksum = record
                 _replace(pending, runs)
@@ -316,13 +320,13 @@ class LogArchive:
             return self.files.pread(handle, 0, self.files.size(handle))
 
 
-def _at_any(paths: Sequence[str], read: Callable[[str], T]) -> T | None:
+def _read_first_intact(paths: Sequence[str], read: Callable[[str], T]) -> T | None:
     """Read a file that compaction may move: return `read(path)` for the first intact file in `paths`, or None."""
     for path in paths:
         try:
             return read(path)
         except (FileNotFoundError, StorageError, BadHeader, OtherFormat, ValueError) as error:
-            if getattr(error.__cause__, "errno", None) in _PASSING:
+            if getattr(error.__cause__, "errno", None) in _TRANSIENT_ERRNOS:
                 raise
     return None
 

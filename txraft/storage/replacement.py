@@ -132,9 +132,9 @@ class DirectoryGuard:
         self._paths = paths
         self._files = _UnguardedFiles()
         self._syncs = Syncs(self._files, enabled=True)
-        self._vital = {paths.data_dir, directory_of(paths.log_file), directory_of(paths.core_map_file)}
+        self._essential_directories = {paths.data_dir, directory_of(paths.log_file), directory_of(paths.core_map_file)}
         # One lock per directory, so that a hanging disk blocks only its own users. Sorted so that parents come first.
-        self._locks = {path: Lock() for path in sorted({*self._vital, paths.snapshot_dir})}
+        self._locks = {path: Lock() for path in sorted({*self._essential_directories, paths.snapshot_dir})}
         self._checked_at = 0.0
         self._directories: dict[str, _Pin] = {}
         self._held: dict[str, _Pin] = {}  # The lock file, and the segment that is being written.
@@ -203,7 +203,7 @@ class DirectoryGuard:
             if original.is_in_place:
                 return directory == directory_of(self._paths.log_file) and self._has_other_files(directory)
             is_own = self._has_own_data(directory)
-            if directory in self._vital:
+            if directory in self._essential_directories:
                 can_restore = is_own is None and not _names_in(original.descriptor)
             else:
                 can_restore = is_own is None or (is_own and original.is_deleted)
@@ -298,7 +298,7 @@ class DirectoryGuard:
         if original.is_in_place and segment.has_lost_sample:
             return "lost on this server, because its log was overwritten", "Replace this server if others have the data"
         has_lost_log = _is_inside(segment.path, directory) and segment.is_deleted
-        if has_lost_log or (directory in self._vital and not _names_in(original.descriptor)):
+        if has_lost_log or (directory in self._essential_directories and not _names_in(original.descriptor)):
             saved = self._rescue(directory, state(), is_different)
             return (
                 f"deleted, except for the last log segment and the state file, which {saved}",

@@ -276,7 +276,7 @@ class Decoder:
             self.meta = _decode_meta(payload)
             self._tally = _Tally(self.meta.level)
         elif payload[:1] == _TRAILER_MARK:
-            self.trailer = self._fitting(Trailer.decode(payload))
+            self.trailer = self._verified_trailer(Trailer.decode(payload))
             return []
         elif payload[:1] == _SESSIONS and not self._has_chunks:
             self.sessions.append(payload[1:])
@@ -294,7 +294,7 @@ class Decoder:
         self._tally.add(payload)
         return []
 
-    def _fitting(self, trailer: Trailer) -> Trailer:
+    def _verified_trailer(self, trailer: Trailer) -> Trailer:
         found = self._tally.trailer()
         if self._parts:
             raise BadSnapshot("the last chunk is incomplete")
@@ -367,7 +367,7 @@ class SnapshotFileWriter:
         meta: SnapshotMeta,
         need_room: Callable[[int, int], None] = lambda size, unwritten: None,
     ) -> None:
-        self._need_room = need_room
+        self._require_space = need_room
         self._files = files
         self._syncs = syncs
         self._encoder = Encoder(meta)
@@ -405,7 +405,7 @@ class SnapshotFileWriter:
 
     def _write(self, data: bytes) -> None:
         if self._offset % _CHECK_BYTES + len(data) >= _CHECK_BYTES:
-            self._need_room(self._offset + len(data), len(data))
+            self._require_space(self._offset + len(data), len(data))
         self._files.pwrite(self._handle, self._offset, data)
         self._offset += len(data)
         if self._offset - self._synced >= _SYNC_BYTES:
@@ -468,10 +468,10 @@ class SnapshotFileReader:
 
     def _decode(self, decode: Callable[[list[bytes]], list[bytes]]) -> list[bytes] | None:
         with as_damaged_snapshot(self._path):
-            payloads = self._read_begun_frame() or self._read_frames()
+            payloads = self._reread_partial_frame() or self._read_frames()
             return None if payloads is None else decode(payloads)
 
-    def _read_begun_frame(self) -> list[bytes]:
+    def _reread_partial_frame(self) -> list[bytes]:
         """
         Re-read in one piece the frame that the last read ended in, which is faster than joining its parts.
 

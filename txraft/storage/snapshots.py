@@ -265,7 +265,7 @@ class SnapshotDirectory:
         self._remove_temporary(self._files.list_directory(self.path))
         if self.kept and not meta.extra:
             self._free_bytes(self.kept[0].size * 5 // 4)
-        check = self._leave_spare_room if meta.extra else self._leave_room
+        check = self._require_space_for_timed if meta.extra else self._require_space_for_log
         return SnapshotFileWriter(self._files, self._syncs, self.temporary_path(meta), meta, check)
 
     def reserve(self) -> None:
@@ -283,11 +283,11 @@ class SnapshotDirectory:
 
     def _free_bytes(self, wanted: int) -> int:
         """Return the free space, after deleting as much history as needed to make `wanted` bytes available."""
-        while self._history and self._files.free_bytes(self.path) < wanted and self._history.give_way(self.path):
+        while self._history and self._files.free_bytes(self.path) < wanted and self._history.release_space(self.path):
             pass
         return self._files.free_bytes(self.path)
 
-    def _leave_room(self, size: int, unwritten: int) -> None:
+    def _require_space_for_log(self, size: int, unwritten: int) -> None:
         """
         Raise `SnapshotTooLarge` unless a quarter of the snapshot's `size` stays free for the log after the next write.
         """
@@ -298,7 +298,7 @@ class SnapshotDirectory:
                 f"still free. Free some space on this disk, or delete data"
             )
 
-    def _leave_spare_room(self, size: int, unwritten: int) -> None:
+    def _require_space_for_timed(self, size: int, unwritten: int) -> None:
         """
         Raise `StorageError` unless there is ample free space for a timed snapshot. No history is deleted to make space.
         """
@@ -306,7 +306,7 @@ class SnapshotDirectory:
         if self._files.free_bytes(self.path) < needed:
             raise StorageError(f"{self.path}: a timed snapshot needs {needed} free bytes. Free some space on this disk")
 
-    def _need_room(self, what: str, size: int) -> None:
+    def _require_space(self, what: str, size: int) -> None:
         """Raise `StorageError` if `size` bytes don't fit on the disk. Filling the disk would block the log."""
         free = self._free_bytes(size)
         if free < size:
@@ -328,7 +328,7 @@ class SnapshotDirectory:
             raise damaged(path, f"it is for {snapshot.meta}, not for {meta}")
         snapshot = _marked(snapshot, meta.extra)
         if meta.extra:
-            self._leave_spare_room(snapshot.size, 0)
+            self._require_space_for_timed(snapshot.size, 0)
             self._files.close(self._files.create(self._join(_marker_of(meta))))
             self._syncs.directory_of(path)
         self._make_newest(path, snapshot, meta.replaced_index)
@@ -471,7 +471,7 @@ class SnapshotDirectory:
             self._files, self._syncs, self._join(name), offer, self._make_newest, lambda: self._distrusted.add(name)
         )
         try:
-            self._need_room("the rest of the offered snapshot", offer.size - partial.offset)
+            self._require_space("the rest of the offered snapshot", offer.size - partial.offset)
         except StorageError:
             partial.close()
             raise

@@ -346,11 +346,11 @@ class LogStore:
 
     @inlineCallbacks
     def reset(self, meta: SnapshotMeta) -> Generator[Deferred[Any], Any, None]:
-        yield self._on_writer(lambda wal: self._patiently(wal.reset, meta.last_index + 1))
+        yield self._on_writer(lambda wal: self._postpone_if_full(wal.reset, meta.last_index + 1))
         yield self._release(0)
 
     def cut(self) -> Deferred[int]:
-        return self._unless_full(WriteAheadLog.cut)
+        return self._run_allowing_no_space(WriteAheadLog.cut)
 
     @inlineCallbacks
     def purge(self, snapshot: Snapshot) -> Generator[Deferred[Any], Any, list[str]]:
@@ -360,13 +360,13 @@ class LogStore:
         set_aside: list[str] = yield self.snapshots.purge(snapshot)
         first_index = snapshot.meta.last_index + 1
         yield self._release(first_index)
-        yield self._unless_full(lambda wal: wal.purge(first_index))
+        yield self._run_allowing_no_space(lambda wal: wal.purge(first_index))
         if self._is_closing:
             raise self._not_open()
         yield self.snapshots.clear_history()
         return set_aside
 
-    def _unless_full(self, job: Callable[[WriteAheadLog], _Result]) -> Deferred[_Result]:
+    def _run_allowing_no_space(self, job: Callable[[WriteAheadLog], _Result]) -> Deferred[_Result]:
         """Run a job on the writer thread. If it fails with `NoSpace`, the store remains usable."""
         if self._wal is None or self._is_closing:
             return fail(self._not_open())
@@ -377,10 +377,10 @@ class LogStore:
         """Delete the files that have only entries before `first_index`, and those that a `reset` has replaced."""
         while not self._is_closing:
             # Use one job per file, because each deletion needs a sync, and a write must not wait for hundreds of them.
-            if not (yield self._on_writer(lambda wal: self._patiently(wal.release_one, first_index))):
+            if not (yield self._on_writer(lambda wal: self._postpone_if_full(wal.release_one, first_index))):
                 return
 
-    def _patiently(self, job: Callable[[int], _Result], first_index: int) -> _Result | None:
+    def _postpone_if_full(self, job: Callable[[int], _Result], first_index: int) -> _Result | None:
         """
         Run a job that can be deferred if the disk is full, because it only deletes entries that a snapshot covers.
 
@@ -406,7 +406,11 @@ class LogStore:
         return False
 
     def _shorten_history(self) -> bool:
-        return self._lacks_space and self._history is not None and self._history.give_way(directory_of(self._log_file))
+        return (
+            self._lacks_space
+            and self._history is not None
+            and self._history.release_space(directory_of(self._log_file))
+        )
 
     def _on_writer(self, job: Callable[[WriteAheadLog], _Result]) -> Deferred[_Result]:
         return self._writer.run(self._attempt, job) if self._wal is not None else fail(self._not_open())

@@ -123,7 +123,7 @@ def run(
         print_line(f"warning: {warning}")
     for line in _table(totals, more_rows(totals)):
         print_line(line)
-    _tell_failures(failures, options.scripts, print_line)
+    _print_failures(failures, options.scripts, print_line)
     if options.ledger is not None:
         add_to_ledger(options.ledger, totals, failures, options.profile, first_seed)
         sum_ = ledger_totals(options.ledger)
@@ -131,7 +131,7 @@ def run(
     return 1 if failures else 0
 
 
-def _tell_failures(
+def _print_failures(
     failures: Sequence[Failure], scripts: pathlib.Path | None, print_line: Callable[[str], None]
 ) -> None:
     """Print the first failure of each kind in full, and only the seeds of the others."""

@@ -62,7 +62,7 @@ class BugLog:
         :param name: the command's name, such as `Bank.transfer`.
         :param has_caller: False for an `@on_leader` command. No server answers it, so every server logs the traceback.
         """
-        if not (verdict := self._verdict(error)):
+        if not (verdict := self._why_suspicious(error)):
             return
         line, rest = self._line(error), f", in entry {index}. {verdict}"
         if not is_rolled_back:
@@ -79,7 +79,7 @@ class BugLog:
         """
         Log a query's exception with its traceback, unless the code has raised it on purpose or it was logged recently.
         """
-        if self.is_awaited is not None and (verdict := self._verdict(error)) and self.admit(_bug_in(outcome)):
+        if self.is_awaited is not None and (verdict := self._why_suspicious(error)) and self.admit(_bug_in(outcome)):
             self._warn(error, outcome, name, f". {verdict}", traceback_of(error, _plain_text))
 
     def on_child_error(self, outcome: bytes, seconds: float) -> None:
@@ -115,7 +115,7 @@ class BugLog:
             traceback=traceback,
         )
 
-    def _verdict(self, error: BaseException) -> str:
+    def _why_suspicious(self, error: BaseException) -> str:
         """Return a sentence that says why the exception may be a bug, or "" if it looks like a deliberate refusal."""
         if _is_bug(self._unwrapped(error)):
             return "This looks like a bug"
@@ -144,7 +144,7 @@ class BugLog:
 
 def _is_bug(error: BaseException) -> bool:
     steps = _steps(error)
-    return bool(steps) and (not _is_on_purpose(steps[-1]) or isinstance(error, AssertionError | InvalidStatement))
+    return bool(steps) and (not _is_explicit_raise(steps[-1]) or isinstance(error, AssertionError | InvalidStatement))
 
 
 def _bug_in(outcome: bytes) -> Hashable:
@@ -190,6 +190,6 @@ def _is_of_library(step: TracebackType, package: str) -> bool:
     return is_library_path(step.tb_frame.f_code.co_filename) and package_of(step.tb_frame) not in (package, "txraft")
 
 
-def _is_on_purpose(step: TracebackType) -> bool:
+def _is_explicit_raise(step: TracebackType) -> bool:
     """Return whether a traceback entry is an explicit `raise` outside the standard library, so probably not a bug."""
     return step.tb_frame.f_code.co_code[step.tb_lasti] == _RAISE and not is_stdlib_frame(step.tb_frame)

@@ -16,11 +16,11 @@ from txraft.interfaces import ISimulatedPlugin, IStateMachine
 from txraft.machine_extras import ClassPlugin
 from txraft.typed.calls.methods import is_command
 from txraft.typed.counts import RecentTimes
-from txraft.typed.lint.declarations import odd_declarations
+from txraft.typed.lint.declarations import declaration_warnings
 from txraft.typed.lint.determinism import warnings_about
 from txraft.typed.lint.type_warnings import surprises
 from txraft.typed.model.machine import Machine
-from txraft.typed.model.revisions import among_parts
+from txraft.typed.model.revisions import revision_item
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.port import listen
 from txraft.typed.random_calls import invent_call
@@ -61,7 +61,7 @@ class TypedPlugin(Plugin, ClassPlugin):
         # See `IMachineWithParts`.
         schemas = lineage_of(machine).schemas(machine)
         versions = {path: each.version for path, each in schemas.items() if path}
-        versions |= among_parts(each.revision for each in schemas.values())
+        versions |= revision_item(each.revision for each in schemas.values())
         parts = [f",{path}={version}" for path, version in sorted(versions.items())]
         self.version = f"{kind.version}{''.join(parts)}" if parts else kind.version
 
@@ -79,7 +79,7 @@ class TypedPlugin(Plugin, ClassPlugin):
         """Lint the user's state machine class, and return a warning for each likely mistake."""
         try:
             found = warnings_about(self.machine, classes_in(types_of(self.machine)))
-            found += odd_declarations(self.machine)
+            found += declaration_warnings(self.machine)
             return [*found, *changed_results(self.machine), *renumbered_enums(self.machine), *surprises(self.machine)]
         except Exception as error:
             # The check looks at the module's globals, and a lazy proxy among them may raise anything.

@@ -76,7 +76,7 @@ from txraft.typed.relay import Relay, Relayed, Upstream
 from txraft.util.presence import Presence
 from txraft.util.slices import in_slices
 
-REASSURE_S = 1
+KEEPALIVE_S = 1
 
 HELLO_S = 10
 """How long a new client may take to send its handshake message, `Hello`."""
@@ -160,14 +160,14 @@ class ClientConnection(Connection):
         self._client_joins = self._client_scouts = self._has_asked_stale = False
         self._has_packs = hasattr(machine, "call_costs")
         self._costs_at = inf  # The earliest time for the next `Costs` report.
-        self._reassure_at = inf
+        self._keepalive_at = inf
         self._watches: dict[int, Deferred[object]] = {}
         # The queries that this standby has forwarded, and the ids of the requests that the client recently cancelled.
-        self._passed: dict[int, Deferred[object]] = {}
+        self._forwarded: dict[int, Deferred[object]] = {}
         self._forgotten: dict[int, None] = {}
         self._postponed: dict[int, Query | StaleQuery] = {}
         # A `Hello` that is deferred until this server knows the user accounts.
-        self._early: Hello | None = None
+        self._deferred_hello: Hello | None = None
         self._admission = admission_of(self.host)
         self._may_wait = False
         self._line: Line | None = None  # This client's admission queue; None until a request has to wait.
@@ -179,7 +179,7 @@ class ClientConnection(Connection):
             self._admission.admit_now(line, [key for key, each in line.tickets.items() if each.kind == COMMANDS])
             self._refuse_queue("the client has left")
             self._line = None
-        for outcome in [*self._watches.values(), *self._passed.values()]:
+        for outcome in [*self._watches.values(), *self._forwarded.values()]:
             outcome.cancel()
 
     def finish(self) -> None:
@@ -228,29 +228,29 @@ class ClientConnection(Connection):
             requests, user = self._reader.feed(data), self.user
             lone: Any = requests[0] if len(requests) == 1 else None
             if requests:
-                self._reassure_at = inf
+                self._keepalive_at = inf
             elif user is not None:
-                self._reassure()
+                self._send_keepalive()
             # A pack goes through `_take_all`, which also sends `Costs`.
             if type(lone) in JOINABLE and user is not None and user.may_write and self._serves:
-                self._ask_alone(lone)
+                self._dispatch_single(lone)
             else:
                 self._take_all(requests)
         except ProtocolError as error:
             self.drop(str(error))
         self.regulate()
 
-    def _reassure(self) -> None:
+    def _send_keepalive(self) -> None:
         """
         Send `Welcome` as a keepalive while a large request is still arriving.
 
         The client's ping (`Hello`) is stuck behind that request, so the client would otherwise give up on this server.
         """
         now = self.host.reactor.seconds()
-        if now >= self._reassure_at:
-            self._reassure_at = inf
+        if now >= self._keepalive_at:
+            self._keepalive_at = inf
             self._send(self._welcome())
-        self._reassure_at = min(self._reassure_at, now + REASSURE_S)
+        self._keepalive_at = min(self._keepalive_at, now + KEEPALIVE_S)
 
     def _take_all(self, requests: Sequence[Request]) -> None:
         commands: list[Command | Query] = []
@@ -272,7 +272,7 @@ class ClientConnection(Connection):
         is_limited = self.user is None or self.user.is_limited
         for together in (commands, queries):
             for group in self._groups(self._allowed(together) if is_limited else together):
-                self._ask(group)
+                self._dispatch_batch(group)
         # Handle cancellations last, because they may refer to requests of this same batch.
         if forgets:
             self._forget(forgets)
@@ -297,13 +297,13 @@ class ClientConnection(Connection):
     def _dispatch(self, request: Request) -> None:
         match request:
             case StaleQuery() | Open() if not self._serves and (upstream := self._upstream()):
-                self._pass_on(upstream, request)
+                self._forward(upstream, request)
             case StaleQuery():
                 self._has_asked_stale = True
                 size = len(request.body)
                 self.pending += 1
                 self.pending_bytes += size
-                self.host.submit_stale_read(request.body, request.max_age_ms, _Lone(self, request, size))
+                self.host.submit_stale_read(request.body, request.max_age_ms, _SingleWaiter(self, request, size))
             case Watch():
                 self._begin_watch(request)
             case Open() if self._admission.is_switching:
@@ -323,7 +323,7 @@ class ClientConnection(Connection):
             self._admission.refuse(line, ids[Cause.MOVES], Busy(0))
             self._admission.give_up(line, ids[Cause.GIVEN_UP])
         for forget in forgets:
-            if outcome := self._watches.get(forget.id) or self._passed.get(forget.id):
+            if outcome := self._watches.get(forget.id) or self._forwarded.get(forget.id):
                 outcome.cancel()
                 continue
             if self._postponed.pop(forget.id, None):
@@ -368,7 +368,7 @@ class ClientConnection(Connection):
                 self._admission.refuse(line, later, POSTPONED)
             queries = [self._postponed.pop(key) for key in sorted(self._postponed)]
             for group in self._groups([each for each in queries if isinstance(each, Query)]):
-                self._ask(group)
+                self._dispatch_batch(group)
             for query in queries:
                 if isinstance(query, StaleQuery):
                     self._dispatch(query)
@@ -383,21 +383,21 @@ class ClientConnection(Connection):
     def _user_name(self) -> str:
         return self.user.name if self.user is not None and self.user.password else ""
 
-    def _pass_on(self, upstream: Upstream, request: Open | Query | StaleQuery) -> None:
+    def _forward(self, upstream: Upstream, request: Open | Query | StaleQuery) -> None:
         size = 0 if isinstance(request, Open) else len(request.body)
         self.pending += 1
         self.pending_bytes += size
-        outcome = self._passed[request.id] = upstream.ask(self._user_name, request)
-        outcome.addBoth(self.answer, request, size).addCallback(self._end_passed, request.id)
+        outcome = self._forwarded[request.id] = upstream.ask(self._user_name, request)
+        outcome.addBoth(self.answer, request, size).addCallback(self._end_forwarded, request.id)
 
-    def _end_passed(self, _: None, request_id: int) -> None:
-        self._passed.pop(request_id, None)
+    def _end_forwarded(self, _: None, request_id: int) -> None:
+        self._forwarded.pop(request_id, None)
 
     # -- users
 
     def users_changed(self) -> None:
         """Resume a handshake that had to wait until this server knew the cluster's user accounts."""
-        early, self._early = self._early, None
+        early, self._deferred_hello = self._deferred_hello, None
         if early is not None:
             self._greet(early)
 
@@ -406,7 +406,7 @@ class ClientConnection(Connection):
         if not hello.user or self.user is ANYBODY or (self.user and self.user.name == hello.user):
             self._send(self._welcome())
         elif not self.knows_users:
-            self._early = hello
+            self._deferred_hello = hello
         elif not self.is_logging_in:
             self.log_in(hello.user, hello.password.encode()).addCallback(self._logged_in).addErrback(self.abort)
 
@@ -449,7 +449,7 @@ class ClientConnection(Connection):
         if group:
             yield group
 
-    def _ask(self, group: list[Any]) -> None:
+    def _dispatch_batch(self, group: list[Any]) -> None:
         """
         Dispatch a batch of commands, or of queries: submit it, queue it, or forward it from a standby to the leader.
 
@@ -462,7 +462,7 @@ class ClientConnection(Connection):
         if not self._serves and (upstream := self._upstream()):
             if kind == QUERIES:
                 for query in group:
-                    self._pass_on(upstream, query)
+                    self._forward(upstream, query)
             else:
                 self._await(group, gatherResults([upstream.ask(self._user_name, command) for command in group]))
             return
@@ -494,11 +494,11 @@ class ClientConnection(Connection):
         self.pending_bytes += size
         outcome.addBoth(self._answer_all, [request.id for request in group], calls, size).addErrback(self.abort)
 
-    def _ask_alone(self, request: Command | Query) -> None:
+    def _dispatch_single(self, request: Command | Query) -> None:
         """
         Submit or queue a single request: the fast path for a client that waits for each reply.
 
-        Unlike `_ask`, which handles batches, this needs no list and no Deferred.
+        Unlike `_dispatch_batch`, which handles batches, this needs no list and no Deferred.
         """
         entry = b"" if isinstance(request, Query) else _entries((request,))[0].encode()
         admission, kind = self._admission, COMMANDS if entry else QUERIES
@@ -507,7 +507,7 @@ class ClientConnection(Connection):
             self._queue([request], kind)
             return
         size = len(request.body)
-        waiter = _Lone(self, request, size, charge)
+        waiter = _SingleWaiter(self, request, size, charge)
         self.pending += 1
         self.pending_bytes += size
         try:
@@ -714,7 +714,7 @@ class RelayedConnection(ClientConnection):
         self._tunnel.close()
 
 
-class _Lone(msgspec.Struct, PortWaiter):
+class _SingleWaiter(msgspec.Struct, PortWaiter):
     """A cheaper substitute for a Deferred: receives the outcome of a single request, and replies to the client."""
 
     connection: ClientConnection

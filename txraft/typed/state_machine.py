@@ -47,7 +47,7 @@ from txraft.typed.counts import Count
 from txraft.typed.json.json_errors import attributes_as_json
 from txraft.typed.lint.new_fields import incomplete_calls
 from txraft.typed.model.hooks import REPLICAS
-from txraft.typed.model.machine import IN_PACK, OF_ENTRY, Machine, has_store, make
+from txraft.typed.model.machine import ENTRY_ATTRIBUTES, IN_PACK, Machine, has_store, make
 from txraft.typed.model.parts import LEADER, full_name, layout_of, set_state
 from txraft.typed.model.revisions import REVISION, revision_at
 from txraft.typed.model.stores import (
@@ -59,7 +59,7 @@ from txraft.typed.model.stores import (
 )
 from txraft.typed.replica.chunks import Restored, Restoring, chunks_of
 from txraft.typed.replica.places import place_of
-from txraft.typed.replica.running import RunningClass, RunningVersion, forget_entry
+from txraft.typed.replica.running import RunningClass, RunningVersion, clear_entry_cache
 from txraft.typed.replica.scheduler import Scheduler
 from txraft.typed.snapshots.digest import METHOD, Fields, digest_of
 from txraft.typed.values.encoding import MAX_DEPTH, Codec, is_deep
@@ -140,9 +140,9 @@ class TypedStateMachine(MachineExtras):
         self.switching = Switching(self, self._lineage, incomplete_calls)
         self.floor = Floor()
         self.txraft_additions = Additions()
-        self._follow(self._start(machine, made), None)
+        self._activate(self._start(machine, made), None)
         if layout_of(machine).is_new:
-            self._version.require_sound()
+            self._version.validate_class()
 
     # -- commands and queries
 
@@ -165,7 +165,7 @@ class TypedStateMachine(MachineExtras):
             if is_usual and call[:1] != UPGRADE:
                 outcomes.append(carry_out(call, True))
             else:
-                outcomes.append(self._apply_unusual(call))
+                outcomes.append(self._apply_slow_path(call))
                 attributes, carry_out = vars(self.machine), self._run
                 is_usual = self.active is not None and self.switching.state.pending is None
         self._sums.add_entries(first_index, outcomes)
@@ -178,14 +178,14 @@ class TypedStateMachine(MachineExtras):
     def last_none_index(self) -> int:
         return self._sums.last_none_index
 
-    def _apply_unusual(self, entry: bytes) -> bytes:
+    def _apply_slow_path(self, entry: bytes) -> bytes:
         if entry.startswith(SWITCH):
             self.switching.apply(entry, self.position)
             return b""
         self.switching.void()
         is_pack = entry.startswith(PACK)
         if entry.startswith(UPGRADE) and not is_pack:
-            return self._apply_own(entry)
+            return self._apply_internal_entry(entry)
         if self.active is None:
             raise WrongVersion("this log is of an earlier txraft, without versions. Move the data directory away")
         return self._apply_pack(entry) if is_pack else self._run(entry, True)
@@ -305,7 +305,7 @@ class TypedStateMachine(MachineExtras):
 
     def _repair(self, sql: bytes) -> bytes:
         """Run an operator's SQL statement in a transaction. Return the encoded number of changed rows, or the error."""
-        forget_entry(self.machine)
+        clear_entry_cache(self.machine)
         try:
             if self.transactions is None:
                 raise DatabaseError("the active version has no Database")
@@ -319,7 +319,7 @@ class TypedStateMachine(MachineExtras):
 
         Return the encoded number of changed rows and the index of the entry, or the error.
         """
-        forget_entry(self.machine)
+        clear_entry_cache(self.machine)
         active, stored = self.active, self.transactions
         try:
             if active is None or stored is None:
@@ -332,7 +332,7 @@ class TypedStateMachine(MachineExtras):
             return encode_error(error.with_traceback(None))
         if script.before:
             schema = after_script(active.parts[stored.path], script.after, stored.store)
-            self._follow(self._version.running, replace(active, parts=active.parts | {stored.path: schema}))
+            self._activate(self._version.running, replace(active, parts=active.parts | {stored.path: schema}))
         return b"=%d %d" % (changed, self.position[0])
 
     def _carry_out(self, data: bytes, as_command: bool, is_unwrapped: bool = False, call: Any = None) -> bytes:
@@ -343,9 +343,9 @@ class TypedStateMachine(MachineExtras):
         """
         attributes = self.machine.__dict__
         # Most commands use none of these three attributes, and checking first is faster than always calling
-        # `forget_entry`.
+        # `clear_entry_cache`.
         if "now" in attributes or "elapsed" in attributes or "random" in attributes:
-            forget_entry(self.machine)
+            clear_entry_cache(self.machine)
         try:
             if call is None:
                 if len(data) > MAX_DEPTH:
@@ -446,12 +446,12 @@ class TypedStateMachine(MachineExtras):
     def next_timer_ms(self) -> int | None:
         """The elapsed time at which the next timer is due, or None. See `ITimedStateMachine`."""
         may_wake = self._version.waking and self.switching.state.pending is None
-        return self._scheduler.next_dues().elapsed_ms if may_wake else None
+        return self._scheduler.next_deadlines().elapsed_ms if may_wake else None
 
     @property
     def next_time_ms(self) -> int | None:
         may_wake = self._version.waking and self.switching.state.pending is None
-        return self._scheduler.next_dues().time_ms if may_wake else None
+        return self._scheduler.next_deadlines().time_ms if may_wake else None
 
     def failing_timers(self, elapsed_ms: int) -> dict[str, str]:
         return self._scheduler.failing(elapsed_ms)
@@ -460,8 +460,8 @@ class TypedStateMachine(MachineExtras):
         """Move the machine's clocks to an entry's time, and fire the timers that are due. See `ITimedStateMachine`."""
         attributes = self.machine.__dict__
         attributes["_position"] = index, time_ms, elapsed_ms
-        # `forget_entry`, inlined for speed.
-        for name in OF_ENTRY:
+        # `clear_entry_cache`, inlined for speed.
+        for name in ENTRY_ATTRIBUTES:
             if name in attributes:
                 del attributes[name]
         if self._version.waking and self.switching.state.pending is None:
@@ -472,14 +472,14 @@ class TypedStateMachine(MachineExtras):
         return self._scheduler.next_command(elapsed_ms) if may_propose else None
 
     def may_propose_soon(self) -> bool:
-        return bool(self._version.proposers) and not self._scheduler.has_seen_state()
+        return bool(self._version.proposers) and not self._scheduler.has_polled_since_entry()
 
     def _record_bug(self, error: BaseException) -> None:
         self.bug = error, lines_of(error)
 
     # -- entries that servers append
 
-    def _apply_own(self, entry: bytes) -> bytes:
+    def _apply_internal_entry(self, entry: bytes) -> bytes:
         """Apply an entry that isn't a client's call, such as an upgrade, an operator's SQL or a leader's command."""
         if entry.startswith(FLOOR):
             self.floor = self.floor.after(entry, self.position[1])
@@ -579,7 +579,7 @@ class TypedStateMachine(MachineExtras):
         REPLICAS[id(machine)] = self
         return RunningClass(self._name, self._lineage, kind, machine, self.txraft_files)
 
-    def _follow(self, running: RunningClass, active: ActiveVersion | None) -> None:
+    def _activate(self, running: RunningClass, active: ActiveVersion | None) -> None:
         """Switch to the class and the active versions that apply the entries from now on."""
         version = self._version = RunningVersion(running, active, self.counts)
         if running.machine is getattr(self, "machine", None):
@@ -610,7 +610,7 @@ class TypedStateMachine(MachineExtras):
         for path, each in entries.items():
             self.txraft_additions.activate(running.objects[path], running.initial_values(path, each, before.schemas))
         parts = {path: schemas[path] for path in entry.parts}
-        self._follow(running, follow(self.active, entry.schema, entry.level, parts))
+        self._activate(running, follow(self.active, entry.schema, entry.level, parts))
         self._version.make_tables(before)
         self.floor.raise_counters(self.parts.values())
         self._log_versions(before)
@@ -626,14 +626,14 @@ class TypedStateMachine(MachineExtras):
 
     def follow_from(self, active: ActiveVersion, position: tuple[int, int, int]) -> None:
         """Set the active versions and the last applied entry of a new replica that receives a migration's result."""
-        self._follow(self._version.running, active)
+        self._activate(self._version.running, active)
         self.machine._position = position
 
     def become(self, other: TypedStateMachine) -> None:
         """Take over the class, the state and the versions of `other`, the replica that a migration has produced."""
         assert other.active is not None
         position = self.position
-        self._follow(self._start(other.running_class, other.machine), other.active)
+        self._activate(self._start(other.running_class, other.machine), other.active)
         self.machine._position = position
         self.floor.raise_counters(self.parts.values())
 
@@ -732,10 +732,10 @@ class TypedStateMachine(MachineExtras):
         if restored.rows is not None and (store := store_in(running.machine)) is not None:
             store.install(restored.rows)
         set_state(running.machine, restored.state)
-        self._follow(running, head.in_force)
+        self._activate(running, head.in_force)
         self.machine._position = head.index, head.time_ms, head.elapsed_ms
         if self.transactions is not None:
-            self.transactions.store.mend_indexes()
+            self.transactions.store.repair_stale_indexes()
         self.switching.restore(head.switches)
         self.floor, self._has_failed_script = head.floor, False
         is_later = any(running.schemas[path].has_newer_version(each) for path, each in self._version.schemas.items())

@@ -303,7 +303,7 @@ def _compare_with_files(
     data_files = {each.path for each in trace.files if not each.path.endswith(".py")}
     for name, key, value in _differing_values(msgspec.structs.replace(request, compared=[*dict(touched)])):
         for path in (path for reader, path in touched if reader == name):
-            if path not in data_files or staleness.is_swapped(root):
+            if path not in data_files or staleness.has_new_inode(root):
                 return f"{staleness.replaced(path)}. A fresh import gives another {name}.{key.split()[0]}", {}
             overwritten[path] = f"{overwritten.get(path, '')} {key}={value}"
     return "", overwritten

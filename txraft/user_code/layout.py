@@ -25,7 +25,7 @@ from txraft.user_code.ownership import TXRAFT_DIRECTORY
 
 _MAX_ENTRIES = 2000
 """A file search stops after this many files, and skips directories with more entries than this."""
-_NEVER = re.compile(r"(^|/)(\.(?!\.?(/|$))|__pycache__|dropin\.cache)|\.(dist|egg)-info(/|$)|[\ud800-\udfff]")
+_IGNORED_PATHS = re.compile(r"(^|/)(\.(?!\.?(/|$))|__pycache__|dropin\.cache)|\.(dist|egg)-info(/|$)|[\ud800-\udfff]")
 """Matches the paths that are never project files: dot-files, caches, installer metadata, and undecodable names."""
 
 
@@ -48,7 +48,7 @@ def hash_of_file(path: str) -> str:
         return ""
 
 
-def find_with_others(own: object, name: str, path: Sequence[str] | None, target: ModuleType | None) -> Any:
+def find_with_later_finders(own: object, name: str, path: Sequence[str] | None, target: ModuleType | None) -> Any:
     """Look a module up with the finders that follow `own` in `sys.meta_path`. Return its spec, or None."""
     finders: list[Any] = sys.meta_path
     for finder in finders[finders.index(own) + 1 :]:
@@ -60,7 +60,7 @@ def find_with_others(own: object, name: str, path: Sequence[str] | None, target:
     return None
 
 
-def is_asked_by(modules: Collection[str]) -> bool:
+def is_imported_by(modules: Collection[str]) -> bool:
     """Return whether the import in progress was started by one of these modules. Call this from an import hook."""
     frame: FrameType | None = sys._getframe(1)
     passed = ("importlib", sys._getframe(1).f_globals["__name__"])
@@ -108,7 +108,7 @@ class ProjectLayout:
                 is_others = (
                     is_below(each, inner) or is_below(real, inner) or (each in sys.path and os.path.isfile(each))
                 )
-                return "" if is_others or _NEVER.search(name) or self._is_installed(each, base) else name
+                return "" if is_others or _IGNORED_PATHS.search(name) or self._is_installed(each, base) else name
         return ""
 
     def _base_of(self, path: str, given: str) -> str:
@@ -118,7 +118,7 @@ class ProjectLayout:
             if is_below(path, [package]):
                 return root
         bases = [*self.roots, self._directory]
-        if self.is_derived(path):
+        if self.is_built_from_module_path(path):
             # With a layout such as `src/shop`, a project has files above its import root. They count regardless of the
             # working directory.
             parents = [each for each in map(os.path.dirname, self.roots) if is_below(path, [each])]
@@ -130,7 +130,7 @@ class ProjectLayout:
         """Return whether a file is inside one of the user's packages."""
         return is_below(path, self._packages)
 
-    def is_derived(self, given: str) -> bool:
+    def is_built_from_module_path(self, given: str) -> bool:
         """
         Guess whether the user's code built a path from `__file__`: the path is absolute, but isn't hard-coded.
 
@@ -153,7 +153,7 @@ class ProjectLayout:
         """
         Filter a directory listing: drop dot-files, caches, and the directories of Python, libraries and Raft data.
         """
-        return [name for name in names if not _NEVER.search(name) and f"{directory}/{name}" not in self._others]
+        return [name for name in names if not _IGNORED_PATHS.search(name) and f"{directory}/{name}" not in self._others]
 
     def neighbours(self) -> dict[str, list[str]]:
         """Return the file names in each directory that contains one of the user's modules, by directory."""

@@ -113,7 +113,7 @@ class Original:
                 files |= dict.fromkeys(map(importlib.util.cache_from_source, scripts))
                 stack.callback(setattr, sys, "dont_write_bytecode", sys.dont_write_bytecode)
                 sys.dont_write_bytecode = True
-            view = _View(files, stack.enter_context(_scratch()) if files else "", self.directory, self._today)
+            view = _View(files, stack.enter_context(_scratch()) if files else "", self.directory, self._current_path)
             redirects: list[tuple[Any, str, Callable[..., Any]]] = [(importlib, "import_module", self._module_for)]
             redirects += [(sys.modules[name], "open", view.to_open) for name in ("builtins", "io", "_io")]
             redirects += [(os, name, view.to_find) for name in ("stat", "lstat", "access")]
@@ -134,10 +134,10 @@ class Original:
         """Return each absolute path at which old code, copied for a migration, may look for this data file."""
         places = [file.relative] if file.relative else []
         if file.beside:
-            places += [os.path.join(self.directory, file.beside), self._today(file.beside)]
+            places += [os.path.join(self.directory, file.beside), self._current_path(file.beside)]
         return {form(each) for each in places for form in (os.path.abspath, os.path.realpath)}
 
-    def _today(self, beside: str) -> str:
+    def _current_path(self, beside: str) -> str:
         """
         Return the absolute path of a file such as "shop/.env" in the current project, not in the copy of old code.
         """
@@ -202,7 +202,7 @@ class _View:
     """
 
     def __init__(self, files: dict[str, Content], scratch: str, copy: str, today: Callable[[str], str]) -> None:
-        self._files, self._scratch, self._today = files, scratch, today
+        self._files, self._scratch, self._current_path = files, scratch, today
         self._copy = {copy + os.sep, os.path.realpath(copy) + os.sep}
         self._directories: set[str] = set()
         for path, data in files.items():
@@ -243,7 +243,7 @@ class _View:
         whole = os.path.abspath(path)
         for copy in self._copy:
             if whole.startswith(copy) and not whole.endswith((".py", ".pyc")) and not os.path.lexists(whole):
-                return self._today(whole.removeprefix(copy))
+                return self._current_path(whole.removeprefix(copy))
         return path
 
 

@@ -35,7 +35,7 @@ with contextlib.suppress(ImportError):
 _MAX_COPIED_BYTES = 64 << 20
 """The size limit for copying a file that the code opens for writing. A larger file, such as a log, appears empty."""
 _WRITING = os.O_WRONLY | os.O_RDWR | os.O_CREAT | os.O_TRUNC
-_USERS = ("builtins", "io", "_io", "os", "tokenize", "bz2", "tarfile", "sqlite3", "sqlite3.dbapi2")
+_PATCHED_MODULES = ("builtins", "io", "_io", "os", "tokenize", "bz2", "tarfile", "sqlite3", "sqlite3.dbapi2")
 """The standard modules that hold references to the functions that the overlay patches."""
 
 
@@ -146,7 +146,7 @@ class Overlay:
         methods |= dict.fromkeys((os.remove, os.unlink, os.rmdir, os.truncate, os.chmod, os.utime), self._change)
         with contextlib.suppress(ImportError):
             methods[importlib.import_module("sqlite3").connect] = self._connect
-        for user in filter(None, [*map(sys.modules.get, _USERS), getattr(glob, "_StringGlobber", None)]):
+        for user in filter(None, [*map(sys.modules.get, _PATCHED_MODULES), getattr(glob, "_StringGlobber", None)]):
             for name in [*vars(user)]:
                 if isinstance(real := getattr(user, name), types.BuiltinFunctionType) and real in methods:
                     # Use a bound method, which like the real builtin gets no extra `self` if it is stored in a class.

@@ -65,7 +65,7 @@ def overwritten(path: str) -> str:
     )
 
 
-def is_swapped(module: Module) -> bool:
+def has_new_inode(module: Module) -> bool:
     """Return whether a module's path now refers to a different inode than at its import, as after a deployment."""
     record = import_record_of(module.name)
     try:
@@ -86,7 +86,9 @@ def may_be_newer(path: str, root: Module) -> bool:
         path = os.path.dirname(path)
     try:
         # Allow 10 ms of slack, since file system timestamps lag by a few milliseconds.
-        return is_swapped(root) or os.stat(path).st_ctime_ns > (record.time_ns if record else STARTED_NS) - 10_000_000
+        return (
+            has_new_inode(root) or os.stat(path).st_ctime_ns > (record.time_ns if record else STARTED_NS) - 10_000_000
+        )
     except OSError:
         return True
 

@@ -43,7 +43,7 @@ from txraft.user_code.import_trace import (
     ImportTrace,
     TraceRequest,
 )
-from txraft.user_code.layout import ProjectLayout, find_with_others, is_asked_by, real_path
+from txraft.user_code.layout import ProjectLayout, find_with_later_finders, is_imported_by, real_path
 from txraft.user_code.overlay import Overlay, mode_of, read_real, split_database
 from txraft.user_code.redaction import redacted
 from txraft.user_code.references import resolve
@@ -140,8 +140,8 @@ class _Tracer(Overlay):
         if self._is_suspended or not self._libraries.isdisjoint(with_packages(name)):
             return None
         if name not in self._trace.modules:
-            spec: ModuleSpec | None = find_with_others(self, name, path, target)
-            if spec is None and is_asked_by(self._trace.modules):
+            spec: ModuleSpec | None = find_with_later_finders(self, name, path, target)
+            if spec is None and is_imported_by(self._trace.modules):
                 self._trace.absent.add(name)
             if spec is None or not spec.has_location or not self._adopt(spec):
                 return spec

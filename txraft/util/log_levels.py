@@ -143,7 +143,7 @@ def _extra_level(logger: logging.Logger) -> int | None:
     return logging.INFO if level.requested is None and not _has_own_handler(logger) else level.requested
 
 
-def _is_only_ours(logger: logging.Logger, level: object) -> bool:
+def _is_unrequested_extra(logger: logging.Logger, level: object) -> bool:
     """
     Return whether records of this level are extra records that the program hasn't requested with `basicConfig` either.
     """
@@ -226,7 +226,7 @@ def _for_raising(logger: Any, level: Any) -> Any:
     command. Only afterwards does it divert the record to the server's log, or drop it if it is a library's.
     """
     is_raising = extra_records.get() is ExtraRecords.RAISING
-    if not (is_raising and isinstance(logger, logging.Logger) and _is_only_ours(logger, level)):
+    if not (is_raising and isinstance(logger, logging.Logger) and _is_unrequested_extra(logger, level)):
         return logger
     caller = sys._getframe(1)
 
@@ -246,7 +246,7 @@ def _for_guarded(logger: Any, level: Any) -> Any:
     raising.run(extra_records.set, ExtraRecords.RAISING)
     if not raising.run(logger.isEnabledFor, level):
         return None
-    if not _is_only_ours(base, level):
+    if not _is_unrequested_extra(base, level):
         return _copy_of(logger, isEnabledFor=lambda level: True, handle=base.handle)
     if not _is_users(logger, sys._getframe(1)):
         return None

@@ -21,7 +21,7 @@ class Refusals:
         """Record that a connection was just refused."""
         self._until = monotonic() + REMEMBERED_S
 
-    def go_on(self, is_full: bool) -> bool:
+    def has_refused_recently(self, is_full: bool) -> bool:
         """
         Return whether there was a recent refusal, or the port has stayed full since one. The caller must poll this
         often.

@@ -11,7 +11,7 @@ T = TypeVar("T")
 FULL = (errno.ENOSPC, errno.EDQUOT)
 """The `errno` values that mean a full disk or quota, which deleting files can fix."""
 
-givers: dict[str, Callable[[str], bool]] = {}
+space_freers: dict[str, Callable[[str], bool]] = {}
 """
 Callbacks that free disk space, by directory.
 
@@ -21,13 +21,13 @@ Each is called with its directory, deletes some expendable files on that disk, a
 
 def with_space(directory: str, write: Callable[..., T], *arguments: Any) -> T:
     """Return `write(*arguments)`. If the disk is full, delete expendable files and retry, until none are left."""
-    while give_way := givers.get(directory):
+    while release_space := space_freers.get(directory):
         try:
             return write(*arguments)
         except OSError as error:
             if error.errno not in FULL:
                 raise
-        if not give_way(directory):
+        if not release_space(directory):
             # One more attempt, since another thread may just have deleted the last files.
             break
     return write(*arguments)

@@ -135,7 +135,7 @@ def test_the_leases_of_a_batch_count_from_the_request(shop: Shop, name: str, pat
         with next(loop):
             pass
         with next(loop) as job:
-            trusted_s = leases.TRUSTED * DAY.total_seconds()
+            trusted_s = leases.TRUSTED_FRACTION * DAY.total_seconds()
             seen = slow.now, slow.held_at(lambda: job.is_held, trusted_s - 1, trusted_s + 1)
     assert seen == (slow.DELAY_S, [True, False])
 

@@ -21,7 +21,7 @@ from typing import Any
 from txraft.admin import tables
 from txraft.admin.cli import connection
 from txraft.admin.cli.backup_before import download_before
-from txraft.admin.cli.backup_stream import BackupStream, open_stream, run_beside
+from txraft.admin.cli.backup_stream import BackupStream, open_stream, run_with_separate_output
 from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.owners import files_of_server
@@ -181,7 +181,7 @@ def backup(options: argparse.Namespace) -> int:
     if stream is None:
         return connection.run(options, work)
     with stream:
-        return run_beside(stream, lambda: connection.run(options, work))
+        return run_with_separate_output(stream, lambda: connection.run(options, work))
 
 
 async def save(

@@ -64,16 +64,16 @@ def _is_stream(path: str, is_forced: bool) -> bool:
     return True
 
 
-def run_beside(stream: io.FileIO, run: Callable[[], int]) -> int:
+def run_with_separate_output(stream: io.FileIO, run: Callable[[], int]) -> int:
     """
     Call `run` with its printed output kept out of the backup `stream`. Return its exit status.
 
     :raises WrongUsage: stderr is also directed to the stream.
     """
-    is_shared = _may_be(stream, 2) and not _may_be(stream, os.devnull)
+    is_shared = _may_be_same_file(stream, 2) and not _may_be_same_file(stream, os.devnull)
     if is_shared and os.fstat(2).st_ino:
         raise WrongUsage("stderr goes to the same place as the backup, and messages would damage it; leave out 2>&1")
-    with contextlib.redirect_stdout(sys.stderr if _may_be(stream, 1) else sys.stdout):
+    with contextlib.redirect_stdout(sys.stderr if _may_be_same_file(stream, 1) else sys.stdout):
         if not is_shared:
             return run()
         # On Windows all pipes have inode 0, so we can't tell whether stderr is the same pipe as the backup. Buffer
@@ -90,7 +90,7 @@ def run_beside(stream: io.FileIO, run: Callable[[], int]) -> int:
     return status
 
 
-def _may_be(stream: io.FileIO, file: int | str) -> bool:
+def _may_be_same_file(stream: io.FileIO, file: int | str) -> bool:
     found = os.fstat(stream.fileno())
     other = os.stat(file)
     return os.path.samestat(found, other) and stat.S_IFMT(found.st_mode) == stat.S_IFMT(other.st_mode)

@@ -108,13 +108,13 @@ def _say_copied(copy: _Copy, modules: list[str]) -> None:
     files = sorted({each.name for each in copy.dependencies.files} - copy.secrets)
     names = [*modules, *files]
     print(f"Copied {', '.join(names)} to {_shown(copy.path)}. It has the same fingerprint, {code.fingerprint}.")
-    if secrets := ", ".join(sorted(copy.secrets - copy.without_mode)):
+    if secrets := ", ".join(sorted(copy.secrets - copy.unknown_mode_files)):
         print(
             f"note: the copy lacks {secrets}: files with stricter permissions than your source count as secret. The "
             "copy reads the new release's files instead, so leave them unchanged until after the switch. To have a "
             "file copied, give it your source's permissions."
         )
-    if unknown := ", ".join(sorted(copy.without_mode)):
+    if unknown := ", ".join(sorted(copy.unknown_mode_files)):
         print(
             f"warning: the copy lacks {unknown}. Without the original files, there is no way to tell which are secret. "
             "The copy reads the new release's files instead. If those differ or are missing, delete the copy, "
@@ -382,10 +382,10 @@ class _Copy:
     def secrets(self) -> set[str]:
         """The names of the data files that may be secret. The copy includes neither their content nor their hash."""
         private = {each.name for each in self.dependencies.files if is_secret(each.path, self.code.files[0])}
-        return private | self.without_mode
+        return private | self.unknown_mode_files
 
     @property
-    def without_mode(self) -> set[str]:
+    def unknown_mode_files(self) -> set[str]:
         """
         The names of the archived data files whose permissions are unknown, and which therefore count as secret.
 

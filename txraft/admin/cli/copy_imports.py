@@ -66,7 +66,7 @@ class ImportRewriter:
         for alias in node.names:
             top = alias.name.partition(".")[0]
             if alias.name not in self._copied:
-                self._require_apart(node, alias.name if alias.asname else top)
+                self._require_uncopied(node, alias.name if alias.asname else top)
                 items.append(ast.unparse(alias))
             elif alias.asname or top == alias.name:
                 items.append(f"{self._prefix}.{alias.name} as {alias.asname or top}")
@@ -90,7 +90,7 @@ class ImportRewriter:
                 # A module that only a migration imports isn't copied, so import it from its original location.
                 source = package if target not in self._packages and locate(target) else written
             else:
-                self._require_apart(node, "" if target == package else target)
+                self._require_uncopied(node, "" if target == package else target)
                 source = written
             sources.setdefault(source, []).append(ast.unparse(alias))
         if len(sources) > 1:
@@ -99,7 +99,7 @@ class ImportRewriter:
         # Substitute rather than regenerate, to preserve the comments in a multi-line statement.
         return text if source == written else re.sub(r"(?s)^from.*?\bimport\b", f"from {source} import", text)
 
-    def _require_apart(self, node: ast.stmt, bound: str) -> None:
+    def _require_uncopied(self, node: ast.stmt, bound: str) -> None:
         """
         Raise `ValueError` if an import that can't be rewritten binds the name of a copied package, `bound`.
 

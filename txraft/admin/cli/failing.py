@@ -47,10 +47,10 @@ The timeout for an entry that the operator has named as hanging, and for later e
 If any entry is named, all other entries have no timeout.
 """
 
-STILL_RUNS = "it needs more than"
+TIMED_OUT_PREFIX = "it needs more than"
 """The prefix of the failure reason for an entry that timed out. Such an entry may be slow rather than hanging."""
 
-_LOOK_S = 0.1
+_POLL_S = 0.1
 
 _MACHINE_FAILED, _CANNOT_TRY = 1, 2
 _SHOWN_BYTES = 100
@@ -172,7 +172,7 @@ class _EntryTimeout:
     def is_over(self, index: int, seconds: float) -> str:
         """Return a failure reason if the entry has timed out after running for `seconds`, or "" to keep waiting."""
         if not self._named and seconds >= PATIENCE_S and index > self._applied_index:
-            return f"{STILL_RUNS} {PATIENCE_S:g} s"
+            return f"{TIMED_OUT_PREFIX} {PATIENCE_S:g} s"
         if seconds < NAMED_PATIENCE_S or index in self._told:
             return ""
         if index <= self._applied_index:
@@ -188,7 +188,7 @@ class _EntryTimeout:
         # A repeat of a hanging command counts as hanging too, since a client that gets no response resends it.
         if any(index in entries for entries in self._named) or self._hanging.get(command, index) < index:
             self._hanging.setdefault(command, index)
-            return f"{STILL_RUNS} {NAMED_PATIENCE_S:g} s"
+            return f"{TIMED_OUT_PREFIX} {NAMED_PATIENCE_S:g} s"
         self._told.add(index)
         limit = "until it ends" if self._named else f"for {PATIENCE_S:g} s"
         self._tell(
@@ -210,9 +210,9 @@ def _first_failure(timeout: _EntryTimeout, *replay: Any) -> tuple[int, str] | No
         index, seconds = 0, 0.0
         while child.is_alive():
             began_s = time.monotonic()
-            child.join(_LOOK_S)
+            child.join(_POLL_S)
             # Ctrl-Z suspends both processes, and that time must not count.
-            seconds += min(time.monotonic() - began_s, 5 * _LOOK_S)
+            seconds += min(time.monotonic() - began_s, 5 * _POLL_S)
             if current.value != index:
                 index, seconds = current.value, 0.0
             # Index 0 means that the snapshot is being restored, which has no timeout.

@@ -80,7 +80,7 @@ def run(options: argparse.Namespace) -> int:
     return 0
 
 
-def _complete(options: argparse.Namespace, model: pathlib.Path | None) -> None:
+def _fill_defaults(options: argparse.Namespace, model: pathlib.Path | None) -> None:
     """Fill in each missing option from `model`, an existing server's raft.conf, or else with the key's default."""
     settings = from_file(decode(model.read_bytes(), "replace"), str(model), []) if model else []
     texts = {plain_name(setting.name): setting.value for setting in settings}
@@ -94,7 +94,7 @@ def _complete(options: argparse.Namespace, model: pathlib.Path | None) -> None:
 
 
 def _write_one(options: argparse.Namespace) -> list[str]:
-    _complete(options, None)
+    _fill_defaults(options, None)
     path = pathlib.Path(options.dir, DEFAULT_FILE)
     if os.path.lexists(path):
         raise ConfigError(f"{path} exists and stays unchanged; remove it, or choose another --dir")
@@ -120,8 +120,8 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
     known = _files_in(home)
     others = Others(known)
     notes = [*others.notes(), *unknown_names([host for host, _ in new])]
-    _complete(options, min(known, default=None))
-    options.auto_join |= others.all_join()
+    _fill_defaults(options, min(known, default=None))
+    options.auto_join |= others.all_auto_join()
     operator, client = _certificates_of(options)
     operators = [] if operator.exists() or (known and not options.operator) else [operator.name]
     clients = [] if client.exists() or (known and not options.client) else [client.name]
@@ -210,7 +210,9 @@ def _server_text(options: argparse.Namespace, server: Address, members: Sequence
 
     def line(key: str, default: str = "") -> list[str]:
         """Return the line for `key`, or no line if the user has removed that key from all other servers' files."""
-        return [] if key not in settings and others.all_lack(key) else [f"{key}={settings.pop(key, default)}"]
+        return (
+            [] if key not in settings and others.is_unset_everywhere(key) else [f"{key}={settings.pop(key, default)}"]
+        )
 
     lines = [_HEADER]
     if members:

@@ -18,7 +18,7 @@ _KNOWN = KEYS | OPTIONS
 
 _OWN = ("servers", "interface", "rpc_port", "server_id", "kv_address")
 """The keys that identify an individual server, and so are never inherited."""
-_OF_OPTIONS = ("state_machine", "data_dir", "cluster_name")
+_KEYS_WITH_OPTIONS = ("state_machine", "data_dir", "cluster_name")
 """The keys that have their own `raftctl init` option. `init` determines their defaults separately."""
 _ONE_TIME = ("accept_changed_code",)
 _COUNTED_DOWN = ("http_server_port", "client_port")
@@ -61,7 +61,9 @@ class Others:
         self.differing: list[str] = []
         for key in dict.fromkeys(key for file in self._files for key in file):
             values = self._values(key)
-            if key in (*_OWN, *_OF_OPTIONS, *_ONE_TIME) or (key == "rpc_bind_ip" and values <= {_OWN_ADDRESS, None}):
+            if key in (*_OWN, *_KEYS_WITH_OPTIONS, *_ONE_TIME) or (
+                key == "rpc_bind_ip" and values <= {_OWN_ADDRESS, None}
+            ):
                 continue
             if len(values) > 1:
                 self.differing.append(key)
@@ -101,14 +103,14 @@ class Others:
             except ValueError as error:
                 raise ConfigError(f"correct servers or rpc_port: {error}", str(path)) from None
 
-    def all_join(self) -> bool:
+    def all_auto_join(self) -> bool:
         """Return whether there are existing servers and all of them have `auto_join` enabled."""
         try:
             return bool(YES_NO.parse(_plain(self.shared.get("auto_join") or "no")))
         except ValueError as error:
             raise ConfigError(f"auto_join={self.shared['auto_join']} {error}", str(self._paths[0])) from None
 
-    def all_lack(self, key: str) -> bool:
+    def is_unset_everywhere(self, key: str) -> bool:
         """Return whether there are existing servers and none of them sets `key`."""
         return bool(self._files) and not any(key in file for file in self._files)
 

@@ -277,7 +277,7 @@ class _LockedRun:
         options, patience_s = self._options, self._options.timeout
         # Claim the period first, so that waiting for a long previous run doesn't delay the start of the period.
         if options.once_per is not None and not await self._take_turn():
-            self._tell_person(f"{self._name!r} has already run in this period")
+            self._say_if_terminal(f"{self._name!r} has already run in this period")
             return 0
         # The first request barely waits, because we need its response to learn the other members' addresses.
         give_up_at, told, longest_s = now() + options.wait, None, 0.001
@@ -295,7 +295,7 @@ class _LockedRun:
                 return await self._give_up(answer["owner"])
             elif answer["owner"] not in (told, None, fields["owner"]):
                 told = answer["owner"]
-                self._tell_person(f"waiting for the lock {self._name!r}, which {told} holds")
+                self._say_if_terminal(f"waiting for the lock {self._name!r}, which {told} holds")
             await deferLater(self._reactor, answer["pause_ms"] / 1000)
 
     async def _take_turn(self) -> bool:
@@ -333,7 +333,7 @@ class _LockedRun:
                 return answer
             if not is_told:
                 is_told = True
-                self._tell_person(f"another host runs {self._name!r}; waiting in case it fails")
+                self._say_if_terminal(f"another host runs {self._name!r}; waiting in case it fails")
             await deferLater(self._reactor, LOOK_S)
 
     async def _give_up(self, owner: str | None) -> int:
@@ -344,7 +344,7 @@ class _LockedRun:
         else:
             if self._turn:
                 await self._end(BUSY)
-            self._tell_person(sentence)
+            self._say_if_terminal(sentence)
         return BUSY
 
     async def _run_command(self, token: int, asked_at: float) -> Outcome:
@@ -410,7 +410,7 @@ class _LockedRun:
         attempt_s = min(max(0.5, self._lease_s * RENEW), ATTEMPT_S) if self._watchdog else ATTEMPT_S
         return self._client.lock(what, body, attempt_s + fields.get("wait_ms", 0) / 1000, patience_s)
 
-    def _tell_person(self, sentence: str) -> None:
+    def _say_if_terminal(self, sentence: str) -> None:
         """Print a note only on a terminal, because cron mails all output."""
         if os.isatty(2):
             self._screen.say(sentence)

@@ -22,8 +22,8 @@ from txraft.util.system import IS_WINDOWS
 
 FOLLOW_S = 1.0
 _END = 2**63 - 1
-_OF_RUNNING = ("server", "token_file", "tls_dir", "since", "until", "grep", "tail", "follow", "full", "all")
-_OF_STOPPED = ("data_dir", "log_file", "core_map_file", "snapshot_dir")
+_ONLINE_OPTIONS = ("server", "token_file", "tls_dir", "since", "until", "grep", "tail", "follow", "full", "all")
+_OFFLINE_OPTIONS = ("data_dir", "log_file", "core_map_file", "snapshot_dir")
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -70,7 +70,7 @@ def _pattern(text: str) -> str:
 
 def run(options: argparse.Namespace) -> int:
     """Run `raftctl log`. Return the exit status, which is 1 if nothing was found."""
-    if _is_for_stopped(options):
+    if _is_offline(options):
         return offline.log(options)
     request = request_of(options)
     if hasattr(sys.stdout, "reconfigure"):
@@ -80,9 +80,9 @@ def run(options: argparse.Namespace) -> int:
     return connection.run(options, lambda client, _: Search(client, screen, options).run(request), screen)
 
 
-def _is_for_stopped(options: argparse.Namespace) -> bool:
-    given = [name for name in _OF_RUNNING if getattr(options, name) or (name == "tail" and options.tail == 0)]
-    if any(getattr(options, name) is not None for name in _OF_STOPPED):
+def _is_offline(options: argparse.Namespace) -> bool:
+    given = [name for name in _ONLINE_OPTIONS if getattr(options, name) or (name == "tail" and options.tail == 0)]
+    if any(getattr(options, name) is not None for name in _OFFLINE_OPTIONS):
         if given:
             raise WrongUsage(
                 f"--{given[0].replace('_', '-')} is for a running cluster; leave out the paths of the data. For a "

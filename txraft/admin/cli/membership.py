@@ -204,7 +204,7 @@ async def plan_transfer(client: AdminClient, screen: Screen, target: str) -> int
         member = next((member for member in members if member["server_id"] == target_id), None)
         refusal, lag = _obstacle(member, target_id), member and member["lag"]
         if refusal is None and target_id != leader_id:
-            refusal = _why_given_back(members, target_id, await client.status())
+            refusal = _why_would_step_down(members, target_id, await client.status())
     answer = {"leader_id": leader_id, "target": target_id, "lag": lag, "refusal": refusal}
     screen.answer(answer, _transfer_lines(answer, members))
     return 0 if refusal is None else 1
@@ -225,7 +225,7 @@ def _obstacle(member: Answer | None, target_id: str) -> str | None:
     return None
 
 
-def _why_given_back(members: Sequence[Answer], target_id: str, status: Answer) -> str | None:
+def _why_would_step_down(members: Sequence[Answer], target_id: str, status: Answer) -> str | None:
     """
     Return why the target would immediately give up leadership again, or None if it wouldn't.
 

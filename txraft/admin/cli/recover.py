@@ -26,7 +26,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
-from txraft.admin.cli.failing import NAMED_PATIENCE_S, STILL_RUNS, CannotRecover, failing_entries, wait, without
+from txraft.admin.cli.failing import NAMED_PATIENCE_S, TIMED_OUT_PREFIX, CannotRecover, failing_entries, wait, without
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.owners import files_of_server
 from txraft.config.disk import make_store
@@ -121,7 +121,7 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, na
     recovered = store.open(must_exist=True)
     try:
         try:
-            remains = remains_of(recovered)
+            remains = disk_state_of(recovered)
         except ValueError as error:
             raise CannotRecover(f"{config.data_dir}: {error}") from error
         plan = plan_recovery(remains, members, secrets.randbits(32))
@@ -140,7 +140,7 @@ def _recover(config: Config, members: list[str], plugin: IStateMachinePlugin, na
             voters = ", ".join(plan.membership.wanted_voters)
             print(f"Nothing to do: this is already a cluster with the voters {voters}. Start the server.")
             return 0
-        print("\n".join(_account(plan, config)))
+        print("\n".join(_plan_report(plan, config)))
         if not _is_confirmed(config.cluster_name):
             raise CannotRecover("not confirmed; nothing was changed")
         carry_out(plan, store)
@@ -162,7 +162,7 @@ def _is_confirmed(name: str) -> bool:
     return typed.strip() == name
 
 
-def _account(plan: RecoveryPlan, config: Config) -> Iterator[str]:
+def _plan_report(plan: RecoveryPlan, config: Config) -> Iterator[str]:
     """Yield the report that the user sees before confirming: the existing data, the new cluster, and the risks."""
     remains, entry = plan.remains, plan.entry
     server_id, last_index = remains.identity.server_id, remains.last_index
@@ -184,9 +184,9 @@ def _account(plan: RecoveryPlan, config: Config) -> Iterator[str]:
     yield ""
 
 
-def _risks(remains: Remains, failures: Mapping[int, str]) -> Iterator[str]:
+def _risks(remains: DiskState, failures: Mapping[int, str]) -> Iterator[str]:
     server_id, last_index = remains.identity.server_id, remains.last_index
-    if slow := [str(index) for index, why in failures.items() if why.startswith(STILL_RUNS)]:
+    if slow := [str(index) for index, why in failures.items() if why.startswith(TIMED_OUT_PREFIX)]:
         yield (
             f"If entry {' or '.join(slow)} is only slow, its client may have got an answer, and that write is lost. "
             'Don\'t continue if the log of any server says that this entry "took" some seconds.'
@@ -214,7 +214,7 @@ def _risks(remains: Remains, failures: Mapping[int, str]) -> Iterator[str]:
     )
 
 
-def _committed(remains: Remains) -> str:
+def _committed(remains: DiskState) -> str:
     index, last_index = remains.committed_index, remains.last_index
     known = f"known to be committed: {f'up to entry {index}' if index else 'nothing'}"
     return known if index == last_index else f"{known}; unknown: {_entries(index + 1, last_index).lower()}"
@@ -239,7 +239,7 @@ def _next_steps(plan: RecoveryPlan) -> Iterator[str]:
 
 
 @attrs.frozen
-class Remains:
+class DiskState:
     """
     A summary of the Raft state on a stopped server's disk.
 
@@ -258,7 +258,7 @@ class Remains:
     committed_index: int
 
 
-def remains_of(recovered: Recovered) -> Remains:
+def disk_state_of(recovered: Recovered) -> DiskState:
     """
     Summarize the Raft state in `recovered`, the data that was read from a server's disk.
 
@@ -281,7 +281,7 @@ def remains_of(recovered: Recovered) -> Remains:
                 history.append(index, Membership.decode(data))
                 if before.is_changing and before.roles != history.current.roles:
                     committed_index = max(committed_index, before_index)
-    return Remains(
+    return DiskState(
         recovered.identity,
         recovered.hard_state,
         last_index,
@@ -302,7 +302,7 @@ class RecoveryPlan:
     :ivar replaced: the rewritten log from the first failing entry onwards, including the no-ops.
     """
 
-    remains: Remains
+    remains: DiskState
     membership: Membership
     entry: EntryRun
     hard_state: HardState
@@ -322,7 +322,7 @@ class RecoveryPlan:
         return is_wanted and not is_cut_short and is_alone
 
 
-def plan_recovery(remains: Remains, voters: Sequence[str], random_bits: int) -> RecoveryPlan:
+def plan_recovery(remains: DiskState, voters: Sequence[str], random_bits: int) -> RecoveryPlan:
     """
     Return the plan for turning this server into a new cluster.
 

@@ -118,7 +118,7 @@ def _seconds(text: str, now_s: float) -> float:
     offset, name = _offset(found["offset"]) if "offset" in found else None, found.get("abbreviation", "")
     for zone in _zones(found.get("place", ""), offset, name):
         try:
-            when = _on_the_clock(found, datetime.fromtimestamp(now_s, zone))
+            when = _to_datetime(found, datetime.fromtimestamp(now_s, zone))
             # In some zones, the clocks change at midnight. A date without an hour is still unambiguous.
             first, second = when.timestamp(), when.replace(fold="hour" in found).timestamp()
             meant = [datetime.fromtimestamp(each, UTC).astimezone(zone) for each in sorted({first, second})]
@@ -170,7 +170,7 @@ def _zones(place: str, offset: timedelta | None, abbreviation: str) -> list[tzin
     return [*zones] if place else [None, *zones]
 
 
-def _on_the_clock(found: dict[str, str], now: datetime) -> datetime:
+def _to_datetime(found: dict[str, str], now: datetime) -> datetime:
     """
     Build a datetime in the zone of `now` from the parsed components. Without a year or day, use the most recent match.
     """

@@ -41,7 +41,7 @@ _MARKS = {
     codecs.BOM_UTF16_LE: "utf-16",
     codecs.BOM_UTF16_BE: "utf-16",
 }
-_OF_0_5 = (
+_SCRIPT_ERRORS_0_5 = (
     "unknown field; expected sql",
     "this is more than one statement",
     "only a @migration can change the schema",
@@ -95,7 +95,7 @@ async def _send(client: AdminClient, text: str, fields: Answer) -> Answer:
     try:
         return await client.repair(text, **fields)
     except ErrorResponse as error:
-        if any(each in str(error) for each in _OF_0_5):
+        if any(each in str(error) for each in _SCRIPT_ERRORS_0_5):
             raise BadRequest(
                 f"scripts need txraft 0.6 on all members, and {client.last_asked} has an earlier release. Until the "
                 "upgrade, --write takes one INSERT, UPDATE or DELETE, without further flags"
@@ -256,7 +256,7 @@ async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: A
     except Exception as error:
         bar.clear()
         may_have_run = not isinstance(error, TxraftError) or problem_in(error).code in _MAY_HAVE_RUN
-        for line in () if is_dry else _way_on(bar.done, pending * may_have_run, total, _entries(first, last)):
+        for line in () if is_dry else _resume_advice(bar.done, pending * may_have_run, total, _entries(first, last)):
             screen.say(line)
         raise
     finally:
@@ -273,7 +273,7 @@ async def _run_batches(client: AdminClient, screen: Screen, text: str, fields: A
     return 0
 
 
-def _way_on(done: int, unsure: int, total: int, entries: str) -> Iterator[str]:
+def _resume_advice(done: int, unsure: int, total: int, entries: str) -> Iterator[str]:
     """
     Yield messages that explain, after a batch has failed, which rows were written and how to resume.
 

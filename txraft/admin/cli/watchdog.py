@@ -248,34 +248,38 @@ class _Relay:
         self._at_group: dict[int, float] = {}
         self._at_watchdog: dict[int, float] = {}
         # The signals waiting to be delivered, as (signal, whether the witness rather than raftctl reported it, time).
-        self._news: list[tuple[int, bool, float]] = []
+        self._pending_signals: list[tuple[int, bool, float]] = []
         self._asked_at = -inf
         self._is_stopped = False
         self._stopped_at = self._continued_at = self._looked_at = -inf
         self._lent_to = 0
 
     def raftctl_got(self, number: int) -> None:
-        self._news.append((number, False, now()))
+        self._pending_signals.append((number, False, now()))
 
     def step(self) -> None:
         """Forward the pending signals for which it is now known who else received them. Call this frequently."""
         for number in self._witness.signals():
             self._at_group[number] = now()
-            self._news.append((number, True, now()))
+            self._pending_signals.append((number, True, now()))
         self._at_watchdog |= dict.fromkeys(_take_own_signals(), now())
-        while self._news and not self._witness.is_awaited and self._news[0][2] + SETTLE_S <= self._asked_at:
-            self._deliver(*self._news.pop(0))
-        if self._news and not self._witness.is_awaited and self._news[0][2] + SETTLE_S <= now():
+        while (
+            self._pending_signals
+            and not self._witness.is_awaited
+            and self._pending_signals[0][2] + SETTLE_S <= self._asked_at
+        ):
+            self._deliver(*self._pending_signals.pop(0))
+        if self._pending_signals and not self._witness.is_awaited and self._pending_signals[0][2] + SETTLE_S <= now():
             self._asked_at = now()
             self._witness.ask()
-        if not (self._news or self._is_stopped) and self._may_lend() and now() >= self._looked_at + LOOK_S:
+        if not (self._pending_signals or self._is_stopped) and self._may_lend() and now() >= self._looked_at + LOOK_S:
             self._looked_at = now()
             if _has_stopped_child(self._pid):
                 self._lend_terminal()
 
     @property
     def is_busy(self) -> bool:
-        return bool(self._news)
+        return bool(self._pending_signals)
 
     def _deliver(self, number: int, is_for_group: bool, time: float) -> None:
         if (self._is_stopped or time < self._continued_at + SAME_S) and number != signal.SIGCONT and not is_for_group:

@@ -22,8 +22,8 @@ from txraft.admin.client.failover import (
     ATTEMPTS,
     AnyServer,
     Unavailable,
-    is_of_one_server,
-    may_pass,
+    is_server_specific,
+    is_transient,
 )
 from txraft.admin.client.recipients import Recipient
 from txraft.admin.client.roll_call import LINKS_UP
@@ -148,13 +148,15 @@ class AdminClient:
 
         async def send(server: str | Recipient, **changes: int) -> Answer:
             await self._ports.learn_members(server)
-            return await self._ports.held_open(server, "/v1/log/search", request | changes, show=lambda progress: None)
+            return await self._ports.post_long_running(
+                server, "/v1/log/search", request | changes, show=lambda progress: None
+            )
 
         await deferLater(self._asker.clock, pause_s)
-        failover = AnyServer(self._ports.last_first, lambda error: is_of_one_server(error) or is_old(error))
+        failover = AnyServer(self._ports.last_first, lambda error: is_server_specific(error) or is_old(error))
         try:
             best = await self._ports.ask(
-                failover, lambda to: self._ports.or_relayed(to, "", lambda _: send(to), may_relay=False)
+                failover, lambda to: self._ports.send_or_relay(to, "", lambda _: send(to), may_relay=False)
             )
         except ErrorResponse as error:
             if is_old(error):
@@ -212,7 +214,7 @@ class AdminClient:
         Make the first of `servers` start a new cluster without waiting for the missing servers. Fires with the members.
         """
         # Don't try another server: two servers that can't reach each other would start two clusters.
-        return Deferred.fromCoroutine(self._ports.held_open(self._ports.given[0], "/v1/bootstrap", {}))
+        return Deferred.fromCoroutine(self._ports.post_long_running(self._ports.given[0], "/v1/bootstrap", {}))
 
     def transfer(self, server_id: str) -> Deferred[Answer]:
         """Make another voter the leader. Fires with the members once it leads."""
@@ -383,7 +385,7 @@ class AdminClient:
             ask = self._ports.recipients.ask
             post = functools.partial(ask, Recipient(server), "POST", body=body | cluster, timeout_s=attempt_s)
             try:
-                return await self._ports.or_relayed(server, path, post, attempt_s=attempt_s)
+                return await self._ports.send_or_relay(server, path, post, attempt_s=attempt_s)
             except ErrorResponse as error:
                 if cluster and error.code == "not_found" and server in self._ports.given:
                     # If no member answers, the cluster at the user's address may be a restored or recovered one.
@@ -393,7 +395,7 @@ class AdminClient:
         def may_wait(error: TxraftError) -> bool:
             # Before the first response, a non-transient failure probably means that the addresses or the token are
             # wrong.
-            return seconds() < give_up_at and bool(self._cluster or may_pass(error))
+            return seconds() < give_up_at and bool(self._cluster or is_transient(error))
 
         # Start with the server that responded last, so that a renewal doesn't wait for a server that is down.
         failover = AnyServer(self._ports.last_first, lambda error: problem_in(error).code != "bad_request", may_wait)
@@ -437,7 +439,7 @@ class AdminClient:
         if leader not in (first, to.address):
             # The previous note said that the leader is being asked, so tell the user who really makes the backup.
             self._note(f"{to.address} makes the backup, with everything up to entry {index:,}.")
-        await self._ports.held_open(to, "/v1/backup", {"at_least": index}, download)
+        await self._ports.post_long_running(to, "/v1/backup", {"at_least": index}, download)
 
     def backup_before(
         self, download: Download, wanted: Answer, server: str | None, show: Callable[[Answer], None]
@@ -474,7 +476,7 @@ class AdminClient:
                 await deferLater(self._asker.clock, PAUSE_S)
 
         async def fetch(address: Recipient) -> list[Answer]:
-            await self._ports.held_open(address, "/v1/backup", {"prepared": body["id"]}, download)
+            await self._ports.post_long_running(address, "/v1/backup", {"prepared": body["id"]}, download)
             return [*answers.values()]
 
         # Ask the leader first, because it can append a digest to the log, which the others can then use, too.
@@ -513,11 +515,11 @@ class AdminClient:
     async def _snapshot(self, server: str | None) -> Answer:
         member = await self._find(server)
         if not await self._ports.needs_relay(member, self.last_asked):
-            return await self._ports.held_open(await self._admin_port_of(member), "/v1/snapshot", {})
+            return await self._ports.post_long_running(await self._admin_port_of(member), "/v1/snapshot", {})
         # A relayed request goes to whichever server leads at that time, so contact a named member directly if possible.
         if server is not None and (to := await self._ports.port_of(member, self.last_asked, PROBE_S)):
-            return await self._ports.held_open(to, "/v1/snapshot", {})
-        return await self._ports.held_open(self.last_asked, f"/v1/snapshot?{RELAY}", {})
+            return await self._ports.post_long_running(to, "/v1/snapshot", {})
+        return await self._ports.post_long_running(self.last_asked, f"/v1/snapshot?{RELAY}", {})
 
     def purge(self, server: str | None = None) -> Deferred[list[Answer]]:
         """
@@ -557,7 +559,7 @@ class AdminClient:
         if address is None:
             return result | {"problem": "its admin port is closed to this host; purge it there, or set http_bind_ip"}
         try:
-            answer = await self._ports.held_open(address, "/v1/snapshot", {"purge": True})
+            answer = await self._ports.post_long_running(address, "/v1/snapshot", {"purge": True})
             if answer.get("server_id") != address.server_id and address.address != member["admin_address"]:
                 await self._confirm_purge(address, answer)
         except TxraftError as error:

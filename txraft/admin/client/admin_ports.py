@@ -21,7 +21,7 @@ from txraft.admin.client.failover import (
     ATTEMPTS,
     AnyServer,
     TheLeader,
-    is_of_one_server,
+    is_server_specific,
     knows_no_leader,
 )
 from txraft.admin.client.recipients import NotThere, Recipient, Recipients
@@ -106,13 +106,13 @@ class AdminPorts:
         give_up_at = seconds() + min(ELECTION_S, self._timeout_s)
 
         def send(server: str) -> Awaitable[Answer]:
-            return self.or_relayed(server, path, functools.partial(self.get, server))
+            return self.send_or_relay(server, path, functools.partial(self.get, server))
 
         def may_wait(error: TxraftError) -> bool:
             return knows_no_leader(error) and seconds() < give_up_at
 
         needs_leader = path not in ("/v1/status", "/v1/why")
-        return await self._in_turn(AnyServer(self._known, is_of_one_server, may_wait, needs_leader), send)
+        return await self._in_turn(AnyServer(self._known, is_server_specific, may_wait, needs_leader), send)
 
     async def each_once(
         self, send: Callable[[str], Awaitable[Answer]], may_repeat: Callable[[TxraftError], bool]
@@ -146,9 +146,11 @@ class AdminPorts:
 
         async def send(server: str) -> Answer:
             nonlocal give_up_at
-            post = functools.partial(self.held_open, server, body=body, download=download, show=show, pause_s=pause_s)
+            post = functools.partial(
+                self.post_long_running, server, body=body, download=download, show=show, pause_s=pause_s
+            )
             try:
-                return await self.or_relayed(server, path, post)
+                return await self.send_or_relay(server, path, post)
             except TxraftError as error:
                 if is_once and isinstance(error, NoAnswer | BadAnswer):
                     raise (error if isinstance(error, NotSent) else CallUnknown(error)) from None
@@ -160,7 +162,7 @@ class AdminPorts:
         def may_wait(error: TxraftError) -> bool:
             return isinstance(error, ErrorResponse) and seconds() < give_up_at
 
-        return await self.ask(AnyServer(self.last_first, is_of_one_server, may_wait), send)
+        return await self.ask(AnyServer(self.last_first, is_server_specific, may_wait), send)
 
     async def at_leader(self, path: str, body: Answer, download: Download | None = None) -> Answer:
         """POST a request to the leader. Retry until the outcome is known, or until the download has started."""
@@ -168,9 +170,9 @@ class AdminPorts:
 
         def send(to: str) -> Awaitable[Answer]:
             failover.is_relayed = to != path
-            return self.held_open(failover.server, to, body, download)
+            return self.post_long_running(failover.server, to, body, download)
 
-        return await self.ask(failover, lambda server: self.or_relayed(server, path, send, failover.is_nothing_done))
+        return await self.ask(failover, lambda server: self.send_or_relay(server, path, send, failover.is_nothing_done))
 
     async def ask(
         self,
@@ -193,11 +195,11 @@ class AdminPorts:
                     if await self._prefer_gateway(failover, roll_call, may_return=returns < ATTEMPTS):
                         returns += 1
                     elif timeout_s:
-                        await self._pass_over_silent(failover, roll_call)
+                        await self._skip_unresponsive(failover, roll_call)
                     await self.verify(failover.server)
                     answer = await send(failover.server)
                 except TxraftError as error:
-                    must_pause = failover.go_on(error)
+                    must_pause = failover.try_next(error)
                 else:
                     self._answered = failover.server, self._asker.clock.seconds()
                     return answer
@@ -218,7 +220,7 @@ class AdminPorts:
         gateways = self.recipients.gateways
         if not gateways or failover.server in (*self.given, *self._asker._cluster_ids):
             return False
-        others = [each for each in failover.stand_ins(()) if each not in gateways]
+        others = [each for each in failover.alternatives(()) if each not in gateways]
         server = await roll_call.with_leader(others, self._asker.clock.seconds() + PAUSE_S)
         if server is None:
             if not may_return:
@@ -229,13 +231,13 @@ class AdminPorts:
             failover.move_to(server)
         return True
 
-    async def _pass_over_silent(self, failover: AnyServer | TheLeader, roll_call: RollCall) -> None:
+    async def _skip_unresponsive(self, failover: AnyServer | TheLeader, roll_call: RollCall) -> None:
         """Probe the server that `failover` has chosen, and switch to a different server if only that one responds."""
         chosen, now = failover.server, self._asker.clock.seconds()
         if chosen == self._answered[0] and now < self._answered[1] + PROBE_S:
             return
         head_start_s = PAUSE_S if self._was_silent(chosen, PROBE_S) else PROBE_S
-        server = await roll_call.first_to_answer(chosen, failover.stand_ins, head_start_s)
+        server = await roll_call.first_to_answer(chosen, failover.alternatives, head_start_s)
         if server == chosen:
             return
         failover.move_to(server)
@@ -254,7 +256,7 @@ class AdminPorts:
         """Send a GET request to this server only."""
         return await self.recipients.ask(self._recipient(server), "GET", path, None, self._timeout_s)
 
-    async def held_open(
+    async def post_long_running(
         self,
         to: str | Recipient,
         path: str,
@@ -358,7 +360,7 @@ class AdminPorts:
 
     # -- relay through a follower
 
-    async def or_relayed(
+    async def send_or_relay(
         self,
         server: str,
         path: str,
@@ -379,7 +381,9 @@ class AdminPorts:
         except ErrorResponse as refusal:
             may_relay &= path.partition("?")[0] in {*RELAYED, "/v1/backup"}
             if (
-                await self._may_follow(server, refusal, self._probe_s(server) if may_relay else self._timeout_s)
+                await self._can_follow_redirect(
+                    server, refusal, self._probe_s(server) if may_relay else self._timeout_s
+                )
                 or not may_relay
             ):
                 raise
@@ -388,10 +392,10 @@ class AdminPorts:
         except ErrorResponse as refusal:
             # A release 0.6 leader doesn't accept relayed requests, and its admin port may only be slow, so probe it
             # again.
-            await self._may_follow(server, refusal, attempt_s or self._timeout_s)
+            await self._can_follow_redirect(server, refusal, attempt_s or self._timeout_s)
             raise
 
-    async def _may_follow(self, server: str, refusal: ErrorResponse, timeout_s: float) -> bool:
+    async def _can_follow_redirect(self, server: str, refusal: ErrorResponse, timeout_s: float) -> bool:
         """
         Return False if `refusal` redirects to a leader whose admin port is unreachable, and True otherwise.
 
@@ -401,7 +405,7 @@ class AdminPorts:
         leader_id, address = facts.get("leader_id"), facts.get("leader_admin_address")
         # Don't wait long behind a balancer, since the next attempt through it may reach the leader.
         timeout_s = PAUSE_S if self.recipients.is_balancer(server) else timeout_s
-        if leader_id is None or await self._leads_to(leader_id, address, server, timeout_s):
+        if leader_id is None or await self._reaches_member(leader_id, address, server, timeout_s):
             return True
         facts["leader_admin_address"] = None
         return False
@@ -409,7 +413,7 @@ class AdminPorts:
     async def needs_relay(self, member: Answer, asked: str) -> bool:
         """Return whether `member`, as listed by the admin port `asked`, is the leader and can't be reached directly."""
         is_other_leader = member["is_leader"] and member.get("link") != "this server"
-        return is_other_leader and not await self._leads_to(
+        return is_other_leader and not await self._reaches_member(
             member["server_id"], member["admin_address"], asked, self._probe_s(asked)
         )
 
@@ -459,7 +463,7 @@ class AdminPorts:
 
         async def at_own_address() -> Recipient | None:
             address = read_address(member["admin_address"])
-            if address and await self._leads_to(named.server_id, address, asked, timeout_s or self._timeout_s):
+            if address and await self._reaches_member(named.server_id, address, asked, timeout_s or self._timeout_s):
                 return attrs.evolve(named, address=address)
             return None
 
@@ -493,11 +497,11 @@ class AdminPorts:
         """
         if server in self._unverified:
             member, asked = self._unverified[server]
-            if not await self._leads_to(member.get("server_id"), server, asked, self._timeout_s):
+            if not await self._reaches_member(member.get("server_id"), server, asked, self._timeout_s):
                 raise Unreachable(server, f"{member['server_id']} doesn't answer there")
             self._unverified.pop(server, None)
 
-    async def _leads_to(self, server_id: object, advertised: object, asked: str, timeout_s: float) -> bool:
+    async def _reaches_member(self, server_id: object, advertised: object, asked: str, timeout_s: float) -> bool:
         """
         Return whether the member `server_id` responds at the address `advertised`, which the admin port `asked` has
         named.

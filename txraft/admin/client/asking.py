@@ -49,7 +49,7 @@ DEFAULT_PORT = 29998
 CONNECT_TIMEOUT_S = 5.0
 NEXT_ADDRESS_S = 0.3
 
-VANISHED_S = 60
+KEEPALIVE_TIMEOUT_S = 60
 """The TCP keepalive timeout: a connection is dropped if the server's host hasn't responded for this long."""
 
 MAX_ANSWER_BYTES = 64 << 20
@@ -161,7 +161,7 @@ class Asker:
         exchange = _cancellable(server, Deferred.fromCoroutine(self._exchange(server, method, path, body, download)))
         if timeout_s is not None:
             exchange.addTimeout(timeout_s, self.clock, _timed_out)
-        return Deferred.fromCoroutine(_typed(server, exchange, download))
+        return Deferred.fromCoroutine(_translate_errors(server, exchange, download))
 
     async def _exchange(
         self, server: str, method: str, path: str, body: Answer | None, download: Download | None
@@ -210,7 +210,7 @@ class Endpoints:
         """Called by Twisted for each request."""
         host = uri.host.decode("ascii")
         endpoint = NamedEndpoint(self.reactor, host, uri.port, CONNECT_TIMEOUT_S, NEXT_ADDRESS_S, self._keep_order)
-        return _Checked(self.secure(endpoint))
+        return _KeepAliveEndpoint(self.secure(endpoint))
 
     def _keep_order(self, addresses: list[tuple[str, int]]) -> list[tuple[str, int]]:
         """
@@ -222,12 +222,12 @@ class Endpoints:
 
 @implementer(IStreamClientEndpoint)
 @attrs.frozen
-class _Checked:
+class _KeepAliveEndpoint:
     endpoint: IStreamClientEndpoint
 
     def connect(self, protocolFactory: IProtocolFactory) -> Deferred[Any]:
         def check(protocol: Any) -> Any:
-            tune(protocol.transport, VANISHED_S)
+            tune(protocol.transport, KEEPALIVE_TIMEOUT_S)
             return protocol
 
         connected: Deferred[Any] = self.endpoint.connect(protocolFactory)
@@ -275,7 +275,7 @@ def _cancellable(server: str, exchange: Deferred[Answer]) -> Deferred[Answer]:
         if cancelled is None:
             outer.callback(result)
         elif isinstance(result, Failure) and isinstance(result.value, _NOT_CONNECTED):
-            cancelled.__cause__ = NotConnectedYet(server, _words(result.value))
+            cancelled.__cause__ = NotConnectedYet(server, _error_text(result.value))
 
     outer: Deferred[Any] = Deferred(cancel)
     exchange.addBoth(ended)
@@ -328,18 +328,18 @@ class _FileBody(Protocol):
             self.done.callback(None) if reason.check(ResponseDone) else self.done.errback(reason)
 
 
-async def _typed(server: str, exchange: Deferred[Answer], download: Download | None) -> Answer:
+async def _translate_errors(server: str, exchange: Deferred[Answer], download: Download | None) -> Answer:
     """Wait for `exchange`, and convert treq's and Twisted's exceptions into those of `txraft.admin.problems`."""
     try:
         return await exchange
     except _NOT_CONNECTED as error:
-        raise Unreachable(server, _words(error)) from error
+        raise Unreachable(server, _error_text(error)) from error
     except _NOT_ANSWERED as error:
         silence = _silence(error)
         if download is not None and download.size is not None:
-            raise Interrupted(server, download.received, download.size, silence or _words(error)) from error
+            raise Interrupted(server, download.received, download.size, silence or _error_text(error)) from error
         # Either the connection failed, or the server sent something wrong.
-        raise (NoAnswer(server, silence) if silence else BadAnswer(server, _words(error))) from error
+        raise (NoAnswer(server, silence) if silence else BadAnswer(server, _error_text(error))) from error
 
 
 def read_answer(server: str, status: int, body: bytes) -> Answer:
@@ -373,7 +373,7 @@ def _silence(error: BaseException) -> Silence | None:
     return Silence.CLOSED if isinstance(innermost, ConnectionClosed) else None
 
 
-def _words(error: BaseException) -> str:
+def _error_text(error: BaseException) -> str:
     innermost = _innermost(error)
     if isinstance(error, ConnectingCancelledError):
         return "no answer in time"

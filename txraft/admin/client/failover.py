@@ -16,17 +16,17 @@ from txraft.errors import TxraftError
 ATTEMPTS = 20
 """The maximum number of attempts for one change, summed over all servers."""
 
-_NOT_HERE = {"not_leader", "quarantined", "stopped"}
+_RETRY_ELSEWHERE = {"not_leader", "quarantined", "stopped"}
 """Error codes that mean that the request had no effect, and that a different server may be able to handle it."""
 
-_NOT_NOW = {"change_under_way", "outcome_unknown"}
+_RETRY_SAME_SERVER = {"change_under_way", "outcome_unknown"}
 """
 Error codes after which a change is retried at the same server.
 
 That is safe even if the first attempt took effect, because each request names the desired state of the cluster.
 """
 
-_PASSING = {*_NOT_HERE, *_NOT_NOW, "overloaded", "disk_full", "failed"}
+_TRANSIENT_CODES = {*_RETRY_ELSEWHERE, *_RETRY_SAME_SERVER, "overloaded", "disk_full", "failed"}
 """Error codes that are transient: the request may succeed a little later."""
 
 Known = Callable[[], Sequence[str]]
@@ -46,16 +46,16 @@ def knows_no_leader(error: TxraftError) -> bool:
     return _code_of(error) == "not_leader"
 
 
-def is_of_one_server(error: TxraftError) -> bool:
+def is_server_specific(error: TxraftError) -> bool:
     """
     Return whether `error` is specific to one server, so that a different member may succeed with the same request.
     """
-    return isinstance(error, Unreachable | NoAnswer | BadAnswer) or _code_of(error) in _NOT_HERE
+    return isinstance(error, Unreachable | NoAnswer | BadAnswer) or _code_of(error) in _RETRY_ELSEWHERE
 
 
-def may_pass(error: TxraftError) -> bool:
+def is_transient(error: TxraftError) -> bool:
     """Return whether `error` is transient, so that retrying at the same server may succeed."""
-    return problem_in(error).code in _PASSING or has_timed_out(error) or isinstance(error, NotConnectedYet)
+    return problem_in(error).code in _TRANSIENT_CODES or has_timed_out(error) or isinstance(error, NotConnectedYet)
 
 
 class AnyServer:
@@ -64,7 +64,7 @@ class AnyServer:
 
     If a refusal names the leader, the leader is tried next.
 
-    :ivar server: the server to send the next attempt to. After `go_on` has raised a failure, the server that it came
+    :ivar server: the server to send the next attempt to. After `try_next` has raised a failure, the server that it came
         from.
     :ivar failures: the last failure of each server in this round.
     :ivar once_more: servers to try a second time in this round, after all the others.
@@ -88,7 +88,7 @@ class AnyServer:
         self.failures: dict[str, TxraftError] = {}
         self.once_more: list[str] = []
 
-    def stand_ins(self, more: Sequence[str]) -> list[str]:
+    def alternatives(self, more: Sequence[str]) -> list[str]:
         """Return the servers that could be tried instead of `server`, best first, from the known servers and `more`."""
         if self.server in self.failures:
             return []
@@ -97,12 +97,13 @@ class AnyServer:
 
     def move_to(self, server: str) -> None:
         """
-        Switch to `server`, one of the `stand_ins`. The previous server doesn't count as failed, and can be tried later.
+        Switch to `server`, one of the `alternatives`. The previous server doesn't count as failed, and can be tried
+        later.
         """
         self.server = server
         self.failures.pop(server, None)
 
-    def go_on(self, error: TxraftError) -> bool:
+    def try_next(self, error: TxraftError) -> bool:
         """
         Record that `server` failed with `error`, and choose the next server. Return whether to pause before trying it.
 
@@ -116,19 +117,19 @@ class AnyServer:
             self.server = (untried or self.once_more).pop(0)
             return False
         if not any(map(self._may_wait, self.failures.values())):
-            self.server = max(self.failures, key=lambda server: _how_telling(self.failures[server]))
+            self.server = max(self.failures, key=lambda server: _specificity(self.failures[server]))
             raise self.failures[self.server]
         self.server, self.failures = self._known()[0], {}
         return True
 
 
-def _how_telling(error: TxraftError) -> tuple[bool, ...]:
+def _specificity(error: TxraftError) -> tuple[bool, ...]:
     """
     Return a sort key for choosing the most informative error to report.
 
     A health verdict ranks above a refusal, and an error from a running server ranks above a server being down.
     """
-    return isinstance(error, Unavailable), isinstance(error, ErrorResponse), may_pass(error), _may_have_run(error)
+    return isinstance(error, Unavailable), isinstance(error, ErrorResponse), is_transient(error), _may_have_run(error)
 
 
 def _may_have_run(error: TxraftError) -> bool:
@@ -168,7 +169,7 @@ class TheLeader:
         """Whether it is certain that no attempt has taken effect."""
         return self._unknown is None
 
-    def stand_ins(self, more: Sequence[str]) -> list[str]:
+    def alternatives(self, more: Sequence[str]) -> list[str]:
         """
         Return the servers that could be tried instead of `server`, or none if a redirect named `server` as the leader.
         """
@@ -177,16 +178,16 @@ class TheLeader:
         return sorted((each for each in (*self._known(), *more) if each not in self._silent), key=self._asked.count)
 
     def move_to(self, server: str) -> None:
-        """Switch to `server`, one of the `stand_ins`, and tell the user. See `AnyServer.move_to`."""
+        """Switch to `server`, one of the `alternatives`, and tell the user. See `AnyServer.move_to`."""
         self._note(f"No answer from {self.server} yet. Asking {server}.")
         self.server = server
 
-    def go_on(self, error: TxraftError) -> bool:
+    def try_next(self, error: TxraftError) -> bool:
         """
         Choose the next server after `error`, and return whether to pause first, or raise to give up. See
-        `AnyServer.go_on`.
+        `AnyServer.try_next`.
         """
-        if not (isinstance(error, Unreachable | NoAnswer) or _code_of(error) in _NOT_HERE | _NOT_NOW):
+        if not (isinstance(error, Unreachable | NoAnswer) or _code_of(error) in _RETRY_ELSEWHERE | _RETRY_SAME_SERVER):
             if isinstance(error, ErrorResponse):
                 error.is_repeated = self._unknown is not None
             raise error
@@ -205,7 +206,7 @@ class TheLeader:
         return self.server in self._asked
 
     def _after(self, failed: str, error: TxraftError) -> str:
-        if _code_of(error) in _NOT_NOW:
+        if _code_of(error) in _RETRY_SAME_SERVER:
             return failed
         known = self._known()
         other = _leader_in(error) or known[(known.index(failed) + 1) % len(known) if failed in known else 0]

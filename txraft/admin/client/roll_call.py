@@ -43,7 +43,7 @@ class RollCall:
         self._lookups: dict[str, Lookup] = {}
 
     async def first_to_answer(
-        self, server: str, stand_ins: Callable[[Sequence[str]], list[str]], head_start_s: float
+        self, server: str, alternatives: Callable[[Sequence[str]], list[str]], head_start_s: float
     ) -> str:
         """
         Probe `server`, and return the server to send the request to.
@@ -51,27 +51,27 @@ class RollCall:
         That is `server` itself, unless it doesn't respond within `head_start_s` or has no leader, and an alternative
         does better.
 
-        :param stand_ins: called with the individual addresses behind host names; returns the alternative servers.
+        :param alternatives: called with the individual addresses behind host names; returns the alternative servers.
         :raises Unreachable: `server` can't be reached.
         :raises NotSent: neither `server` nor an alternative responded within the timeout.
         """
         (host, port), seconds = parse_address(server, 80), self._asker.clock.seconds
         if has_system_resolver(self._asker.clock) and not is_ip_address(host) and host != "localhost":
             self._lookups[server] = begin_lookup(host, port)
-        elif {*stand_ins(self._addresses())} <= {server} and server not in self._race.attempts:
+        elif {*alternatives(self._addresses())} <= {server} and server not in self._race.attempts:
             return server
         # A probe that is still pending from an earlier attempt has already had its head start.
         late_at = seconds() + (LOOK_S if server in self._race.attempts else head_start_s)
         self._ask(server)
         while server not in self._race.outcomes:
             is_late = seconds() >= late_at
-            if is_late and (answers := self._answers_of(stand_ins(self._addresses()))):
+            if is_late and (answers := self._answers_of(alternatives(self._addresses()))):
                 return self._take(max(answers, key=lambda each: _has_leader(answers[each])))
             await self._race.wait(LOOK_S if is_late else late_at - seconds())
         if self._needs_leader and isinstance(status := self._race.outcomes[server], dict) and not _has_leader(status):
             # Do this only once, so that every server is still tried eventually.
             self._needs_leader = False
-            server = await self.with_leader(stand_ins(self._addresses()), late_at) or server
+            server = await self.with_leader(alternatives(self._addresses()), late_at) or server
         return self._take(server)
 
     async def with_leader(self, servers: list[str], late_at: float) -> str | None:

@@ -536,7 +536,7 @@ class CommandRunner:
             self._logger.failure("manhole: internal error", failure)
         lines = [problem.sentence]
         if isinstance(error, NotLeader) and error.leader_id:
-            lines.append(_way_to_leader(error))
+            lines.append(_leader_advice(error))
         return Outcome([*map(tables.printable, lines)], problem.code)
 
     def _log_outcome(self, outcome: Outcome, command: str) -> Outcome:
@@ -567,7 +567,7 @@ class CommandRunner:
             self._show(line)
 
 
-def _way_to_leader(error: NotLeader) -> str:
+def _leader_advice(error: NotLeader) -> str:
     """
     Return advice on how to reach the leader.
 

@@ -207,7 +207,7 @@ class CommandStream:
             self._print(f"The waiting commands exceed {MAX_WAITING_BYTES} bytes. Send fewer at a time.")
             self._lines.clear()
             self._rest, self._status, self._is_complete = b"", 1, True
-        self._go_on()
+        self._run_queued()
 
     def finish(self) -> None:
         """Signal the end of input. A last line without a newline is still run."""
@@ -217,7 +217,7 @@ class CommandStream:
             self._lines.append(self._rest.decode("utf-8", "replace").rstrip("\r"))
             self._rest = b""
         self._is_complete = True
-        self._go_on()
+        self._run_queued()
 
     def close(self) -> None:
         """Discard the queued commands, because the user has disconnected. The running command continues."""
@@ -225,7 +225,7 @@ class CommandStream:
         self._lines.clear()
         self._runner.close()
 
-    def _go_on(self) -> None:
+    def _run_queued(self) -> None:
         while self._lines and not self._is_busy:
             line = self._lines.popleft()
             if line.strip() in QUIT:
@@ -237,7 +237,7 @@ class CommandStream:
             if isinstance(asked, Outcome):
                 self._done(asked)
             else:
-                asked.addCallback(self._done).addCallback(lambda _: self._go_on())
+                asked.addCallback(self._done).addCallback(lambda _: self._run_queued())
         if self._is_complete and not self._is_busy and not self._is_ended:
             self._is_ended = True
             self._runner.close()

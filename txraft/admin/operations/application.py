@@ -223,7 +223,7 @@ class Application:
 
             return msgspec.json.encode(page_of(value, offset, count, spend))
 
-        data, index = await self._look(path, job, job)
+        data, index = await self._run_job(path, job, job)
         page = msgspec.json.decode(data)
         return StatePage(
             type=page["type"],
@@ -247,7 +247,7 @@ class Application:
             assert self._written is not None
             return _packed(value, self._written, spend)
 
-        packed, _ = await self._look(path, if_small, in_child)
+        packed, _ = await self._run_job(path, if_small, in_child)
         return JsonFile(packed)
 
     def progress(self) -> Showing | None:
@@ -255,7 +255,7 @@ class Application:
         written = self._written
         return Showing(done=written[0], total=written[1]) if written is not None and written[1] else None
 
-    async def _look(self, path: Sequence[str], inline: Job, in_child: Job) -> tuple[bytes, int]:
+    async def _run_job(self, path: Sequence[str], inline: Job, in_child: Job) -> tuple[bytes, int]:
         """
         Run a job on the state's value at `path`. Return the job's result, and the applied index of that state.
 

@@ -113,7 +113,7 @@ class Coordination:
         if state == "failed":
             found, is_cut = _first_jobs(await self._failing(part, queue), state, after, count)
             return answers.FailedJobs(jobs=[_failed_job(path, job, payloads) for path, job in found], is_cut=is_cut)
-        places = [(path, queue, jobs) for path, jobs in (await self._jobs_now(part)).items()]
+        places = [(path, queue, jobs) for path, jobs in (await self._current_jobs(part)).items()]
         found, is_cut = _first_jobs(places, state, after, count)
         return answers.ListedJobs(jobs=[self._job(path, job, payloads) for path, job in found], is_cut=is_cut)
 
@@ -216,10 +216,10 @@ class Coordination:
 
         `part` and `queue` restrict the search; None means all.
         """
-        parts = await self._jobs_now(part)
+        parts = await self._current_jobs(part)
         return [(path, name, jobs) for path, jobs in parts.items() for name in jobs._txraft_failing(queue)]
 
-    async def _jobs_now(self, part: str | None) -> dict[str, Any]:
+    async def _current_jobs(self, part: str | None) -> dict[str, Any]:
         """
         Wait until every acknowledged write is applied, and return the `Jobs` part `part` (or all if None), by path.
         """
@@ -306,7 +306,7 @@ class _HostTransport:
         return True
 
 
-def _own(part: Any, name: str) -> Any:
+def _builtin_method(part: Any, name: str) -> Any:
     """
     Return txraft's own implementation of the part's method `name`, bypassing any override.
 
@@ -336,7 +336,9 @@ def _first_jobs(
     """
     rows: list[tuple[str, Any]] = []
     for path, queue, jobs in places:
-        rows += [(path, job) for job in _own(jobs, "listing")(queue, state, _rows_to_ask_for(count, rows), after)]
+        rows += [
+            (path, job) for job in _builtin_method(jobs, "listing")(queue, state, _rows_to_ask_for(count, rows), after)
+        ]
         if len(rows) > count:
             break
     return rows[:count], _is_cut(count, rows)
@@ -379,7 +381,7 @@ def _runs(path: str, locks: Any, limit: int) -> list[answers.Run]:
             succeeded_s=_seconds(run.succeeded),
             is_running=run.ended is None and any(each.owner == run.owner for each in locks.holders(run.name)),
         )
-        for run in _own(locks, "last_runs")(limit)
+        for run in _builtin_method(locks, "last_runs")(limit)
     ]
 
 

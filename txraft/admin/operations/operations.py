@@ -375,7 +375,7 @@ class Operations:
         if committed.is_changing or len(already_so(committed, change)) < len(asked):
             raise ChangeRefused("the change is not complete")
         members = {server_id for each in raft.memberships.since(0) for server_id in each.members}
-        return self._changed([], self._may_return(change, members))
+        return self._changed([], self._auto_join_warnings(change, members))
 
     def cancel(self) -> Deferred[Answer]:
         """Cancel the membership change whose new servers are still catching up. Fires and fails like `change`."""
@@ -576,7 +576,7 @@ class Operations:
         absent = await self._absent_among_added(change, plan.before)
         refusal = next((why for server_id, why in absent.items() if self._is_refused(server_id)), "")
         notes = [*plan.already_so, *(f"{why}." for why in absent.values() if why != refusal)]
-        warnings = self._may_return(change, self._raft().membership.members)
+        warnings = self._auto_join_warnings(change, self._raft().membership.members)
         if dry_run:
             plan = attrs.evolve(plan, refusal=plan.refusal or refusal, already_so=notes)
             return await self._probe_new_servers(plan, warnings)
@@ -594,7 +594,7 @@ class Operations:
             warnings += await self.node.rollout.warn_of_keys(single)
         return self._changed(notes, warnings)
 
-    def _may_return(self, change: Change, members: Container[str]) -> list[str]:
+    def _auto_join_warnings(self, change: Change, members: Container[str]) -> list[str]:
         """
         Return a warning if `auto_join` could bring back the servers that `change` removes, or else an empty list.
 
@@ -691,12 +691,12 @@ class Operations:
         voters, removed, learning = ([self.server_id(text) for text in texts] for texts in (add, remove, learners))
         for old_text, new_text in (replace or {}).items():
             old, new = self.server_id(old_text), self.server_id(new_text)
-            (learning if self._place_of(old, new) == "learner" else voters).append(new)
+            (learning if self._role_of_replacement(old, new) == "learner" else voters).append(new)
             removed.append(old)
         moved = {self.server_id(server): self.server_id(address) for server, address in (move or {}).items()}
         return Change(tuple(voters), tuple(learning), tuple(removed), moved)
 
-    def _place_of(self, old: str, new: str) -> str:
+    def _role_of_replacement(self, old: str, new: str) -> str:
         """
         Return the role, "voter" or "learner", that `new` gets when it replaces `old`.
 

@@ -63,7 +63,7 @@ class Sql:
 
         machine = self._machine
         path = operators.database_path(machine)
-        with _refusing():
+        with _as_bad_request():
             found = operators.tables(machine) if path is not None else []
         rows = [
             SqlTable(name=each.name, type=each.kind, columns=each.columns, rows=each.rows, sql=each.sql)
@@ -91,7 +91,7 @@ class Sql:
             except DatabaseError as error:
                 return msgspec.msgpack.encode(str(error))
 
-        with _refusing():
+        with _as_bad_request():
             store = operators.store_of(machine)
             try:
                 return rows()
@@ -114,7 +114,7 @@ class Sql:
         machine = await self._current_machine()
         from txraft.parts.database import operators
 
-        with _refusing():
+        with _as_bad_request():
             script = operators.script_of(machine, sql, rows, first_row)
             # After the read in `_current_machine`, this server's membership is as current as the leader's.
             if behind := self._old_members(Feature.SQL_SCRIPTS):
@@ -136,7 +136,7 @@ class Sql:
             tried = await self._try(script, time_limit_ms / 1000, WALL_PER_CPU * time_limit_ms / 1000)
             counted = tried if tried.is_count_complete and not dry_run else await self._count(script, tried.seconds)
             if script.before:
-                self._require_calm(machine)
+                self._require_no_deployment(machine)
             is_ddl, trial_ms = bool(script.before), round(tried.seconds * 1000)
             answer = SqlWritten(
                 changed=tried.changed, index=None, changes_schema=is_ddl, removed=tried.removed, trial_ms=trial_ms
@@ -188,7 +188,7 @@ class Sql:
             raise BadRequest(tried.problem)
         return tried
 
-    def _require_calm(self, machine: Any) -> None:
+    def _require_no_deployment(self, machine: Any) -> None:
         """
         Refuse a schema change during a deployment or migration, since the new class was checked against the current
         tables.
@@ -217,7 +217,7 @@ class Sql:
 
 
 @contextlib.contextmanager
-def _refusing() -> Iterator[None]:
+def _as_bad_request() -> Iterator[None]:
     """
     Convert `DatabaseError` into `BadRequest`: a failed statement has changed nothing, and would fail on any server.
     """

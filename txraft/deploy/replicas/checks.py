@@ -123,7 +123,7 @@ class Checks:
         # server reported earlier.
         if own is None and (known is None or self._reported != (current.at.index, self._state.origin)):
             own = self._own.new_report(current.at.index, problem="it has missed that entry", asks_again=True)
-        if own is None or (known is not None and known.says_same(own) and not own.asks_again):
+        if own is None or (known is not None and known.agrees_with(own) and not own.asks_again):
             return
         if raft.server_id in raft.membership.members and self.may_propose(raft):
             self.propose_quietly(own)
@@ -185,8 +185,8 @@ class Checks:
             is_urgent, is_owed = self._scans.is_urgent(findings), now >= self._own.checked_at + DELAY_S
         else:
             retries = bool(findings and has_failed(findings.current)) and now >= self._own.checked_at + REPORT_TIMEOUT_S
-            is_urgent, is_owed = False, self._scans.are_on and (retries or self._is_stale(now))
-        is_regular = is_owed and now >= self._hurried_until and self._scans.is_affordable(raft, findings)
+            is_urgent, is_owed = False, self._scans.has_running_sums and (retries or self._is_stale(now))
+        is_regular = is_owed and now >= self._hurried_until and self._scans.fits_budget(raft, findings)
         return (is_urgent or is_regular) and not self._deployment.is_switch_near(raft)
 
     def _may_check(self, leader: Leader, findings: Findings | None, now: float) -> bool:
@@ -206,14 +206,14 @@ class Checks:
         return not awaited
 
     def _advance_timed(self, raft: Raft, findings: Findings | None) -> None:
-        if findings and (spreading := self._spreading(raft, findings)) and self.may_propose(raft):
+        if findings and (spreading := self._outliers_that_may_spread(raft, findings)) and self.may_propose(raft):
             _log.warn(_REBUILT_FIRST, servers=", ".join(spreading))
             self.propose_quietly(Rebuild(spreading))
         attempt = self._timed.tick(raft, findings, self.stale_since is not None, self.pause_s(findings))
         if attempt and self.may_propose(raft) and not (findings and self.awaited(raft, findings)):
             self.propose_quietly(msgspec.structs.replace(self.entry(raft), attempt=attempt))
 
-    def _spreading(self, raft: Raft, findings: Findings) -> dict[str, int]:
+    def _outliers_that_may_spread(self, raft: Raft, findings: Findings) -> dict[str, int]:
         """
         As the leader, return the diverged servers whose wrong state a rollout could spread, mapped to their data
         directory ids.
@@ -232,7 +232,7 @@ class Checks:
         """As the leader, compare the replicas soon despite the CPU cost, since a follower needs its state verified."""
         self._hurried_until = self._clock.seconds() + POLL_S
 
-    def at_once(self, raft: Raft, findings: Findings | None) -> bool:
+    def check_immediately(self, raft: Raft, findings: Findings | None) -> bool:
         """
         As the leader, start a check immediately. Call this repeatedly until it returns True, which means that the log
         has this server's report on its current state.
@@ -251,9 +251,9 @@ class Checks:
         slowest server's time. None: periodic comparisons are off.
         """
         percent = self._server.settings.check_percent
-        if percent and self._scans.are_on:
+        if percent and self._scans.has_running_sums:
             factor = 100 / percent / (1 - SHARE)
-            return max(self.cost_s(findings) * factor, self._scans.may_learn_at(factor) - self._own.checked_at)
+            return max(self.cost_s(findings) * factor, self._scans.next_table_read_at(factor) - self._own.checked_at)
         return max(self.cost_s(findings), self._timed.disk_s) * 100 / percent if percent else None
 
     def cost_s(self, findings: Findings | None) -> float:
@@ -261,7 +261,7 @@ class Checks:
         Return the longest time in seconds that any server took for a digest in the last two checks, excluding scans.
         """
         rounds = [*filter(None, (findings.current, findings.previous))] if findings is not None else []
-        if self._scans.are_on:
+        if self._scans.has_running_sums:
             return max([self._digester.cost_ms, *(each.cost_ms for each in rounds if not each.is_scan)]) / 1000
         return max((each.cost_ms for each in rounds), default=0) / 1000
 
@@ -282,7 +282,7 @@ class Checks:
         `Database` instead of using its running checksums.
         """
         check = Check(self._server.identity.cluster_id, tuple(raft.membership.halves), directories_of(raft))
-        return msgspec.structs.replace(check, scans=scans) if self._scans.are_on else check
+        return msgspec.structs.replace(check, scans=scans) if self._scans.has_running_sums else check
 
     # -- proposing
 

@@ -224,13 +224,13 @@ class Replicas:
             self._poll_soon()
         self.quarantine.shared = wanted
 
-    def check_at_once(self, raft: Raft) -> bool:
+    def check_immediately(self, raft: Raft) -> bool:
         """
         As the leader, start a check immediately. Call this repeatedly until it returns True, which means that the log
         has this server's report on its current state.
         """
         self._poll_soon()
-        return self.checks.at_once(raft, self.findings)
+        return self.checks.check_immediately(raft, self.findings)
 
     def digests_after(self, index: int) -> list[Report]:
         """Return the reports that contain a digest, from those of the last two checks that came after entry `index`."""
@@ -240,8 +240,8 @@ class Replicas:
     @property
     def check_s(self) -> float:
         """The estimated duration of the next check in seconds, based on the last ones; 0 if unknown."""
-        if self.scans.are_on:
-            return max(self.own.quick_s, self.checks.cost_s(self.findings)) + self.scans.learning_s(self.findings)
+        if self.scans.has_running_sums:
+            return max(self.own.quick_s, self.checks.cost_s(self.findings)) + self.scans.table_read_s(self.findings)
         return max([self.own.digest_s, *(each.cost_ms / 1000 for each in self.digests_after(0))])
 
     def append_check(self, raft: Raft, scans: bool = False) -> Deferred[Any]:
@@ -390,7 +390,7 @@ class Replicas:
             return ComparisonStatus(unchecked=tuple(raft.membership.members), why_unchecked=why)
         stale_s = self._clock.seconds() - self.checks.stale_since if self.checks.stale_since is not None else 0.0
         is_pending = bool(self.checks.awaited(raft, findings))
-        if self.scans.are_on:
+        if self.scans.has_running_sums:
             # With running sums, checks are frequent, and a check that reads all rows may take longer than the interval.
             stale_s = 0.0 if is_pending else min(stale_s, self._clock.seconds() - self.own.hashed_at)
         if not why and not is_fresh and stale_s > (0.0 if pause_s is None else DELAY_S + pause_s + REPORT_TIMEOUT_S):

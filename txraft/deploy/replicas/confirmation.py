@@ -61,7 +61,7 @@ class Confirmation:
     is_equal: bool = False
 
 
-def is_worth_a_digest(raft: Raft, findings: Findings) -> bool:
+def should_compute_digest(raft: Raft, findings: Findings) -> bool:
     """
     Return whether a server whose state may be wrong should hash it now, to compare it with a peer's hash in the log.
 
@@ -108,8 +108,8 @@ def confirm(
     reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, Report))]
     reports = [each for each in reports if each.index == own.index and not findings.is_quarantined(each.server_id)]
     comparable = [each for each in reports if not (each.problem or own.problem) and each.method == own.method]
-    exact = [each.exact for each in comparable if own.says_same(each) and each.exact]
-    if is_equal := any(map(own.says_same, comparable)):
+    exact = [each.exact for each in comparable if own.agrees_with(each) and each.exact]
+    if is_equal := any(map(own.agrees_with, comparable)):
         if any(each.is_partial is True for each in (own, *comparable)):
             return Confirmation(own.index, Result.INCOMPARABLE)
         if not own.exact or own.exact in exact:
@@ -146,7 +146,9 @@ def last_digest(raft: Raft, first_index: int, last_index: int, findings: Finding
     reports = [each for each in logged if not (findings and findings.is_quarantined(each.server_id))]
     index = max((each.index for each in reports), default=0)
     last = {each.server_id: each for each in reports if each.index == index}.values()
-    return max(last, key=lambda each: (sum(map(each.says_same, last)), each.server_id == raft.server_id), default=None)
+    return max(
+        last, key=lambda each: (sum(map(each.agrees_with, last)), each.server_id == raft.server_id), default=None
+    )
 
 
 def _digests(raft: Raft, first_index: int, last_index: int) -> Iterator[Report]:

@@ -33,8 +33,8 @@ from txraft.deploy.replicas.confirmation import (
     Result,
     confirm,
     is_abandoned,
-    is_worth_a_digest,
     last_own_digest,
+    should_compute_digest,
     unapplied,
 )
 from txraft.deploy.replicas.digests import Digest, Digester
@@ -144,7 +144,7 @@ class OwnDigest:
         index = findings.current.at.index
         self.checked_at = self.hashed_at = self._clock.seconds()
         self.forget()
-        if self._has_missed(raft, findings):
+        if self._may_have_missed_check(raft, findings):
             self._state.unchecked_index = index
         is_replayed = index == self._state.unchecked_index and self._table.code is not None
         has_differed = self._state.unconfirmed > Unconfirmed.DIGEST and self.confirmation.result is Result.DIFFERS
@@ -170,13 +170,13 @@ class OwnDigest:
         A server that stops applying entries during its digest prefers the sums. But a standby's first comparison reads
         the rows, so that a wrong sum can't confirm the new code.
         """
-        if self.confirming is None or not self._scans.are_on:
+        if self.confirming is None or not self._scans.has_running_sums:
             return round_.is_scan
         is_first = self._state.has_inactive_code and not self._has_scanned
         is_live = self.confirming.is_live and round_.at.index != self._state.unchecked_index
         return (is_first or (round_.is_scan and is_live)) and not self._deployment.is_switch_near(raft)
 
-    def _has_missed(self, raft: Raft, findings: Findings) -> bool:
+    def _may_have_missed_check(self, raft: Raft, findings: Findings) -> bool:
         """
         Return whether to verify the state against the peers' hashes at a check that this server may have missed because
         of a crash. The server computed that state only after its restart, so it has no earlier hash of its own to
@@ -186,11 +186,11 @@ class OwnDigest:
         has_replayed = self._verifier.is_starting and state.changed_index
         if not has_replayed or self._digester.machine is None or state.unchecked_index:
             return False
-        return state.unconfirmed <= Unconfirmed.DIGEST and not state.dispute and is_worth_a_digest(raft, findings)
+        return state.unconfirmed <= Unconfirmed.DIGEST and not state.dispute and should_compute_digest(raft, findings)
 
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
         if self._state.unconfirmed_index:
-            return is_worth_a_digest(raft, findings)
+            return should_compute_digest(raft, findings)
         # Skip a check if a later one is in the log. Otherwise a server that is replaying or catching up would hash its
         # state many times.
         is_over = any(isinstance(entry, Check) for _, entry in unapplied(raft))
@@ -198,7 +198,7 @@ class OwnDigest:
 
     def _digest(self, raft: Raft, round_: Round, scans: bool) -> None:
         machine, index = self._digester.machine, round_.at.index
-        self.uses_sums = self._scans.are_on and not scans
+        self.uses_sums = self._scans.has_running_sums and not scans
         if machine is None and not self._state.is_trusted:
             self.report = self.new_report(index, problem=NO_DIGEST)
             return
@@ -295,7 +295,7 @@ class OwnDigest:
         If a switch to new code is imminent, replace a running scan of a database with a comparison of its running sums.
         """
         findings = self._table.last
-        is_scanning = self._scans.are_on and not self.uses_sums
+        is_scanning = self._scans.has_running_sums and not self.uses_sums
         if self.is_hashing and findings is not None and (self.awaits_restore or is_abandoned(raft, findings)):
             self.forget()
             self._server.arm_flush()

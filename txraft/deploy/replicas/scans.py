@@ -58,7 +58,7 @@ class Scans:
         """A snapshot must include this entry to contain the corrected checksums."""
 
     @property
-    def are_on(self) -> bool:
+    def has_running_sums(self) -> bool:
         """
         Whether the machine has a database with running checksums, so that a check either compares those or scans all
         rows.
@@ -72,7 +72,7 @@ class Scans:
         sums = self._extras.txraft_sums
         return sums.unknown if sums else []
 
-    def learning_s(self, findings: Findings | None) -> float:
+    def table_read_s(self, findings: Findings | None) -> float:
         """
         Return the estimated seconds that the next check will spend reading tables whose running checksum is unknown. If
         a table's cost is unknown too, assume the duration of a full scan.
@@ -81,7 +81,7 @@ class Scans:
             return sum(self._costs_s[name] for name in self._unknown)
         return _scan_s(findings)
 
-    def may_learn_at(self, factor: float) -> float:
+    def next_table_read_at(self, factor: float) -> float:
         """
         Return the earliest clock time at which a check may again read the tables whose running checksum is unknown, so
         that the interval between such reads is `factor` times their cost; 0 if there is no limit.
@@ -93,7 +93,7 @@ class Scans:
         total_s = sum(cost_s for cost_s, _ in again)
         return sum(cost_s * at for cost_s, at in again) / total_s + factor * total_s if total_s else 0.0
 
-    def is_affordable(self, raft: Raft, findings: Findings | None) -> bool:
+    def fits_budget(self, raft: Raft, findings: Findings | None) -> bool:
         """
         Return whether enough time has passed since the last full scan for another to fit the `check_percent` budget.
         """
@@ -153,7 +153,7 @@ class Scans:
         sums, current = self._extras.txraft_sums, findings.current
         if sums and sums.corrected and own and current.is_scan:
             majority = current.majority()
-            if majority and majority.says_same(own) and len(current.like(own)) > 1:
+            if majority and majority.agrees_with(own) and len(current.like(own)) > 1:
                 _log.info("the other servers have the same rows, so only the running checksum was wrong")
                 sums.corrected.clear()
                 self._unsaved_index = raft.applied_index

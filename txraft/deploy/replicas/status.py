@@ -90,7 +90,9 @@ def _is_equal(one: Report, other: Report) -> bool:
     hash isn't enough, so the exact hashes must match too.
     """
     is_unordered = bool(one.problem) and one.method == METHOD
-    return one.says_same(other) and (not is_unordered or one is other or (bool(one.exact) and one.exact == other.exact))
+    return one.agrees_with(other) and (
+        not is_unordered or one is other or (bool(one.exact) and one.exact == other.exact)
+    )
 
 
 def _cannot_tell(reports: list[Report], shown: Round) -> str:
@@ -111,7 +113,7 @@ def _snapshots_differ(reports: list[Report], shown: Round) -> str:
     """
     Return a note for operators if the replicas of a machine without digests wrote different snapshots; else empty.
     """
-    if shown.compared or all(each.says_same(reports[0]) for each in reports):
+    if shown.compared or all(each.agrees_with(reports[0]) for each in reports):
         return ""
     return (
         f"{SNAPSHOTS_DIFFER} at entry {shown.at.index}. Either the replicas have diverged, or `snapshot` writes a set "
@@ -126,7 +128,7 @@ def _cause(server_id: str, shown: Round, model: Report | None) -> str:
         return "it hasn't reported"
     if not report.problem and model is not None and report.method != model.method:
         return f"it has another version of txraft or of the state machine than {model.server_id}"
-    if not (shown.is_scan or report.problem or model is None or report.says_same(model)):
+    if not (shown.is_scan or report.problem or model is None or report.agrees_with(model)):
         return "its checksums differ, and a comparison of all rows has yet to show why"
     return "" if report.digests else report.problem
 

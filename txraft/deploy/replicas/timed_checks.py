@@ -109,7 +109,7 @@ class TimedChecks:
         self._checked_index = 0
         self._checked_at = -math.inf
         self._due_at = math.inf
-        self._is_owed = False
+        self._has_skipped_snapshot = False
         self._was_empty = False
         self._is_stopping = False
 
@@ -165,7 +165,7 @@ class TimedChecks:
         """
         now = self._clock.seconds()
         changed_index = self._state.changed_index
-        if self._is_owed and not self._obstacle(raft):
+        if self._has_skipped_snapshot and not self._obstacle(raft):
             self._take(0.0)
         is_changed = changed_index > self._checked_index
         if is_changed or is_stale:
@@ -177,7 +177,7 @@ class TimedChecks:
             # A rebuild clears the suspicion against a server, and only another check shows whether the rebuild has
             # worked.
             self._due_at = min(self._due_at, now + DELAY_S)
-        if findings is not None and self._owes_comparison(raft, findings):
+        if findings is not None and self._must_repeat_comparison(raft, findings):
             self._due_at = min(self._due_at, now + DELAY_S)
         if pause_s is None or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return 0
@@ -187,7 +187,7 @@ class TimedChecks:
         may_check = self._state.is_trusted and not self._is_stopping
         return attempt if attempt and may_check and not self.awaits_peer(raft) else 0
 
-    def _owes_comparison(self, raft: Raft, findings: Findings) -> bool:
+    def _must_repeat_comparison(self, raft: Raft, findings: Findings) -> bool:
         """
         Return whether to repeat the last check, because a rollout that has since finished prevented its comparison.
         """
@@ -216,7 +216,7 @@ class TimedChecks:
         self._checked_at = self._clock.seconds()
         self._due_at = math.inf
         if obstacle := self._obstacle(raft):
-            self._is_owed = self._state.changed_index > self._snapshots.newest_index
+            self._has_skipped_snapshot = self._state.changed_index > self._snapshots.newest_index
             return succeed({"problem": obstacle})
         done: Deferred[Fields | None] = Deferred()
         taking = self._take(_delay_s(round_.check, raft.server_id))
@@ -231,7 +231,7 @@ class TimedChecks:
         return REPORTED_AS.get(obstacle, obstacle.why) if obstacle else ""
 
     def _take(self, delay_s: float) -> Deferred[Fields]:
-        self._is_owed = False
+        self._has_skipped_snapshot = False
         cpu_s = self._digester.cpu_s
         began_s = cpu_s()
         hasher = SnapshotHasher(delay_s, self.sleep, cpu_s)
@@ -269,7 +269,7 @@ class TimedChecks:
         hashed = last.of_snapshots()
         lasting = [each for each in last.reports.values() if each.method == METHOD or each.problem in _LASTING]
         causes = sorted(f"{each.server_id} says that {each.problem}" for each in lasting if not each.digests)
-        if hashed.majority() is None and any(not each.says_same(hashed.compared[0]) for each in hashed.compared):
+        if hashed.majority() is None and any(not each.agrees_with(hashed.compared[0]) for each in hashed.compared):
             causes.append("their snapshots differ, and no majority agrees. They may have a time stamp, or be diverged")
         if causes:
             sentence = f"The replicas can't be compared: {causes[0]}. With a `digest` they could; see {DOCS}."

@@ -19,7 +19,7 @@ from twisted.logger import Logger
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import checks_from
 from txraft.deploy.replicas.timed_checks import is_timed_check
-from txraft.deploy.replicas.untouched import Untouched
+from txraft.deploy.replicas.untouched import InitialState
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import MachineError
@@ -130,7 +130,7 @@ class TimedStart:
             return False
         if not self._is_starting(raft):
             return True
-        untouched = Untouched(self._state.machine, self._state.code.modules if self._state.code else ())
+        untouched = InitialState(self._state.machine, self._state.code.modules if self._state.code else ())
         restoring.restore = partial(_restore_watched, self._state, untouched)
         raft.rewind(index)
         try:
@@ -142,7 +142,7 @@ class TimedStart:
             if isinstance(cause, _Ignored):
                 can_skip = can_skip and cause.is_untouched
             elif can_skip and await self._has_own_code(raft, snapshot, restoring) and self._is_starting(raft):
-                can_skip = self.build is not None and self._state.run(untouched.bring_back, self.build, cause)
+                can_skip = self.build is not None and self._state.run(untouched.reset_machine, self.build, cause)
                 if can_skip and any(restoring.chunks) and not isinstance(cause, NotImplementedError):
                     # If the new machine already has the snapshot's state, it may share state with the old one through C
                     # code or a file.
@@ -232,7 +232,7 @@ def _never_uses_argument(method: Callable[..., object]) -> bool:
     return all(map(names.isdisjoint, used))
 
 
-def _restore_watched(state: TrackedState, untouched: Untouched, chunks: Sequence[bytes]) -> None:
+def _restore_watched(state: TrackedState, untouched: InitialState, chunks: Sequence[bytes]) -> None:
     """Call the machine's `restore`, and raise `_Ignored` if that turns out to be a stub such as `pass`."""
     state.machine.restore(chunks)
     if not _never_uses_argument(state.machine.restore) or not any(chunks):

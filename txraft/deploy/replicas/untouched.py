@@ -34,7 +34,7 @@ Packages whose objects are skipped. They hold no plugin state, but may change at
 """
 
 
-class Untouched:
+class InitialState:
     """
     Records the initial contents of a newly built state machine, so that a partial, failed `restore` can be undone.
 
@@ -102,7 +102,7 @@ class Untouched:
             # `snapshot` may raise anything for an empty state.
             return False
 
-    def bring_back(self, build: Callable[[], IStateMachine], raised: BaseException | None) -> bool:
+    def reset_machine(self, build: Callable[[], IStateMachine], raised: BaseException | None) -> bool:
         """
         Reset the machine to its initial state after a failed `restore`. Return False if any effect of that call
         remains.

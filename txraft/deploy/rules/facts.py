@@ -105,7 +105,7 @@ class Facts(Struct, frozen=True, kw_only=True):
         since the server started.
     :ivar accepted_entry: the entry that `accept_changed_code` names after the fingerprint; else 0.
     :ivar has_waited: there has been a leader for `wait_s` seconds, but no voter has answered clients.
-    :ivar has_waited_briefly: like `has_waited`, but for `RESULTS_WAIT_S`, which is the shortest of these waits.
+    :ivar has_short_wait_expired: like `has_waited`, but for `RESULTS_WAIT_S`, which is the shortest of these waits.
     :ivar has_digests: this server's machine can hash its state.
     :ivar can_compare: both this server's code and the active code can hash their states, and the former hasn't failed.
         Otherwise, no check can confirm this server's state.
@@ -148,7 +148,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     may_accept: bool = False
     accepted_entry: int = 0
     has_waited: bool = False
-    has_waited_briefly: bool = False
+    has_short_wait_expired: bool = False
     has_digests: bool = True
     can_compare: bool = True
     opts_out: bool = False
@@ -202,7 +202,7 @@ class Facts(Struct, frozen=True, kw_only=True):
         return sorted({each for half in self.membership.halves for each in half if each not in staying})
 
     @property
-    def awaits_no_voter(self) -> bool:
+    def is_done_waiting_for_voters(self) -> bool:
         """Whether recovery may proceed without waiting for more voters: all are up, or the wait has timed out."""
         voters = {each for half in self.membership.halves for each in half}
         return voters <= {self.server_id, *self.others} or self.has_waited

@@ -98,7 +98,7 @@ def majority(facts: Facts) -> list[str]:
         return []
     # No voter has the active code, and no majority has identical code. Ignore the files, which may be host-specific.
     found = _quorum_among(facts.membership, _without_files(codes))
-    if found or not (facts.awaits_no_voter or lacks_evidence(facts.active)):
+    if found or not (facts.is_done_waiting_for_voters or lacks_evidence(facts.active)):
         return found
     # Ignore the libraries too, since an unattended update may have given each host different versions.
     found = _quorum_among(facts.membership, {name: code.fingerprint for name, code in codes.items()})
@@ -129,7 +129,7 @@ def undecided_keys(facts: Facts) -> list[str]:
     a new key may be meant to differ between the hosts.
     """
     active = facts.active
-    if active is None or not active.keys or facts.has_waited_briefly or not facts.missing_voters:
+    if active is None or not active.keys or facts.has_short_wait_expired or not facts.missing_voters:
         return []
     codes = {name: code for name, code in candidates(facts).items() if facts.membership.is_voter(name)}
     if any(map(active.names, codes.values())):

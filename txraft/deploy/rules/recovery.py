@@ -25,7 +25,7 @@ def may_replay(facts: Facts) -> bool:
     """
     if facts.replay in (Replay.LACKS_LIBRARIES, Replay.OTHER_RESULTS):
         has_better = any(each.may_replay or each.is_confirmed for each in facts.voters.values())
-        return facts.awaits_no_voter and not has_better
+        return facts.is_done_waiting_for_voters and not has_better
     return facts.replay is not Replay.NO
 
 
@@ -63,7 +63,7 @@ def is_replay_needless(facts: Facts) -> bool:
     return is_offered and facts.replay is Replay.RUNNING and facts.dispute is None
 
 
-def settles_for_equal(facts: Facts) -> bool:
+def accepts_equal_state(facts: Facts) -> bool:
     """
     Return whether to trust a state that is `==` to a verified replica's, although its dicts may be ordered differently.
 
@@ -88,7 +88,9 @@ def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
 
     :param knows_peers: whether the statuses of the relevant peers have arrived. If not, this server waits for them.
     """
-    if not (facts.tentative_index and facts.active and facts.can_compare) or _has_witness(facts, facts.changed_index):
+    if not (facts.tentative_index and facts.active and facts.can_compare) or _has_peer_that_verified(
+        facts, facts.changed_index
+    ):
         return False
     # A peer sends its checksums before its status. If they couldn't be compared here, wait for the outcome of the
     # peer's own replay.
@@ -105,10 +107,10 @@ def is_disputed(facts: Facts) -> bool:
     """
     if facts.dispute is None or after_replay(facts) or is_accepted(facts):
         return False
-    return not _has_witness(facts, facts.dispute.last_index)
+    return not _has_peer_that_verified(facts, facts.dispute.last_index)
 
 
-def _has_witness(facts: Facts, index: int) -> bool:
+def _has_peer_that_verified(facts: Facts, index: int) -> bool:
     """
     Return whether some peer is known to have the original result of the entry at `index`.
 
@@ -241,9 +243,9 @@ def override_reason(facts: Facts) -> OverrideReason | None:
     if is_replay_expected(facts) or any(each.is_confirmed for each in facts.voters.values()):
         return None
     reason = after_replay(facts)
-    if reason is OverrideReason.SAME_SOURCE and (not lacks_libraries(facts) or facts.awaits_no_voter):
+    if reason is OverrideReason.SAME_SOURCE and (not lacks_libraries(facts) or facts.is_done_waiting_for_voters):
         return reason
-    if reason is not None and may_activate and facts.awaits_no_voter:
+    if reason is not None and may_activate and facts.is_done_waiting_for_voters:
         return reason
     return OverrideReason.ACCEPTED if may_activate and is_accepted(facts) else None
 

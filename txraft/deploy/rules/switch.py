@@ -176,7 +176,7 @@ class Help(NamedTuple):
     rebuilds: list[str]
 
 
-def help_of(facts: Facts, changed_index: int, snapshot_index: int = 0) -> Help:
+def follower_repairs(facts: Facts, changed_index: int, snapshot_index: int = 0) -> Help:
     """
     Return which snapshots and comparisons this leader must provide, to repair or verify followers with changed code.
 

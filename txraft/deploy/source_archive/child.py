@@ -111,7 +111,7 @@ class _Child:
         self._begin("it was checked")
         manifest, files, shadow = self._unpack(job.code.fingerprint)
         self._begin("it was imported")
-        shadow.has_stand_ins = job.request is not None and job.request.ignores_libraries
+        shadow.stubs_missing_libraries = job.request is not None and job.request.ignores_libraries
         self._borrowed = shadow.borrowed
         files.install()
         shadow.install()

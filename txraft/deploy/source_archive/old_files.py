@@ -36,7 +36,7 @@ class OldFiles(Overlay):
         super().__init__(scratch)
         self._layout = layout
         self._give_up = give_up
-        self._today = os.getcwd()
+        self._current_directory = os.getcwd()
         self._is_known = file_manifest is not None
         self._old = file_manifest or FileManifest()
         self._checked: dict[str, str] = {}
@@ -59,8 +59,8 @@ class OldFiles(Overlay):
         """
         path = os.path.abspath(given)
         old = self._old
-        if old.directory not in ("", self._today) and not (os.path.isabs(given) and self._has(path)):
-            former = os.path.normpath(os.path.join(old.directory, os.path.relpath(path, self._today)))
+        if old.directory not in ("", self._current_directory) and not (os.path.isabs(given) and self._has(path)):
+            former = os.path.normpath(os.path.join(old.directory, os.path.relpath(path, self._current_directory)))
             return former if self._has(former) else path
         return path
 
@@ -80,7 +80,7 @@ class OldFiles(Overlay):
         was_there = self.was_there(path, given)
         if was_there is False:
             return self.nowhere
-        if was_there and self._layout.is_derived(given):
+        if was_there and self._layout.is_built_from_module_path(given):
             return self._old_file(path, mark or PRESENT, is_read)
         if was_there and not is_read and not mode_of(found):
             return __file__
@@ -88,7 +88,12 @@ class OldFiles(Overlay):
             # Dot-files such as `.env` are never archived. If the old release's directory was deleted, use the current
             # release's file.
             return next(self.places_of(path), found)
-        if is_read and not self._is_known and self._layout.is_derived(given) and (name := self._name_of(path)):
+        if (
+            is_read
+            and not self._is_known
+            and self._layout.is_built_from_module_path(given)
+            and (name := self._name_of(path))
+        ):
             self._give_up(f"it opens the data file {name} beside its modules, but this archive has only modules")
         return found
 
@@ -104,7 +109,7 @@ class OldFiles(Overlay):
     def _listing(self, directory: str, given: str) -> list[str] | None:
         # Use the recorded neighbours only for paths derived from `__file__`, since a program may add files to its
         # working directory while it runs.
-        neighbours = self._old.neighbours.get(directory) if self._layout.is_derived(given) else None
+        neighbours = self._old.neighbours.get(directory) if self._layout.is_built_from_module_path(given) else None
         return self._old.listings.get(directory, neighbours)
 
     def _old_file(self, path: str, mark: str, is_read: bool) -> str:

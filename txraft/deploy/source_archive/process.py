@@ -135,7 +135,7 @@ class Child:
             with other:
                 other.setblocking(True)
                 arguments = [str(other.fileno()), str(os.getpid()), self._archive, self._scratch]
-                home = _new_home()
+                home = _fallback_directory()
                 self._child = subprocess.Popen(
                     child_command(self._program, arguments, self._search_path + ([home] if home else [])),
                     cwd=home,
@@ -176,7 +176,7 @@ class Child:
                 "slow, raise snapshot_child_timeout"
             ) from None
         except (OSError, ValueError):
-            raise (ChildFailed("it was cancelled") if self._is_closed else self._failure(self._why_gone())) from None
+            raise (ChildFailed("it was cancelled") if self._is_closed else self._failure(self._exit_reason())) from None
 
     def _failure(self, why: str, raised: str = "") -> ChildFailed:
         """Return the exception for a failed child process, with the index of the entry being applied, if any."""
@@ -185,7 +185,7 @@ class Child:
                 return FailedAtEntry(why, raised, index)
         return ChildFailed(why, raised)
 
-    def _why_gone(self) -> str:
+    def _exit_reason(self) -> str:
         assert self._child is not None and self._child.stderr is not None
         try:
             status = self._child.wait(_EXIT_S)
@@ -220,7 +220,7 @@ def _with_fixed_seed() -> dict[str, str]:
     return {**os.environ, "PYTHONHASHSEED": "1" if seed in ("", "random") else seed}
 
 
-def _new_home() -> str | None:
+def _fallback_directory() -> str | None:
     """Return a working directory for the child if a deployment has deleted the server's; otherwise None."""
     try:
         os.getcwd()

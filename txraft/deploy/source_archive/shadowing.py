@@ -21,7 +21,7 @@ from typing import Any, NoReturn
 
 from txraft.deploy.source_archive.old_files import OldFiles
 from txraft.user_code.fingerprint import Module, is_users
-from txraft.user_code.layout import find_with_others, is_asked_by
+from txraft.user_code.layout import find_with_later_finders, is_imported_by
 from txraft.user_code.libraries import directory_of, namespace
 from txraft.user_code.ownership import PYTHON_DIRECTORY
 
@@ -40,7 +40,8 @@ class Shadow:
     :param modules: the archived modules, with the state machine's module first. The overlay `files` has their source.
     :param alive: called at each import, to send the server a heartbeat.
     :param give_up: exits the process, given an error message and the name of an exception class to report.
-    :ivar has_stand_ins: whether importing a missing library returns a stub. Any use of the stub exits the process.
+    :ivar stubs_missing_libraries: whether importing a missing library returns a stub. Any use of the stub exits the
+        process.
     :ivar borrowed: the paths, by name, of the user's modules that were loaded from the installed files. That happens to
         a module that isn't archived because only a command imports it by a computed name, such as Django's settings.
     """
@@ -53,7 +54,7 @@ class Shadow:
         alive: Callable[[], None],
         give_up: Callable[[str, str], NoReturn],
     ) -> None:
-        self.has_stand_ins = False
+        self.stubs_missing_libraries = False
         self.borrowed: dict[str, str] = {}
         self._modules = {each.name: each for each in modules}
         self._home = modules[0].spec
@@ -98,7 +99,7 @@ class Shadow:
             return importlib.util.spec_from_file_location(name, place if is_python else self._files.private(place))
         if self._is_suspended:
             return None
-        spec: ModuleSpec | None = find_with_others(self, name, path, target)
+        spec: ModuleSpec | None = find_with_later_finders(self, name, path, target)
         is_module = spec is not None and (spec.origin is not None or spec.submodule_search_locations is None)
         if spec is not None and is_module and not self._is_users(spec):
             return spec
@@ -109,7 +110,7 @@ class Shadow:
         if spec is not None and is_module:
             # Python's finders see a directory's archived listing, so they also find files that have been deleted since.
             if isinstance(spec.loader, SourceFileLoader) and not any(self._files.places_of(spec.loader.path)):
-                self._lacks(name)
+                self._fail_missing_module(name)
             self.borrowed[name] = spec.origin or ""
         return spec or self._missing(name)
 
@@ -118,17 +119,23 @@ class Shadow:
         Handle the import of a module that is neither archived nor installed.
 
         Return None if a normal `ImportError` is right, as for an optional module that the old code also lacked. For a
-        missing library, return the spec of a stub if `has_stand_ins` is set. Otherwise, exit the process.
+        missing library, return the spec of a stub if `stubs_missing_libraries` is set. Otherwise, exit the process.
         """
         package, _, last = name.rpartition(".")
-        if name in self._absent or not (package in self._modules or is_asked_by(self._modules)):
+        if name in self._absent or not (package in self._modules or is_imported_by(self._modules)):
             return None
         if package in self._modules:
             paths = [f"{place}/{last}{suffix}" for place in self._packages.get(package, ()) for suffix in ("", ".py")]
-            return None if all(self._files.was_there(each, each) is False for each in paths) else self._lacks(name)
-        if not self.has_stand_ins:
-            self._lacks(name, _NOT_FOUND)
-        loader: Any = _StandIn(functools.partial(self._give_up, f"it uses {name}, which isn't installed", _NOT_FOUND))
+            return (
+                None
+                if all(self._files.was_there(each, each) is False for each in paths)
+                else self._fail_missing_module(name)
+            )
+        if not self.stubs_missing_libraries:
+            self._fail_missing_module(name, _NOT_FOUND)
+        loader: Any = _StubLoader(
+            functools.partial(self._give_up, f"it uses {name}, which isn't installed", _NOT_FOUND)
+        )
         return ModuleSpec(name, loader, is_package=True)
 
     def _is_users(self, spec: ModuleSpec) -> bool:
@@ -141,7 +148,7 @@ class Shadow:
         finally:
             self._is_suspended = False
 
-    def _lacks(self, name: str, raised: str = "") -> NoReturn:
+    def _fail_missing_module(self, name: str, raised: str = "") -> NoReturn:
         self._give_up(
             f"it imports {name}, which isn't in the archive. An archive holds only your packages and the modules that "
             "the class imports, so libraries must still be installed",
@@ -162,7 +169,7 @@ class _NamespacePath(list[str]):
         return f"_NamespacePath({super().__repr__()})"
 
 
-class _StandIn:
+class _StubLoader:
     """
     Loads a stub for a library that is no longer installed, so that old code which only imports it can still replay.
 

@@ -23,7 +23,7 @@ NO_HELLO = Refused(
 WRONG_PASSWORD = Refused(b"WRONGPASS invalid username-password pair or user is disabled.")
 NO_LOGIN_NOW = Refused(b"ERR AUTH is not supported in a transaction, or with subscriptions")
 
-_EARLY = frozenset(
+_ALLOWED_BEFORE_USERS = frozenset(
     ("client", "cluster", "command", "config", "echo", "hello", "info", "ping", "quit", "role", "select")
 )
 """Commands that a server answers even before it has loaded the cluster's users, because they report its status."""
@@ -59,10 +59,10 @@ def _place_of_auth(arguments: Sequence[bytes]) -> int:
     return at if arguments[at : at + 1] and arguments[at].upper() == b"AUTH" and at + 2 < len(arguments) else 0
 
 
-def is_early(arguments: Sequence[bytes]) -> bool:
+def is_allowed_before_users(arguments: Sequence[bytes]) -> bool:
     """Return whether the server can answer this request before it has loaded the cluster's users."""
     command = find_command(arguments[0])
-    return command is None or command.name in _EARLY
+    return command is None or command.name in _ALLOWED_BEFORE_USERS
 
 
 def check(session: Session, arguments: Sequence[bytes]) -> Refused | None:

@@ -41,7 +41,7 @@ _FEED_BYTES = 8192
 _DIGITS = b"\1" * 10 + b"\2" * 90 + b"\3" * 900 + b"\4" * 9000
 # Matches an argument's length header, including the CRLF that precedes it.
 _ARGUMENT = re.compile(rb"\r\n\$(0|[1-9]\d{0,8})\r\n").match
-# `_take_few` parses two requests in Python, plus one more for every `_LOOP_BYTES` that it has consumed.
+# `_parse_fast` parses two requests in Python, plus one more for every `_LOOP_BYTES` that it has consumed.
 _LOOP_BYTES = 1024
 
 
@@ -63,9 +63,9 @@ class RequestSplitter:
         # How many bytes of an incomplete Redis request hiredis has received. If 0, the next byte starts a request.
         self._unfinished = 0
         # Bytes not yet given to hiredis: an incomplete line, a header that must be checked first, or an incomplete
-        # request for `_take_few`.
+        # request for `_parse_fast`.
         self._kept = bytearray()
-        # If `_kept` is for `_take_few`, the length that it must reach to complete the current argument. Otherwise 0.
+        # If `_kept` is for `_parse_fast`, the length that it must reach to complete the current argument. Otherwise 0.
         self._needed = 0
 
     def split(self, data: bytes, requests: list[Request]) -> None:
@@ -80,14 +80,16 @@ class RequestSplitter:
             if self._kept:
                 data, self._needed = b"".join((self._kept, data)), 0
                 self._kept.clear()
-            position = 0 if self._unfinished else self._take_few(data, requests)
+            position = 0 if self._unfinished else self._parse_fast(data, requests)
             if position == len(data):
                 return
-            self._kept += memoryview(data)[position if self._needed else self._take_any(data, position, requests) :]
+            self._kept += memoryview(data)[
+                position if self._needed else self._parse_general(data, position, requests) :
+            ]
         if self._unfinished + len(self._kept) > self._max_request_bytes:
             raise BrokenStream(f"Protocol error: request longer than {self._max_request_bytes} bytes")
 
-    def _take_few(self, data: bytes, requests: list[Request]) -> int:
+    def _parse_fast(self, data: bytes, requests: list[Request]) -> int:
         """
         Fast path: parse the first few Redis requests in Python, and return the number of bytes consumed.
 
@@ -113,7 +115,7 @@ class RequestSplitter:
             start, allowed_from = at + 2, allowed_from + _LOOP_BYTES
         return start
 
-    def _take_any(self, data: bytes, position: int, requests: list[Request]) -> int:
+    def _parse_general(self, data: bytes, position: int, requests: list[Request]) -> int:
         """Parse requests of any form, starting at `position`. Return the offset of the incomplete remainder."""
         step = len(data)
         while position < len(data):

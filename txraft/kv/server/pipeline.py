@@ -34,7 +34,7 @@ from txraft.frontend import Connection
 from txraft.frontend.host import PortWaiter
 from txraft.kv.server.batch import ALONE, MERGE_BYTES, Batch, memory_of
 from txraft.kv.server.connection import Session
-from txraft.kv.server.transactions import InOrder, not_stored, pack_loads
+from txraft.kv.server.transactions import InOrder, pack_loads, uncached_scripts
 from txraft.kv.store.commands import Kind
 from txraft.kv.store.entries import Op, Query
 from txraft.kv.store.resp import Formats, Raw
@@ -125,7 +125,8 @@ class Pipeline(PortWaiter):
                 return
             is_quick = kind is _READ and item[0] < _FIRST_COSTLY
             if not self._batches and (
-                kind is _WRITE or (is_quick and not (self._machine.deadlines and self._machine.meets_due_key((item,))))
+                kind is _WRITE
+                or (is_quick and not (self._machine.deadlines and self._machine.reads_overdue_key((item,))))
             ):
                 self._lone, self._is_lone_at_node = (kind, formats, item), False
                 self._connection.pending += 1
@@ -158,7 +159,7 @@ class Pipeline(PortWaiter):
         if batch.scripts == MAX_SCRIPTS:
             batch.max_requests = 0
 
-    def go_on(self, received_bytes: int = 0) -> None:
+    def advance(self, received_bytes: int = 0) -> None:
         """
         Submit the queued requests, and send the replies that are ready.
 
@@ -252,12 +253,12 @@ class Pipeline(PortWaiter):
                 if self._scripts_at_node + batch.scripts > MAX_SCRIPTS:
                     break
                 if self._connection.unread_bytes >= self._max_unread_bytes:
-                    self._stalled = self._stalled or self.go_on
+                    self._stalled = self._stalled or self.advance
                     break
                 self._scripts_at_node += batch.scripts
                 self._kind_at_node = kind
                 self._batches_at_node += 1
-                if kind is not _WRITE and self._machine.deadlines and self._machine.meets_due_key(batch.queries):
+                if kind is not _WRITE and self._machine.deadlines and self._machine.reads_overdue_key(batch.queries):
                     # Later reads must not overtake these.
                     self._kind_at_node = Kind.SEARCH
                     proposed = self._host.propose(_NOTHING).addTimeout(EXPIRY_WAIT_S, self._host.reactor)
@@ -272,7 +273,7 @@ class Pipeline(PortWaiter):
 
     def _start_after_entry(self, outcome: object, batch: Batch) -> None:
         if isinstance(outcome, Failure):
-            self._machine.lacks_entry = True
+            self._machine.uses_own_clock = True
         self._start(batch)
 
     def _start(self, batch: Batch) -> None:
@@ -280,7 +281,7 @@ class Pipeline(PortWaiter):
             outcome = self._host.propose_many(batch.requests)
         elif batch.kind is Kind.READ:
             # The node would evaluate all of these queries in one reactor turn. So only ask it to confirm that its state
-            # is current, and evaluate them in `_read_on`.
+            # is current, and evaluate them in `_continue_reads`.
             is_sliced = batch.is_costly and (len(batch.requests) > 1 or batch.requests[0].startswith(SCRIPT_PREFIX))
             outcome = self._host.read_many([] if is_sliced else batch.requests)
         elif batch.kind is Kind.IN_ORDER:
@@ -296,7 +297,7 @@ class Pipeline(PortWaiter):
         elif (query := request.make())[0] < Query.TRANSACTION:
             asked = self._host.read(query)
         else:
-            sources = not_stored(self._machine, request.scripts)
+            sources = uncached_scripts(self._machine, request.scripts)
             # If this fails, EVALSHA answers NOSCRIPT, and the client sends the script again.
             asked = self._host.propose(pack_loads(sources)) if sources else succeed(None)
             asked.addBoth(lambda _: self._host.read_many([])).addCallback(lambda _: self._query_in_turn(query))
@@ -306,7 +307,7 @@ class Pipeline(PortWaiter):
         """
         Evaluate a query in the first reactor turn that has time left.
 
-        The node must already have confirmed that its state is current, as for `_read_on`.
+        The node must already have confirmed that its state is current, as for `_continue_reads`.
         """
         ready: Deferred[Any] = Deferred()
         ready.addCallback(lambda _: self._host.failure or self._query(query))
@@ -342,7 +343,7 @@ class Pipeline(PortWaiter):
             return
         if len(results) < len(batch.requests):
             self._settle_first(batch, results)
-            self._read_on(batch)
+            self._continue_reads(batch)
             return
         self._settle(batch, results, is_counted=batch.scripts > 0)
         self._batches_at_node -= 1
@@ -351,7 +352,7 @@ class Pipeline(PortWaiter):
             self._submit()
             self.deliver()
 
-    def _read_on(self, batch: Batch) -> None:
+    def _continue_reads(self, batch: Batch) -> None:
         """
         Evaluate a costly batch's reads until the turn's time slice ends or the limit on unread replies is reached.
 
@@ -375,9 +376,9 @@ class Pipeline(PortWaiter):
             room -= memory_of(result)
         self._settle_first(batch, results)
         if room > 0:
-            self._turn.wait(partial(self._read_on, batch))
+            self._turn.wait(partial(self._continue_reads, batch))
         else:
-            self._stalled = partial(self._read_on, batch)
+            self._stalled = partial(self._continue_reads, batch)
         self.deliver()
 
     def _query(self, request: bytes) -> object:

@@ -18,7 +18,7 @@ from txraft.kv.server.auth import (
     NO_LOGIN_NOW,
     WRONG_PASSWORD,
     check,
-    is_early,
+    is_allowed_before_users,
     login_of,
     may_change_user,
     without_login,
@@ -67,7 +67,7 @@ class KeyValueProtocol(Connection):
         # Requests that are held back while a login is being checked, or until this server has loaded the users.
         self._held: list[Request] | None = None
         self._held_problem: BrokenStream | None = None
-        self._has_ended = False
+        self._is_read_closed = False
 
     # -- the life of the connection
 
@@ -80,7 +80,7 @@ class KeyValueProtocol(Connection):
     def refuse(self) -> None:
         del self._context.sessions[self._session.id]
         self._pipeline.end_with(ValueError("max number of clients reached"))
-        self._pipeline.go_on()
+        self._pipeline.advance()
 
     def connectionLost(self, reason: Failure = connectionDone) -> None:
         self._pipeline.clear()
@@ -92,7 +92,7 @@ class KeyValueProtocol(Connection):
     def readConnectionLost(self) -> None:
         """Handle a half-close: the client has stopped sending, so close after the remaining replies."""
         if self._held is not None:
-            self._has_ended = True
+            self._is_read_closed = True
             return
         self._session.is_closing = True
         self._pipeline.deliver()
@@ -152,7 +152,7 @@ class KeyValueProtocol(Connection):
         except BrokenStream as error:
             problem = error
         self._take_all(requests, problem)
-        self._pipeline.go_on(len(data))
+        self._pipeline.advance(len(data))
 
     def _parse_later(self) -> None:
         data, self._unparsed = self._unparsed, b""
@@ -194,7 +194,7 @@ class KeyValueProtocol(Connection):
                 continue
             login = login_of(arguments)
             formats = LINES if is_line else session.formats
-            if not logins.is_ready and (login or not is_early(arguments)):
+            if not logins.is_ready and (login or not is_allowed_before_users(arguments)):
                 if logins.problem is not None:
                     pipeline.add(Kind.LOCAL, formats, logins.problem)
                     continue
@@ -234,8 +234,8 @@ class KeyValueProtocol(Connection):
         if not self._session.is_closing:
             self._take_all(held, problem)
         # Do this even if `finish` has been called in the meantime, because the login's reply still has to be sent.
-        self._pipeline.go_on()
+        self._pipeline.advance()
         if self._held is None and self._unparsed:
             self._parse_later()
-        if self._held is None and self._has_ended:
+        if self._held is None and self._is_read_closed:
             self.readConnectionLost()

@@ -9,7 +9,7 @@ from txraft.kv.server.dispatch import LOCAL, SCRIPTS_ARE_OFF, queue_command, unk
 from txraft.kv.server.lines import LINES, PLAIN_WORDS, parse_plain_line
 from txraft.kv.server.parser import BrokenStream, Request, split_inline
 from txraft.kv.server.pipeline import SCRIPT_PREFIX, Pipeline
-from txraft.kv.server.transactions import InOrder, is_script_query, not_stored, sources_in
+from txraft.kv.server.transactions import InOrder, is_script_query, sources_in, uncached_scripts
 from txraft.kv.store.commands import COMMANDS, Command, Kind, WrongRequest, find_command
 from txraft.kv.store.entries import LAST_OP_OF_VERSION_1
 from txraft.kv.store.scripts import NAMES as SCRIPT_NAMES
@@ -104,7 +104,7 @@ def _take_script(
     elif not is_script_query(session.limits.user, command.name):
         pipeline.add(Kind.WRITE, formats, request)
         pipeline.count_script()
-    elif sources := not_stored(session.context.machine, sources_in(command.name, arguments)):
+    elif sources := uncached_scripts(session.context.machine, sources_in(command.name, arguments)):
         query = InOrder(lambda: SCRIPT_PREFIX + request, lambda result: result, is_read=True, scripts=sources)
         pipeline.add(Kind.IN_ORDER, formats, query)
     else:

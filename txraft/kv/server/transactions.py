@@ -60,7 +60,7 @@ def sources_in(name: str, arguments: Arguments) -> Arguments:
     return arguments[1:2] if name in ("eval", "eval_ro") else ()
 
 
-def not_stored(machine: KeyValueMachine, sources: Sequence[bytes]) -> list[bytes]:
+def uncached_scripts(machine: KeyValueMachine, sources: Sequence[bytes]) -> list[bytes]:
     """Return the scripts in `sources` that aren't in the machine's script cache, without duplicates."""
     return [source for source in dict.fromkeys(sources) if sha1_hex(source) not in machine.scripts]
 
@@ -132,7 +132,7 @@ class Transaction:
         """Return the request for EXEC, which executes the transaction unless a key in `watched` has changed."""
         if not watched:
             # Apply the session changes now, because requests that are pipelined after EXEC rely on them.
-            self._change(session)
+            self._apply_draft(session)
 
         def make() -> bytes:
             command = pack_transaction(watched, self._requests)
@@ -141,13 +141,13 @@ class Transaction:
         def finish(answer: object) -> object:
             if not isinstance(answer, list):
                 return answer
-            self._change(session)
+            self._apply_draft(session)
             answers = iter(answer)
             return [next(answers) if result is _AT_NODE else result for result in self._results]
 
         return InOrder(make, finish, is_read=not self._may_write, scripts=() if self._may_write else self._scripts)
 
-    def _change(self, session: Session) -> None:
+    def _apply_draft(self, session: Session) -> None:
         """Copy the changes that the transaction's local commands made in `draft` to the real session."""
         draft, self.draft = self.draft, None
         if draft is not None:

@@ -47,7 +47,7 @@ class Upkeep(Service):
     def _work(self) -> None:
         # Without writes, nothing else frees deleted values.
         self._call = self._clock.callLater(0 if self._machine.free_slice() else INTERVAL_S, self._work)
-        if (command := self._next_limit()) and self._host.is_leader and not self._is_proposing:
+        if (command := self._limit_command()) and self._host.is_leader and not self._is_proposing:
             self._is_proposing = True
             # If the proposal fails, the next call of `_work` retries it.
             proposed = self._host.propose(command, forward=False)
@@ -57,7 +57,7 @@ class Upkeep(Service):
         self._is_proposing = False
         return outcome
 
-    def _next_limit(self) -> bytes | None:
+    def _limit_command(self) -> bytes | None:
         """
         Return a command that sets the cluster's size or script limit to this server's configured value.
 

@@ -40,11 +40,11 @@ def refusal(user: User, command: Command, arguments: Sequence[bytes]) -> Refused
         return None
     if command.name in ("subscribe", "psubscribe"):
         is_pattern = command.name == "psubscribe"
-        channels = [_literal(name) if is_pattern else name for name in arguments[1:]]
+        channels = [_literal_prefix(name) if is_pattern else name for name in arguments[1:]]
         return None if _all_begin_with(KEYSPACE + user.prefix, channels) else NO_CHANNEL
     if command.kind is Kind.SEARCH:
         pattern = arguments[1] if command.name == "keys" else _pattern_of_scan(arguments)
-        return None if _literal(pattern).startswith(user.prefix) else NO_KEY
+        return None if _literal_prefix(pattern).startswith(user.prefix) else NO_KEY
     if command.keys[0]:
         return None if _all_begin_with(user.prefix, command.keys_in(arguments)) else NO_KEY
     # DBSIZE reveals no more than INFO does. Any other command without key arguments concerns all keys.
@@ -65,7 +65,7 @@ def _pattern_of_scan(arguments: Sequence[bytes]) -> bytes:
     return next((value for name, value in reversed([*options]) if name.upper() == b"MATCH"), b"")
 
 
-def _literal(pattern: bytes) -> bytes:
+def _literal_prefix(pattern: bytes) -> bytes:
     """Return the literal prefix of a glob pattern: the unescaped text before its first wildcard."""
     text, at = bytearray(), 0
     while at < len(pattern) and pattern[at] not in b"*?[":

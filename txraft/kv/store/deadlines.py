@@ -100,11 +100,11 @@ class Deadlines(dict[bytes, int]):
         if not run:
             del self.runs[at]
 
-    def has_ended(self, now_ms: int) -> bool:
+    def has_expired(self, now_ms: int) -> bool:
         """Return whether any key has expired by `now_ms`."""
         return bool(self.runs) and self.runs[0][0][0] <= now_ms
 
-    def count_ended(self, now_ms: int) -> int:
+    def count_expired(self, now_ms: int) -> int:
         """Return how many keys have expired by `now_ms`."""
         count = 0
         for run in self.runs:
@@ -114,7 +114,7 @@ class Deadlines(dict[bytes, int]):
                 break
         return count
 
-    def take_ended(self, now_ms: int) -> list[bytes]:
+    def pop_expired(self, now_ms: int) -> list[bytes]:
         """Remove the deadlines of up to `MAX_ENDED` expired keys, earliest first, and return those keys."""
         taken: list[tuple[int, bytes]] = []
         while self.runs:

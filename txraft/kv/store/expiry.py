@@ -27,9 +27,9 @@ def _invalid_time(name: str) -> CallRefused:
     return CallRefused(Refused(b"ERR invalid expire time in '%b' command" % name.encode()))
 
 
-def _end_of(keys: Keyspace, amount: int, unit: bytes, name: str) -> int:
+def _to_deadline(keys: Keyspace, amount: int, unit: bytes, name: str) -> int:
     """
-    Convert an expiry argument to a deadline for `Keyspace.set_end`. `name` is the command, for the error reply.
+    Convert an expiry argument to a deadline for `Keyspace.set_deadline`. `name` is the command, for the error reply.
 
     :raises CallRefused: the number is too large.
     """
@@ -40,7 +40,7 @@ def _end_of(keys: Keyspace, amount: int, unit: bytes, name: str) -> int:
     return amount * scale + base_ms - keys.time_ms + keys.now_ms
 
 
-def _positive_end_of(keys: Keyspace, text: bytes, unit: bytes, name: str) -> int:
+def _parse_deadline(keys: Keyspace, text: bytes, unit: bytes, name: str) -> int:
     """
     Parse the expiry argument of a command such as SET or SETEX, and convert it to a deadline.
 
@@ -49,7 +49,7 @@ def _positive_end_of(keys: Keyspace, text: bytes, unit: bytes, name: str) -> int
     amount = integer(text)
     if amount <= 0:
         raise _invalid_time(name)
-    return _end_of(keys, amount, unit, name)
+    return _to_deadline(keys, amount, unit, name)
 
 
 # -- SET, and GETEX, which has some of its options
@@ -115,7 +115,7 @@ def _set_with_options(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     """SET key value [NX | XX | IFEQ other | IFNE other] [GET] [EX s | PX ms | EXAT s | PXAT ms | KEEPTTL]"""
     key, value, *texts = arguments
     options = parse_options(texts)
-    end_ms = _positive_end_of(keys, options.amount, options.unit, "set") if options.unit in _UNITS else None
+    end_ms = _parse_deadline(keys, options.amount, options.unit, "set") if options.unit in _UNITS else None
     needs_string = options.returns_old or options.condition in (b"IFEQ", b"IFNE")
     old = keys.find(key, bytes) if needs_string else keys.get(key)
     is_met = not options.condition or _is_met(options, old)
@@ -125,7 +125,7 @@ def _set_with_options(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         else:
             keys.put(key, value, b"set")
         if end_ms is not None:
-            keys.set_end(key, end_ms, b"expire")
+            keys.set_deadline(key, end_ms, b"expire")
     if options.returns_old:
         return old
     return True if is_met else None
@@ -134,9 +134,9 @@ def _set_with_options(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 def _setex(name: str, unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], object]:
     def set_with_end(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         key, amount, value = arguments
-        end_ms = _positive_end_of(keys, amount, unit, name)
+        end_ms = _parse_deadline(keys, amount, unit, name)
         keys.put(key, value, b"set")
-        keys.set_end(key, end_ms, b"expire")
+        keys.set_deadline(key, end_ms, b"expire")
         return True
 
     return set_with_end
@@ -152,7 +152,7 @@ def _getex(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     if options.unit == b"PERSIST":
         _persist(keys, [key])
     elif options.unit:
-        keys.set_end(key, _positive_end_of(keys, options.amount, options.unit, "getex"), b"expire")
+        keys.set_deadline(key, _parse_deadline(keys, options.amount, options.unit, "getex"), b"expire")
     return value
 
 
@@ -188,10 +188,10 @@ def _expire(name: str, unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], obj
     def expire(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         key, amount, *options = arguments
         conditions = _check_conditions(options)
-        end_ms = _end_of(keys, integer(amount), unit, name)
+        end_ms = _to_deadline(keys, integer(amount), unit, name)
         if not keys.holds(key):
             return 0
-        present_ms = keys.end_of(key)
+        present_ms = keys.deadline_of(key)
         if present_ms is None:
             is_refused = bool(conditions & {b"XX", b"GT"})
         else:
@@ -202,7 +202,7 @@ def _expire(name: str, unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], obj
             )
         if is_refused:
             return 0
-        keys.set_end(key, end_ms, b"expire")
+        keys.set_deadline(key, end_ms, b"expire")
         return 1
 
     return expire
@@ -210,9 +210,9 @@ def _expire(name: str, unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], obj
 
 def _persist(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     (key,) = arguments
-    if not keys.holds(key) or keys.end_of(key) is None:
+    if not keys.holds(key) or keys.deadline_of(key) is None:
         return 0
-    keys.set_end(key, None, b"persist")
+    keys.set_deadline(key, None, b"persist")
     return 1
 
 
@@ -228,7 +228,7 @@ def _remaining(unit: bytes) -> Callable[[Keyspace, Sequence[bytes]], object]:
         (key,) = arguments
         if not keys.holds(key):
             return -2
-        end_ms = keys.end_of(key)
+        end_ms = keys.deadline_of(key)
         if end_ms is None:
             return -1
         left_ms = end_ms - keys.now_ms + keys.time_ms if is_time_of_day else keys.left_ms(end_ms)

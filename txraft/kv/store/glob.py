@@ -46,14 +46,14 @@ def _everything(key: bytes) -> bool:
 
 def _expression(segments: list[list[_Class]]) -> Callable[[bytes], object]:
     """Compile a pattern to a regular expression, and return its matcher. Segments between stars never backtrack."""
-    first, *others = (b"".join(map(_written, segment)) for segment in segments)
+    first, *others = (b"".join(map(_to_regex, segment)) for segment in segments)
     if not others:
         return re.compile(first, re.DOTALL).fullmatch
     middle = b"".join(b"(?>.*?%b)" % segment for segment in others[:-1] if segment)
     return re.compile(first + middle + b".*" + others[-1], re.DOTALL).fullmatch
 
 
-def _written(one: _Class) -> bytes:
+def _to_regex(one: _Class) -> bytes:
     if not one.ranges:
         return b"." if one.is_negated else b"(?!)"
     listed = b"".join(b"\\x%02x" % low if low == high else b"\\x%02x-\\x%02x" % (low, high) for low, high in one.ranges)

@@ -27,7 +27,7 @@ def _add_pairs(keys: Keyspace, arguments: Sequence[bytes], name: str, event: byt
     key, *pairs = arguments
     if len(pairs) % 2:
         raise CallRefused(wrong_arity(name))
-    fields = keys.to_change(key, Hash)
+    fields = keys.for_update(key, Hash)
     before = len(fields)
     fields.put_all(zip(pairs[::2], pairs[1::2], strict=True))
     keys.changed(key, fields, event)
@@ -84,7 +84,7 @@ def _hstrlen(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 def _hdel(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     key, *names = arguments
-    fields = keys.to_change(key, Hash)
+    fields = keys.for_update(key, Hash)
     removed = fields.remove_all(names)
     if removed:
         keys.changed(key, fields, b"hdel")

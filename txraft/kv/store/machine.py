@@ -183,7 +183,8 @@ class KeyValueMachine(Keyspace, MachineExtras):
     The key-value state machine: all keys and values, and the commands and queries on them.
 
     :ivar applied_index: the index of the last entry with a command, or at which a key expired; 0 before the first.
-    :ivar lacks_entry: set this if no entry can be written. Queries then use this server's clock until the next entry.
+    :ivar uses_own_clock: set this if no entry can be written. Queries then use this server's clock until the next
+        entry.
     :ivar on_restored: called after a snapshot has replaced the state. `notify` isn't called for those changes.
     """
 
@@ -203,7 +204,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         # The current batch's first index and its results so far, from which the current command's index is computed.
         self._batch: tuple[int, list[object]] = (0, [])
         self._order = ScanOrder()
-        self.lacks_entry = False
+        self.uses_own_clock = False
         self.on_restored: Callable[[], None] = lambda: None
 
     def __len__(self) -> int:
@@ -316,7 +317,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         if self.version == 1:
             return
         self._clock.tell(time_ms, elapsed_ms)
-        for key in self.deadlines.take_ended(self._clock.now_ms) if self.deadlines else ():
+        for key in self.deadlines.pop_expired(self._clock.now_ms) if self.deadlines else ():
             self._discard(self._pop(key))
             if self.notify is not None:
                 self.notify(b"expired", key)
@@ -324,32 +325,32 @@ class KeyValueMachine(Keyspace, MachineExtras):
                 self._watched.pop(key, None)
             # Otherwise SCAN would use a stale list of keys, and its pages would differ between servers.
             self.applied_index = index
-        self._see_time()
+        self._update_now()
 
-    def _see_time(self, by_own_clock: bool = False) -> None:
+    def _update_now(self, by_own_clock: bool = False) -> None:
         """
         Update `now_ms` from the log's clock or, for queries, from this server's own clock.
 
         Commands must see the log's time, because it is the same on every server.
         """
-        self.lacks_entry = by_own_clock
+        self.uses_own_clock = by_own_clock
         self.now_ms = self.present_ms() if by_own_clock else self._clock.now_ms
-        self._has_ended = bool(self.deadlines) and self.deadlines.has_ended(self.now_ms)
+        self._has_expired_keys = bool(self.deadlines) and self.deadlines.has_expired(self.now_ms)
 
-    def meets_due_key(self, queries: Iterable[bytes]) -> bool:
+    def reads_overdue_key(self, queries: Iterable[bytes]) -> bool:
         """
         Return whether a query may read a key that has expired by this server's clock, but not yet by the log's.
 
         If so, the caller should get an entry applied first. Scripts and queries such as KEYS may read any key.
         """
         present_ms, deadlines = self.present_ms(), self.deadlines
-        if self.lacks_entry or not deadlines.has_ended(present_ms):
+        if self.uses_own_clock or not deadlines.has_expired(present_ms):
             return False
         for key in chain.from_iterable(map(_keys_in, queries)):
             if key is not None:
                 if self.now_ms < deadlines.get(key, 0) <= present_ms:
                     return True
-            elif deadlines.count_ended(self.now_ms) < deadlines.count_ended(present_ms):
+            elif deadlines.count_expired(self.now_ms) < deadlines.count_expired(present_ms):
                 return True
         return False
 
@@ -361,8 +362,8 @@ class KeyValueMachine(Keyspace, MachineExtras):
         self, first_index: int, commands: Sequence[bytes], time_ms: int, is_late: Callable[[], bool]
     ) -> list[object]:
         """See `ISlicedMachine`."""
-        if self.lacks_entry:
-            self._see_time()
+        if self.uses_own_clock:
+            self._update_now()
         if not self._clock.began_elapsed_ms:
             self._clock.began_time_ms = time_ms
         results: list[object] = []
@@ -435,8 +436,8 @@ class KeyValueMachine(Keyspace, MachineExtras):
     def query(self, request: bytes) -> object:
         """See `IStateMachine`. An invalid query's result is `CORRUPT`."""
         self._is_in_entry = False
-        if self.lacks_entry:
-            self._see_time(by_own_clock=True)
+        if self.uses_own_clock:
+            self._update_now(by_own_clock=True)
         try:
             return self._QUERIES[request[0]](self, request)
         except WrongType:
@@ -452,7 +453,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         key, value, expires_ms = unpack_set_expiring(command)
         if self.notify is not None:
             self.put(key, value, b"set")
-            self.set_end(key, self.now_ms + expires_ms, b"expire")
+            self.set_deadline(key, self.now_ms + expires_ms, b"expire")
             return True
         self._store(key, value)
         if self._watched:
@@ -536,16 +537,16 @@ class KeyValueMachine(Keyspace, MachineExtras):
         """Start watching the command's keys, and return this entry's index, which `pack_transaction` needs."""
         index = self._batch[0] + len(self._batch[1])
         for key in unpack_fields(command):
-            self._bury(key)
+            self._remove_if_expired(key)
             self._watched.setdefault(key, index)
             self._watched.move_to_end(key)
         while len(self._watched) > MAX_WATCHED:
             self._watched.popitem(last=False)
         return index
 
-    def _bury(self, key: bytes) -> None:
+    def _remove_if_expired(self, key: bytes) -> None:
         """Remove `key` if it has expired. This counts as a change for clients that were already watching it."""
-        if self._has_ended and self._is_over(key):
+        if self._has_expired_keys and self._is_expired(key):
             if self.notify is not None:
                 self.notify(b"expired", key)
             self.deadlines.drop(key)
@@ -555,7 +556,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
     def _transaction(self, command: bytes) -> object:
         watched, requests = unpack_transaction(command)
         for key, index in watched:
-            self._bury(key)
+            self._remove_if_expired(key)
             if self._has_changed(key, index):
                 return Aborted()
         if self.version < 3:
@@ -574,7 +575,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     def _has_changed(self, key: bytes, index: int) -> bool:
         """Return whether `key` has changed or expired since the WATCH at `index`."""
-        return self._watched.get(key, index + 1) > index or (self._has_ended and self._is_over(key))
+        return self._watched.get(key, index + 1) > index or (self._has_expired_keys and self._is_expired(key))
 
     def _execute_all(self, requests: Sequence[tuple[bool, bytes]], budget: Budget) -> object:
         """
@@ -639,7 +640,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         As in Redis, an error doesn't prevent the other requests from being executed.
         """
         try:
-            if request[0] in _NOT_IN_OTHERS[is_command]:
+            if request[0] in _NOT_NESTABLE[is_command]:
                 return CORRUPT
             if is_command and self.is_full and _name_of(request) not in _SCRIPTS:
                 if _grows(request):
@@ -654,13 +655,13 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     def _get(self, request: bytes) -> object:
         key = request[1:]
-        if self._has_ended and self._is_over(key):
+        if self._has_expired_keys and self._is_expired(key):
             return None
         value = self._state.get(key)
         return value if type(value) is bytes or value is None else WRONG_TYPE
 
     def _get_many(self, request: bytes) -> object:
-        values = map(self.get if self._has_ended else self._state.get, unpack_fields(request))
+        values = map(self.get if self._has_expired_keys else self._state.get, unpack_fields(request))
         return [value if type(value) is bytes else None for value in values]
 
     def _exists(self, request: bytes) -> object:
@@ -676,7 +677,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         return len(self)
 
     def _keys(self, request: bytes) -> object:
-        deadlines = self.deadlines.copy() if self._has_ended else {}
+        deadlines = self.deadlines.copy() if self._has_expired_keys else {}
         return begun(_matching(list(self._state), request[1:], deadlines, self.now_ms))
 
     def _scan(self, request: bytes) -> object:
@@ -753,7 +754,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
         # The restored collections aren't shared with any snapshot image.
         self._images = 0
         self._order = ScanOrder()
-        self._see_time()
+        self._update_now()
         self.on_restored()
 
     _COMMANDS: dict[int, Callable[[KeyValueMachine, bytes], object]] = {
@@ -789,7 +790,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
     }
 
 
-_NOT_IN_OTHERS = {
+_NOT_NESTABLE = {
     True: (Op.WATCH, Op.TRANSACTION, Op.UPGRADE, Op.LIMIT, Op.MAX_STEPS),
     False: (Query.SCAN, Query.TRANSACTION, Query.SCRIPT),
 }

@@ -110,7 +110,7 @@ class _Level:
 
     :ivar operand: the position of the token before the current comparison operand. None if that operand is already
         metered.
-    :ivar lacks_parameters: this is a function whose parameter list hasn't been closed yet.
+    :ivar awaits_parameters: this is a function whose parameter list hasn't been closed yet.
     :ivar padding: for a function, the number of arguments that it must receive; 0 if any number is safe.
     """
 
@@ -118,7 +118,7 @@ class _Level:
     is_in_function: bool = False
     operand: int | None = None
     is_returning: bool = False
-    lacks_parameters: bool = False
+    awaits_parameters: bool = False
     padding: int = 0
 
 
@@ -156,7 +156,7 @@ class _Rewriter:
             level.is_returning = False
         if token in _OPENING:
             is_function = token == b"function"
-            self._levels.append(_Level(at, level.is_in_function or is_function, lacks_parameters=is_function))
+            self._levels.append(_Level(at, level.is_in_function or is_function, awaits_parameters=is_function))
         elif token in _CLOSING and len(self._levels) > 1:
             self._close(at, self._levels.pop())
         elif token == b".." and level.operand is not None:
@@ -179,8 +179,8 @@ class _Rewriter:
         elif tokens[at] == b"]" and self._may_store(closed.opened, at):
             self._after[closed.opened] = b"%b(%b" % (self._key, self._after.get(closed.opened, b""))
             self._insert(at - 1, b")")
-        elif level.lacks_parameters:
-            level.lacks_parameters = False
+        elif level.awaits_parameters:
+            level.awaits_parameters = False
             parameters = (at - closed.opened) // 2 - 1
             # A method also has `self`.
             if tokens[at - 1] == b"..." and parameters + (tokens[closed.opened - 2] == b":") > _SAFE_PARAMETERS:

@@ -74,7 +74,7 @@ A state is taken out while it runs, so servers in different threads never share 
 reused.
 """
 
-_heavy: deque[bytes] = deque(maxlen=64)
+_failed_trials: deque[bytes] = deque(maxlen=64)
 """The SHAs of recent scripts whose trial failed. They skip the trial next time, which affects only speed."""
 
 
@@ -119,7 +119,7 @@ class _Recording:
         return result
 
 
-def _suits_trial(source: bytes) -> bool:
+def _can_reuse_state(source: bytes) -> bool:
     """
     Return whether a script may be tried in a reused state: it must be short, and unable to modify the libraries.
 
@@ -135,7 +135,7 @@ def run_alone(
     budget: Budget, name: bytes, source: bytes, given: list[list[bytes]], commands: Commands
 ) -> tuple[bool, object]:
     """Run a script that has `budget` to itself, reusing a Lua state if possible. Behaves like `Interpreter.run`."""
-    if name in _heavy or not _suits_trial(source):
+    if name in _failed_trials or not _can_reuse_state(source):
         return Interpreter(budget).run(name, source, given, commands)
     work, recording = budget.work, _Recording(commands, budget)
     try:
@@ -153,6 +153,6 @@ def run_alone(
     except OverBudget as error:
         if recording.is_stopped or error.limit == TIME_LIMIT:
             raise
-    _heavy.append(name)
+    _failed_trials.append(name)
     budget.work, budget.reached, recording.is_trial = work, b"", False
     return Interpreter(budget).run(name, source, given, recording)

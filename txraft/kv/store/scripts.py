@@ -268,7 +268,7 @@ def _parse_shebang(script: bytes) -> tuple[frozenset[bytes] | None, bytes]:
     return frozenset(flags), newline + rest
 
 
-def _has_old_rules(keys: Keyspace) -> bool:
+def _uses_version_2(keys: Keyspace) -> bool:
     """Return whether a script must run under version 2's rules. Queries never do, since they always have a budget."""
     return keys.version < 3 and keys.budget is None
 
@@ -313,7 +313,7 @@ def _run(keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]]
     return result
 
 
-def _run_with_old_rules(
+def _run_version_2(
     keys: Keyspace, context: bytes, script: bytes, given: list[list[bytes]], is_read_only: bool
 ) -> object:
     result = sandbox.run(script, given[0], given[1], _CommandsOfVersion2(keys, context, is_read_only).ask)
@@ -337,7 +337,7 @@ def _eval(is_by_name: bool, is_read_only: bool) -> Callable[[Keyspace, Sequence[
         source = keys.scripts.get(script.lower()) if is_by_name else script
         if source is None:
             return NO_SCRIPT
-        run = _run_with_old_rules if _has_old_rules(keys) else _run
+        run = _run_version_2 if _uses_version_2(keys) else _run
         return run(keys, context, source, [rest[:count], rest[count:]], is_read_only)
 
     return evaluate
@@ -345,7 +345,7 @@ def _eval(is_by_name: bool, is_read_only: bool) -> Callable[[Keyspace, Sequence[
 
 def _load(keys: Keyspace, script: bytes) -> object:
     """Handle SCRIPT LOAD: cache a script without running it, and return its SHA. A query only compiles it."""
-    if _has_old_rules(keys):
+    if _uses_version_2(keys):
         return sandbox.check(script) or keep_script(keys, script)
     name, source = sha1_hex(script), _parse_shebang(script)[1]
     with _budget_of(keys) as budget:

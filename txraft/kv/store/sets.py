@@ -27,7 +27,7 @@ from txraft.kv.store.values import SYNTAX_ERROR, Keyspace, Refused, SetResult, p
 
 def _sadd(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     key, *added = arguments
-    members = keys.to_change(key, PlainSet)
+    members = keys.for_update(key, PlainSet)
     count = members.add_all(added)
     if count:
         keys.changed(key, members, b"sadd")
@@ -36,7 +36,7 @@ def _sadd(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 def _srem(keys: Keyspace, arguments: Sequence[bytes], event: bytes = b"srem") -> object:
     key, *removed = arguments
-    members = keys.to_change(key, PlainSet)
+    members = keys.for_update(key, PlainSet)
     count = members.remove_all(removed)
     if count:
         keys.changed(key, members, event)

@@ -46,7 +46,7 @@ def _zadd(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     if b"INCR" in options and len(rest) > 2:
         return Refused(b"ERR INCR option supports a single increment-element pair")
     scores = [_score(text, keys.version) for text in rest[::2]]
-    members = keys.to_change(key, SortedSet)
+    members = keys.for_update(key, SortedSet)
     before, updated = len(members), 0
     score: float | None = None
     for score, member in zip(scores, rest[1::2], strict=True):
@@ -82,7 +82,7 @@ def _zincrby(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 def _zrem(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     key, *removed = arguments
-    members = keys.to_change(key, SortedSet)
+    members = keys.for_update(key, SortedSet)
     count = members.remove_all(removed)
     if count:
         keys.changed(key, members, b"zrem")
@@ -271,7 +271,7 @@ def _removed(make: Callable[[bytes, bytes], Slice], event: bytes) -> Callable[[K
     def remove(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         key, first, last = arguments
         find = make(first, last)
-        members = keys.to_change(key, SortedSet)
+        members = keys.for_update(key, SortedSet)
         start, stop = find(members)
         _remove_range(keys, key, members, start, stop, event)
         return stop - start
@@ -285,7 +285,7 @@ def _popped(is_highest: bool) -> Callable[[Keyspace, Sequence[bytes]], object]:
         if len(counts) > 1:
             return SYNTAX_ERROR
         count = count_of(counts[0]) if counts else 1
-        members = keys.to_change(key, SortedSet)
+        members = keys.for_update(key, SortedSet)
         start, stop = (max(len(members) - count, 0), len(members)) if is_highest else (0, min(count, len(members)))
         found = members.order[start:stop]
         _remove_range(keys, key, members, start, stop, b"zpopmax" if is_highest else b"zpopmin")

@@ -110,9 +110,9 @@ def _rename(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     if not keys.holds(source):
         return Refused(b"ERR no such key")
     if source != destination:
-        end_ms = keys.end_of(source)
+        end_ms = keys.deadline_of(source)
         keys.put(destination, keys.take(source, b"rename_from"), b"rename_to")
-        keys.set_end(destination, end_ms, None)
+        keys.set_deadline(destination, end_ms, None)
     return True
 
 
@@ -142,7 +142,7 @@ def _copy(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     if copied is None or (keys.holds(destination) and not replaces):
         return 0
     keys.put(destination, copied, b"copy_to")
-    keys.set_end(destination, keys.end_of(source), None)
+    keys.set_deadline(destination, keys.deadline_of(source), None)
     return 1
 
 

@@ -159,7 +159,7 @@ class Keyspace:
     in place, so its `counted` records the `size` that it had when it was last stored.
 
     **Expiry.** A key whose deadline is at or before `now_ms` has expired, and doesn't exist for commands and queries.
-    It is removed from `_state` a little later. `_has_ended` is false only if no key in `_state` has expired.
+    It is removed from `_state` a little later. `_has_expired_keys` is false only if no key in `_state` has expired.
 
     **Events.** An `event` argument is the name of the change in Redis's keyspace notifications, such as `hset`. Some
     changes have no event.
@@ -193,7 +193,7 @@ class Keyspace:
         self._images = 0
         self.deadlines = Deadlines()
         self._clock = Clock()
-        self._has_ended = False
+        self._has_expired_keys = False
         self.now_ms = 0
         self.read_elapsed_ms: Callable[[], int] = lambda: 0
         self.notify: Callable[[bytes, bytes], None] | None = None
@@ -206,7 +206,7 @@ class Keyspace:
     @property
     def count(self) -> int:
         """The number of keys, excluding expired keys."""
-        return len(self._state) - (self.deadlines.count_ended(self.now_ms) if self._has_ended else 0)
+        return len(self._state) - (self.deadlines.count_expired(self.now_ms) if self._has_expired_keys else 0)
 
     @property
     def time_ms(self) -> int:
@@ -234,14 +234,14 @@ class Keyspace:
         """Return all keys, including those that have expired but haven't been removed yet."""
         return self._state.keys()
 
-    def _is_over(self, key: bytes) -> bool:
-        """Return whether `key` has expired. For speed, callers check `_has_ended` first."""
+    def _is_expired(self, key: bytes) -> bool:
+        """Return whether `key` has expired. For speed, callers check `_has_expired_keys` first."""
         end_ms = self.deadlines.get(key)
         return end_ms is not None and end_ms <= self.now_ms
 
     def get(self, key: bytes) -> Any:
         """Return the value of `key`, of any type, or None."""
-        return None if self._has_ended and self._is_over(key) else self._state.get(key)
+        return None if self._has_expired_keys and self._is_expired(key) else self._state.get(key)
 
     def find(self, key: bytes, kind: type[Kind]) -> Kind | None:
         """
@@ -261,7 +261,7 @@ class Keyspace:
 
     def holds(self, key: bytes) -> bool:
         """Return whether `key` exists and hasn't expired."""
-        return key in self._state and not (self._has_ended and self._is_over(key))
+        return key in self._state and not (self._has_expired_keys and self._is_expired(key))
 
     def random_key(self, draw: Callable[[], float]) -> bytes | None:
         """
@@ -281,7 +281,7 @@ class Keyspace:
         place = int(draw() * size)
         return next(filter(self.holds, chain(islice(self._state, place, None), islice(self._state, place))), None)
 
-    def to_change(self, key: bytes, kind: type[Container]) -> Container:
+    def for_update(self, key: bytes, kind: type[Container]) -> Container:
         """
         Return the collection at `key` for modification, or a new one. Call `changed` after modifying it.
 
@@ -300,7 +300,7 @@ class Keyspace:
     def _announce(self, event: bytes, key: bytes) -> None:
         """Send the notification for a new value, before `key` is overwritten. `notify` must be set."""
         assert self.notify is not None
-        if self._has_ended and self._is_over(key):
+        if self._has_expired_keys and self._is_expired(key):
             self.notify(b"expired", key)
         self.notify(event, key)
 
@@ -328,7 +328,7 @@ class Keyspace:
         """Set `key` to `value`, keeping the key's deadline."""
         if self.notify is not None:
             self._announce(event, key)
-        if self._has_ended and self._is_over(key):
+        if self._has_expired_keys and self._is_expired(key):
             self.deadlines.drop(key)
         self._store(key, value)
         if self._watched:
@@ -375,7 +375,7 @@ class Keyspace:
 
     def take(self, key: bytes, event: bytes | None) -> Any:
         """Remove `key`, and return its value, or None. The value isn't freed, so it can be stored under another key."""
-        if self._has_ended and self._is_over(key):
+        if self._has_expired_keys and self._is_expired(key):
             return None
         if self.notify is not None and event and key in self._state:
             self.notify(event, key)
@@ -394,11 +394,11 @@ class Keyspace:
         copied.image = self._images
         return copied
 
-    def end_of(self, key: bytes) -> int | None:
+    def deadline_of(self, key: bytes) -> int | None:
         """Return the deadline of the existing `key`, or None if it never expires."""
         return self.deadlines.get(key)
 
-    def set_end(self, key: bytes, end_ms: int | None, event: bytes | None) -> None:
+    def set_deadline(self, key: bytes, end_ms: int | None, event: bytes | None) -> None:
         """Set the deadline of the existing `key`, or clear it if `end_ms` is None. A past deadline removes the key."""
         if end_ms is not None and end_ms <= self.now_ms:
             self.remove(key)

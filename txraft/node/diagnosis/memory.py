@@ -19,7 +19,7 @@ from txraft.util.system import resource
 
 WARNING_PERCENT = 80
 
-LOOK_S = 2
+CHECK_INTERVAL_S = 2
 """Seconds between memory checks. A check reads several files, and the monitor polls many times a second."""
 
 # Columns of /proc/self/statm.
@@ -40,8 +40,8 @@ def peak_bytes() -> int:
 
 
 def recent_memory_reasons() -> list[Reason]:
-    """Return the result of `check_memory`, cached for up to `LOOK_S` seconds. See `RaftNode.checks`."""
-    return _checked_in(time.monotonic() // LOOK_S)
+    """Return the result of `check_memory`, cached for up to `CHECK_INTERVAL_S` seconds. See `RaftNode.checks`."""
+    return _checked_in(time.monotonic() // CHECK_INTERVAL_S)
 
 
 @functools.lru_cache(maxsize=1)

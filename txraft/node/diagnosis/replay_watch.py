@@ -55,7 +55,7 @@ class ReplayWatch:
         first, last, self._deaths = self._read()
         self._suspects = range(first, min(last, last_index) + 1) if first else range(0)
         if self._suspects:
-            self._tell(first, last)
+            self._log_previous_crash(first, last)
 
     def _read(self) -> tuple[int, ...]:
         with suppress(OSError), open(self._path, "rb") as file:
@@ -63,7 +63,7 @@ class ReplayWatch:
                 return _MARK.unpack(data)
         return 0, 0, 0
 
-    def _tell(self, first: int, last: int) -> None:
+    def _log_previous_crash(self, first: int, last: int) -> None:
         if first < last:
             self._log.warn(
                 "the last start of this server ended while the state machine applied entries {first} to {last}; "

@@ -429,7 +429,7 @@ def _member(server: LocalServer, raft: Raft, server_id: str, code: MemberCode) -
     return MemberStatus(
         server_id=server_id,
         address=raft.membership.address(server_id),
-        role=_kind(raft.membership, server_id),
+        role=_member_role(raft.membership, server_id),
         link="this server" if is_own else transport.link_status(server_id),
         client_address=served.client,
         admin_address=served.admin,
@@ -452,7 +452,7 @@ def _catching_up(raft: Raft, leader: Leader) -> list[CatchingUp]:
     ]
 
 
-def _kind(membership: Membership, server_id: str) -> str:
+def _member_role(membership: Membership, server_id: str) -> str:
     if membership.outgoing and server_id not in membership.voters and server_id in membership.outgoing:
         return _OUTGOING
     if membership.is_voter(server_id):

@@ -216,7 +216,8 @@ def _no_leader(raft: Raft, transport: ITransport) -> str:
     where = f"No leader is known in term {raft.term}."
     is_campaigning = isinstance(raft.role, PreCandidate | Candidate)
     if not is_campaigning and not raft.may_campaign:
-        return f"{where} This server can't campaign: {_why_no_campaign(raft)}. It asks {_asked(raft, transport)}."
+        contacted = _describe_contacted(raft, transport)
+        return f"{where} This server can't campaign: {_why_no_campaign(raft)}. It asks {contacted}."
     votes, refusals = _answers(raft)
     if not is_campaigning and not votes:
         return f"{where} This server campaigns soon, unless it hears from a leader."
@@ -269,7 +270,7 @@ def _why_no_campaign(raft: Raft) -> str:
     return f"its log doesn't record this data directory for {raft.server_id} yet"
 
 
-def _asked(raft: Raft, transport: ITransport) -> str:
+def _describe_contacted(raft: Raft, transport: ITransport) -> str:
     """List the servers that a server unable to campaign asks for the leader, each with its refusal or link error."""
     refusals = raft.role.refusals
     asked = [

@@ -36,15 +36,15 @@ _OUTSIDE = reason_codes.NOT_A_MEMBER, reason_codes.OTHER_DATA_DIRECTORY
 
 _log = Logger("txraft.node.joining")
 
-_Said = Request | Answer | Probe
+_JoinMessage = Request | Answer | Probe
 
 
-def _decode(payload: bytes | str) -> _Said:
+def _decode(payload: bytes | str) -> _JoinMessage:
     """Decode a peer's join message. A `str` payload is a transport error, and becomes the `obstacle` of an `Answer`."""
     if isinstance(payload, str):
         return Answer(obstacle=payload)
     try:
-        said: _Said = msgspec.json.decode(payload, type=_Said)
+        said: _JoinMessage = msgspec.json.decode(payload, type=_JoinMessage)
     except (ValueError, RecursionError, msgspec.DecodeError):
         return Answer(obstacle="its answer can't be read; install the same release of txraft")
     return said
@@ -77,7 +77,7 @@ class Joining:
         self._mark = Mark(is_asking=False)
         self._answers: dict[str, Answer] = {}
         self._asked_at = -inf
-        self._unhindered_at = -inf
+        self._no_obstacle_at = -inf
         self._obstacle = ""
         # As the leader. The keys are (server id, data directory id).
         self._applicants: dict[tuple[str, int], Applicant] = {}
@@ -92,7 +92,7 @@ class Joining:
                 _log.warn("auto_join has no effect with a program's own transport or log store; use `raftctl add`")
             return
         self._exchanges.answer = self._answer
-        self._unhindered_at = self._clock.seconds()
+        self._no_obstacle_at = self._clock.seconds()
         if self._store.join_mark:
             self._mark = msgspec.json.decode(self._store.join_mark, type=Mark)
         elif self._settings.auto_join and not self._server.identity.cluster_id and raft.log.last_index == 0:
@@ -132,7 +132,9 @@ class Joining:
         lost = "has lost its data directory, and was replaced in the last ten minutes."
         return [*reasons, *(Reason(reason_codes.RECENTLY_REPLACED, f"{name} {lost}", name) for name in recent)]
 
-    def _send(self, server_id: str, address: str, said: _Said, then: Callable[[str, _Said], None]) -> None:
+    def _send(
+        self, server_id: str, address: str, said: _JoinMessage, then: Callable[[str, _JoinMessage], None]
+    ) -> None:
         """
         Send a message, and pass its reply to `then`. Do nothing if one of this type to that server is still pending.
         """
@@ -199,12 +201,12 @@ class Joining:
         obstacle = "" if is_initial_member or raft.hears_leader() else self._choose()[1]
         if not obstacle:
             self._obstacle = ""
-            self._unhindered_at = self._asked_at
-        elif obstacle != self._obstacle and self._asked_at >= self._unhindered_at + USUAL_OBSTACLE_S:
+            self._no_obstacle_at = self._asked_at
+        elif obstacle != self._obstacle and self._asked_at >= self._no_obstacle_at + USUAL_OBSTACLE_S:
             self._obstacle = obstacle
             _log.warn("this server can't join a cluster: {obstacle}", obstacle=obstacle)
 
-    def _answered(self, sender: str, answer: _Said) -> None:
+    def _answered(self, sender: str, answer: _JoinMessage) -> None:
         if not isinstance(answer, Answer) or not self._mark.is_asking:
             return
         if answer.obstacle == PREDATES_JOINING and (met := self._server.transport.identities().get(sender)):
@@ -255,7 +257,7 @@ class Joining:
     def _applicants_at(self, server_ids: Iterable[str]) -> list[Applicant]:
         return [each for each in self._applicants.values() if each.server_id in server_ids]
 
-    def _probed(self, server_id: str, said: _Said) -> None:
+    def _probed(self, server_id: str, said: _JoinMessage) -> None:
         now = self._clock.seconds()
         for applicant in self._applicants_at([server_id]):
             asked = applicant.request

@@ -153,7 +153,7 @@ class Charge(msgspec.Struct, eq=False):
             admission.load_us[self.kind] -= count * self.each_us
             admission.counts[self.kind] -= count
             if admission.lines:
-                admission.go_on()
+                admission.schedule_fill()
 
 
 class Ticket(msgspec.Struct, eq=False):
@@ -254,7 +254,7 @@ class Admission:
         self._turns: list[tuple[float, int, Line]] = []
         self._arrivals = count()
         self._is_held = False
-        self._hopeless_since = inf
+        self._blocked_since = inf
         self._timer: IDelayedCall | None = None
         self._is_due = False
         self._stop_at = inf
@@ -286,7 +286,7 @@ class Admission:
             return
         self._stop_at = self._clock.seconds() + STOP_SHARE * timeout_s
         self._on_drained = then
-        self.go_on()
+        self.schedule_fill()
 
     def refuse_all(self, refusal: Refusal) -> None:
         """Drop all waiting requests and fail them with `refusal`, because the server has stopped answering."""
@@ -319,8 +319,8 @@ class Admission:
             line.newest_turns = 0
         if line.turn is None:
             line.used_us = max(line.used_us, self._virtual_us)
-            self._plan(line)
-        self.go_on()
+            self._reschedule(line)
+        self.schedule_fill()
 
     def give_up(self, line: Line, keys: Iterable[Hashable]) -> None:
         """
@@ -338,10 +338,10 @@ class Admission:
                     line.may_reorder_commands |= ticket.kind == COMMANDS
                 # Without a leader, or while commands are held back, callers time out regardless of load, so that isn't
                 # an overload.
-                if waited_s >= GIVEN_UP_S and not (self._is_held or self._pace.lacks_leader()):
+                if waited_s >= GIVEN_UP_S and not (self._is_held or self._pace.is_leaderless()):
                     self.given_up, self.given_up_at = self.given_up + 1, now
             line.newest_turns += line.may_reorder
-        self._plan(line)
+        self._reschedule(line)
         if dropped:
             line.refuse(dropped, Switching() if self.is_switching else Busy(longest_s))
 
@@ -349,24 +349,24 @@ class Admission:
         """
         Admit these commands in order, regardless of load. Their callers have disconnected, and expect them to run.
         """
-        if tickets := self._take_out(line, keys):
+        if tickets := self._remove_tickets(line, keys):
             self._pass_to_port(line, tickets, self.free)
 
     def refuse(self, line: Line, keys: Iterable[Hashable], refusal: Refusal) -> None:
         """
         Drop the given requests if they are still waiting, and fail them with `refusal`. They don't count as abandoned.
         """
-        if tickets := self._take_out(line, keys):
+        if tickets := self._remove_tickets(line, keys):
             line.refuse([each.request for each in tickets], refusal)
 
-    def _take_out(self, line: Line, keys: Iterable[Hashable]) -> list[Ticket]:
+    def _remove_tickets(self, line: Line, keys: Iterable[Hashable]) -> list[Ticket]:
         tickets = [line.tickets.pop(key) for key in keys if key in line.tickets]
-        self._plan(line)
+        self._reschedule(line)
         return tickets
 
     # -- scheduling
 
-    def _plan(self, line: Line) -> None:
+    def _reschedule(self, line: Line) -> None:
         """Recompute a line's position in the fair-queueing schedule, after its requests have changed."""
         line.turn = None
         claim = min(max(0, len(line.tickets) - 1), EXTRA_SHARES)
@@ -375,7 +375,7 @@ class Admission:
         if not line.tickets:
             self.lines.pop(line, None)
             if not self.lines:
-                self._rest()
+                self._reset_when_empty()
         elif (key := line.next_key(self._is_held)) is not None:
             # A quiet caller waits only as long as if all shares were equal. It is charged for its smaller share after
             # its turn.
@@ -407,10 +407,10 @@ class Admission:
             weight_us = min(weight_us, EXTRA_US / min(self._claims, EXTRA_SHARES))
         return min(weight_us, max(BUDGET_US, ROUND_US / self._all_shares()))
 
-    def _rest(self) -> None:
+    def _reset_when_empty(self) -> None:
         """Reset the scheduler, because the queue has become empty, and complete a pending `drain`."""
         self._turns.clear()
-        self._hopeless_since = inf
+        self._blocked_since = inf
         self._budget_us = self._usual_budget_us()
         self._fill_after(TICK_S)
         if self._on_drained is not None:
@@ -418,7 +418,7 @@ class Admission:
             self._clock.callLater(0, self._on_drained)
             self._on_drained = None
 
-    def go_on(self) -> None:
+    def schedule_fill(self) -> None:
         """
         Schedule `fill` for the end of this reactor turn, so that the requests that then fit are submitted together.
         """
@@ -446,11 +446,11 @@ class Admission:
             self._is_held = is_held
             self._turns.clear()
             for line in self.lines:
-                self._plan(line)
-        if self._pace.lacks_leader():
+                self._reschedule(line)
+        if self._pace.is_leaderless():
             return
         admitted: dict[Line, list[tuple[Ticket, int]]] = {}
-        while self._turns and self._has_room():
+        while self._turns and self._has_capacity():
             turn = heappop(self._turns)
             if (line := turn[2]).turn is turn:
                 self._take_turn(line, admitted.setdefault(line, []))
@@ -460,7 +460,7 @@ class Admission:
     def _usual_budget_us(self) -> int:
         return BUDGET_US + int(2e6 * self._pace.commit_s())
 
-    def _has_room(self) -> bool:
+    def _has_capacity(self) -> bool:
         if self._is_held:
             return self.load_us[QUERIES] < self._budget_us or self.counts[QUERIES] < MIN_ADMITTED
         return sum(self.load_us) < self._budget_us or sum(self.counts) < MIN_ADMITTED
@@ -483,7 +483,7 @@ class Admission:
         # The global virtual time trails the lines' virtual times. So a caller that starts waiting now neither starves
         # the others, nor waits for a whole round of them.
         self._virtual_us += max(0.0, line.used_us - self._virtual_us) * shares / self._all_shares()
-        self._plan(line)
+        self._reschedule(line)
 
     def _admit(self, line: Line, charged: list[tuple[Ticket, int]]) -> None:
         """Pass admitted requests to their client port, in groups of one kind that each get their own `Charge`."""
@@ -513,7 +513,7 @@ class Admission:
         """
         ahead_us = max(sum(self.load_us), 1e6 * self.backlog_s) + 1e6 * self._pace.commit_s()
         left_us = 1e6 * (self._stop_at - self._clock.seconds()) - ahead_us
-        if self._pace.lacks_leader():
+        if self._pace.is_leaderless():
             left_us = -inf  # A server that is stopping doesn't wait for a new leader.
         for line in [*self.lines]:
             late = []
@@ -527,11 +527,11 @@ class Admission:
     def _expire(self) -> None:
         """Refuse the requests that have waited too long for a leader."""
         if (refusal := self._pace.refusal()) is None:
-            self._hopeless_since = inf
+            self._blocked_since = inf
             return
         now = self._clock.seconds()
-        self._hopeless_since = min(self._hopeless_since, now)
-        if self._hopeless_since <= (late_at := now - self._pace.leader_wait_s):
+        self._blocked_since = min(self._blocked_since, now)
+        if self._blocked_since <= (late_at := now - self._pace.leader_wait_s):
             for line in [*self.lines]:
                 if late := [key for key, ticket in line.tickets.items() if ticket.arrived_at <= late_at]:
                     self.refuse(line, late, refusal)

@@ -119,7 +119,7 @@ class Outbox:
                 and last.size + batch.size <= self._max_bytes
                 and batch.deadline - last.deadline < MERGE_S
             ):
-                last.take_in(batch)
+                last.merge(batch)
             else:
                 self._waiting.append(batch)
 
@@ -323,9 +323,9 @@ class Forwarder:
         self._inbox = Inbox(0)
         self.accepted: list[tuple[str, Propose, int]] = []
         """(sender, message, offset of its commands in the next batch) for each `Propose` that isn't appended yet."""
-        self._questions: dict[int, tuple[str, ReadIndex]] = {}
+        self._read_index_requests: dict[int, tuple[str, ReadIndex]] = {}
         """Followers' pending read index requests, as (sender, message) by read id. These ids are negative."""
-        self._last_question = 0
+        self._last_request_id = 0
         self._read_stream = 0
         self._reads_asked_of: tuple[str, int] = ("", 0)
         """The id and the term of the leader that was last asked for the read index."""
@@ -562,12 +562,12 @@ class Forwarder:
         leader_id = raft.leader_id
         now = self._clock.seconds()
         reads.expire(self._expiry_time(raft), partial(self._server.not_leader, raft))
-        if leader_id is None or not reads.are_asked:
+        if leader_id is None or not reads.has_unconfirmed:
             return
         if not is_new and (leader_id, raft.term) == self._reads_asked_of and now < self._ask_reads_at:
             return
         if raft.is_outside or self._transport.takes_requests(leader_id) is False:
-            reads.refuse_asked(self._server.not_leader(raft))
+            reads.refuse_unconfirmed(self._server.not_leader(raft))
             return
         self._reads_asked_of = (leader_id, raft.term)
         self._ask_reads_at = now + self._retry_s
@@ -582,19 +582,19 @@ class Forwarder:
 
     def _on_read_index(self, raft: Raft, sender: str, message: ReadIndex) -> None:
         if isinstance(raft.role, Leader) and sender in raft.role.progress:
-            self._last_question -= 1
-            self._questions[self._last_question] = sender, message
-            raft.request_read(self._last_question, message.needs_round)
+            self._last_request_id -= 1
+            self._read_index_requests[self._last_request_id] = sender, message
+            raft.request_read(self._last_request_id, message.needs_round)
 
     def drop_read(self, read_id: int) -> None:
         """Forget a follower's read, since this server has stopped leading. The follower asks the next leader."""
-        self._questions.pop(read_id, None)
+        self._read_index_requests.pop(read_id, None)
 
     def confirm_read(self, read_id: int, index: int) -> None:
         """
         Send a follower the read index. The core has confirmed that this server still led after the follower asked.
         """
-        sender, question = self._questions.pop(read_id)
+        sender, question = self._read_index_requests.pop(read_id)
         # A follower that gets no answer asks again.
         if self._server.may_share_read_index:
             self._send(sender, ReadIndexResponse(question.term, question.stream, question.id, index))

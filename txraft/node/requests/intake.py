@@ -266,6 +266,6 @@ class Intake:
         is_new = reads.take_new(self._server.settings.forward_timeout / 1000) is not None
         if not isinstance(role, Leader):
             self._forwarder.request_reads(raft, is_new)
-        elif is_new or (role is not self._reads_requested_of and reads.are_asked):
+        elif is_new or (role is not self._reads_requested_of and reads.has_unconfirmed):
             self._reads_requested_of = role
             raft.request_read(reads.last_id, reads.round_id > 0)

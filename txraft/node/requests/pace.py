@@ -116,7 +116,7 @@ class Pace:
         """
         return self._server.refuses_commands
 
-    def lacks_leader(self) -> bool:
+    def is_leaderless(self) -> bool:
         """Return whether this server accepts requests but knows no leader, so that all requests would have to wait."""
         raft = self._server.live
         return raft is not None and raft.leader_id is None and not raft.is_outside and self._server.may_take_requests
@@ -130,4 +130,4 @@ class Pace:
             return None
         # A standby that doesn't lead forwards its commands, even if it couldn't append them itself.
         is_stuck = self._server.are_commands_stuck and raft.leader_id == raft.server_id
-        return self._server.not_leader(raft) if is_stuck or self.lacks_leader() else None
+        return self._server.not_leader(raft) if is_stuck or self.is_leaderless() else None

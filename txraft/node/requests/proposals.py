@@ -112,7 +112,7 @@ class Batch:
         self.waiters += waiters
         self.size += size
 
-    def take_in(self, batch: Batch) -> None:
+    def merge(self, batch: Batch) -> None:
         """Merge another batch's proposals into this batch."""
         for kind, commands in batch.runs:
             self.add(kind, commands, (), 0)

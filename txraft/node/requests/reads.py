@@ -195,7 +195,7 @@ class Reads:
         return self.last_id
 
     @property
-    def are_asked(self) -> bool:
+    def has_unconfirmed(self) -> bool:
         """Whether any reads are awaiting the leader's confirmation."""
         return bool(self._asked)
 
@@ -215,7 +215,7 @@ class Reads:
             self.new = [read for read in self.new if read not in refused]
             self._refuse(_ReadBatch(deque(refused)), refusal())
 
-    def refuse_asked(self, error: Exception) -> None:
+    def refuse_unconfirmed(self, error: Exception) -> None:
         """Fail the reads that are awaiting the leader's confirmation."""
         asked, self._asked = self._asked, {}
         for batch in asked.values():

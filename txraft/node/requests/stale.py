@@ -131,12 +131,12 @@ class StaleReads:
         The answer may be `Unfinished`. The query's exception or a `Refusal` is returned in its place, not raised.
         """
         try:
-            self._require_fit(self._server.running_raft(len(request)), max_age_ms)
+            self._require_fresh_state(self._server.running_raft(len(request)), max_age_ms)
         except Refusal as refusal:
             return Stopped(REMOVED) if isinstance(refusal, Stopped) and self._server.is_removed else refusal
         return answer_of(self._query, request)
 
-    def _require_fit(self, raft: Raft, max_age_ms: int) -> None:
+    def _require_fresh_state(self, raft: Raft, max_age_ms: int) -> None:
         """
         Check that this server's state is trusted, and recent enough for a stale read.
 

@@ -198,7 +198,7 @@ class Timeouts:
         request = _Request(self, kind, items, is_many, forward, timeout_s, self._clock.seconds() + timeout_s)
         if not items:
             request.charge = admission.free
-        elif not self._pace.lacks_leader():
+        elif not self._pace.is_leaderless():
             request.charge = admission.enter(kind, self._times.estimate_us(request))
         try:
             if request.charge is None:
@@ -319,9 +319,9 @@ class Timeouts:
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
         self._timer_at = at
-        self._timer = self._clock.callLater(max(0, at - self._clock.seconds()), self._ring) if at < inf else None
+        self._timer = self._clock.callLater(max(0, at - self._clock.seconds()), self._on_timer) if at < inf else None
 
-    def _ring(self) -> None:
+    def _on_timer(self) -> None:
         # Rounding can make the clock show slightly less than the time that the timer was set for.
         alarms, now = self._alarms, max(self._clock.seconds(), self._timer_at)
         while alarms and (alarms[0][0] <= now or alarms[0][2].outcome is None):

@@ -281,10 +281,10 @@ class Tunnels:
             if frame.target in (0, accepted.source):
                 accepted.receive(frame)
         elif not frame.is_closed:
-            self._meet(sender, frame)
+            self._on_unknown_tunnel(sender, frame)
         return True
 
-    def _meet(self, sender: str, frame: _Frame) -> None:
+    def _on_unknown_tunnel(self, sender: str, frame: _Frame) -> None:
         """Handle a frame for an unknown tunnel: accept it if it opens a new tunnel, or else reply that it is closed."""
         raft = self._server.raft
         if frame.target or self.accept is None or raft is None or sender not in raft.membership.members:

@@ -179,7 +179,7 @@ class Watches:
             return None
         if request not in self._slow:
             self._slow[request] = _Slow()
-            self._rest(request, run.seconds)
+            self._pause_query(request, run.seconds)
         self._slow[request].update(answer, run.index)
         return run.index
 
@@ -205,7 +205,7 @@ class Watches:
         waiter: Deferred[Any] = Deferred(partial(self._forget, key, request))
         index = raft.applied_index if index is None else index
         watch = _Watch(key, request, is_news, index, {waiter: raft.applied_index})
-        if index < raft.applied_index or not self._falls_asleep(watch):
+        if index < raft.applied_index or not self._try_suspend(watch):
             self._add(watch)
         if self._confirmation is None and not self._is_confirming:
             self._confirmation = self._clock.callLater(CONFIRM_S, self._confirm)
@@ -277,13 +277,13 @@ class Watches:
         elif type(answer := answer_of(self.shared_query, watch.request)) is Unfinished:
             done = self._begin_slow(watch, applied_index)
             self._slow_queries.finish(answer, (watch.request,), False, done)
-        elif not self._has_ended(next(iter(watch.waiters)), watch, answer):
+        elif not self._deliver_if_new(next(iter(watch.waiters)), watch, answer):
             watch.index = applied_index
             self.waiting.move_to_end(watch.key)
-            if watch.place is not None and self._falls_asleep(watch):
+            if watch.place is not None and self._try_suspend(watch):
                 del self.waiting[watch.key]
 
-    def _has_ended(self, waiter: Deferred[Any], watch: _Watch, answer: object) -> bool:
+    def _deliver_if_new(self, waiter: Deferred[Any], watch: _Watch, answer: object) -> bool:
         """Deliver `answer` to `waiter` if it is new or is an error, and return whether it was."""
         try:
             is_news = isinstance(answer, Exception) or watch.is_news(answer)
@@ -298,7 +298,7 @@ class Watches:
 
     # -- wait queues
 
-    def _falls_asleep(self, watch: _Watch) -> bool:
+    def _try_suspend(self, watch: _Watch) -> bool:
         """
         Suspend a watch for a job or a lock while no waiting client can have it. Return whether it was suspended.
 
@@ -344,7 +344,7 @@ class Watches:
         answer = outcome.value if isinstance(outcome, Failure) else outcome
         index, seconds = (run.index, run.seconds) if run is not None else (first_index, 0.0)
         slow.update(answer, index)
-        self._rest(request, seconds)
+        self._pause_query(request, seconds)
         in_slices(self._clock, self._deliver(slow, answer, index))
 
     def _deliver(self, slow: _Slow, answer: object, index: int) -> Iterator[None]:
@@ -355,11 +355,11 @@ class Watches:
         for watch, waiter in waiters:
             # Since the last step, the waiter may have been cancelled, or the pause may have ended.
             if self._slow.get(watch.request) is slow and waiter in watch.waiters and index >= watch.waiters[waiter]:
-                if not self._has_ended(waiter, watch, deepcopy(answer) if is_mutable else answer):
+                if not self._deliver_if_new(waiter, watch, deepcopy(answer) if is_mutable else answer):
                     watch.index = index
                 yield
 
-    def _rest(self, request: bytes, seconds: float) -> None:
+    def _pause_query(self, request: bytes, seconds: float) -> None:
         rest_s = max(MIN_SLOW_REST_S, REST * seconds) if self._server.diversion is None else DIVERTED_REST_S
         self._slow[request].rest = self._clock.callLater(rest_s, self._wake, request)
 

@@ -37,10 +37,10 @@ _log = Logger()
 NOTABLE_STALL_S = 0.1
 """A restore that blocks the server for at least this long is logged, because a longer stall can cause an election."""
 
-APPLIED_WITHIN_S = 30.0
+APPLY_TIMEOUT_S = 30.0
 """How long `SnapshotKeeper.hold` waits for this server to apply the requested entry, in seconds."""
 
-FETCHED_WITHIN_S = 300.0
+FETCH_TIMEOUT_S = 300.0
 """How long `SnapshotKeeper.obtain` waits for the leader to take a snapshot and begin to send it, in seconds."""
 
 
@@ -102,7 +102,7 @@ class SnapshotKeeper:
     """
     Takes one server's snapshots according to `policy`, sends and restores them, and triggers log compaction.
 
-    :ivar look_at_bytes: once `Log.added_bytes` reaches this, `update` must be called in each flush. Until then, once
+    :ivar update_at_bytes: once `Log.added_bytes` reaches this, `update` must be called in each flush. Until then, once
         per tick is enough.
     :ivar conditions: for each `Obstacle`, a function that returns whether it currently applies. These functions must
         have no side effects.
@@ -134,7 +134,7 @@ class SnapshotKeeper:
         self.conditions = self._own_conditions()
         self._applied = LogGrowth()
         self._restore_stall_s: float | None = None
-        self.look_at_bytes = 0
+        self.update_at_bytes = 0
         self._due_for = -1, -1
         self._due_at_bytes = 0
         self._bytes_before = 0
@@ -166,7 +166,7 @@ class SnapshotKeeper:
             self._wake()
 
     def _wake(self) -> None:
-        self.look_at_bytes = 0
+        self.update_at_bytes = 0
         self._server.arm_flush()
 
     @property
@@ -228,11 +228,11 @@ class SnapshotKeeper:
             self._end_waiters(lambda waiter: waiter.index <= raft.applied_index, None)
 
     def _measure(self, raft: Raft, newest_index: int) -> int:
-        """Return the size of the applied log after the newest regular snapshot, and set `look_at_bytes`."""
+        """Return the size of the applied log after the newest regular snapshot, and set `update_at_bytes`."""
         counted_index, counted_bytes = self.timed.counted()
         # A received snapshot may be ahead of the applied index. Compact the log as soon as applying has caught up.
         is_busy = self._waiters or self._sender.is_sending or newest_index > raft.applied_index
-        self.look_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, counted_index) - counted_bytes
+        self.update_at_bytes = 0 if is_busy else self._due_at(raft.log, newest_index, counted_index) - counted_bytes
         return counted_bytes + self._applied.measure(raft.log, counted_index, raft.applied_index)
 
     def _due_at(self, log: Log, newest_index: int, counted_index: int) -> int:
@@ -260,7 +260,7 @@ class SnapshotKeeper:
             policy.BUSY: lambda raft: self.is_taking or self.newest_index >= raft.applied_index,
             policy.HAS_CHILDREN: lambda _: has_children(),
             policy.STARTING_OR_STOPPING: lambda _: server.is_replaying or server.phase is not Phase.RUNNING,
-            policy.OWES_REGULAR: lambda raft: self.timed.regular_index < raft.unkept_index,
+            policy.NEEDS_REGULAR: lambda raft: self.timed.regular_index < raft.unkept_index,
         }
 
     def first_of(self, obstacles: Iterable[Obstacle], raft: Raft) -> Obstacle | None:
@@ -421,15 +421,15 @@ class SnapshotKeeper:
 
     async def _obtain(self, at_least: int, anew: bool) -> Snapshot:
         server = self._server
-        give_up_at = self._clock.seconds() + FETCHED_WITHIN_S
+        give_up_at = self._clock.seconds() + FETCH_TIMEOUT_S
         while server.live is not None and server.extension.uses_leaders_snapshots(server.live):
             if self.newest_index >= at_least:
                 return self._taken(self._store.kept()[0])
             if self.receiver.status():
-                give_up_at = self._clock.seconds() + FETCHED_WITHIN_S
+                give_up_at = self._clock.seconds() + FETCH_TIMEOUT_S
             elif self._clock.seconds() >= give_up_at:
                 raise SnapshotRefused(
-                    f"this server is on standby, and hasn't got the leader's snapshot within {FETCHED_WITHIN_S:.0f} s; "
+                    f"this server is on standby, and hasn't got the leader's snapshot within {FETCH_TIMEOUT_S:.0f} s; "
                     "see `raftctl health`"
                 )
             server.extension.ask_for_snapshot(server.live, at_least)
@@ -441,7 +441,7 @@ class SnapshotKeeper:
         """
         Obtain a snapshot with every write up to entry `at_least`, and keep it readable. Fires with a `HeldSnapshot`.
 
-        Fails with `SnapshotRefused` if this server doesn't apply that entry within `APPLIED_WITHIN_S`, and like `take`.
+        Fails with `SnapshotRefused` if this server doesn't apply that entry within `APPLY_TIMEOUT_S`, and like `take`.
         """
         yield self.when_applied(at_least)
         state_index = min(at_least, self._state_index)
@@ -468,22 +468,22 @@ class SnapshotKeeper:
         return snapshot
 
     def when_applied(self, index: int) -> Deferred[None]:
-        """Fire when entry `index` is applied. Fails with `SnapshotRefused` after `APPLIED_WITHIN_S`."""
+        """Fire when entry `index` is applied. Fails with `SnapshotRefused` after `APPLY_TIMEOUT_S`."""
         raft = self._server.live
         if raft is None:
             return fail(SnapshotRefused("this server is not running"))
         if raft.applied_index >= index:
             return succeed(None)
         reached: Deferred[None] = Deferred()
-        limit = self._clock.callLater(APPLIED_WITHIN_S, self._give_up, index)
+        limit = self._clock.callLater(APPLY_TIMEOUT_S, self._give_up, index)
         self._waiters.append(_Waiter(index, reached, limit))
-        self.look_at_bytes = 0
+        self.update_at_bytes = 0
         return reached
 
     def _give_up(self, index: int) -> None:
         raft = self._server.live
         applied_index = raft.applied_index if raft is not None else 0
-        why = f"entry {index} was not applied within {APPLIED_WITHIN_S:.0f} s; this server has applied {applied_index}"
+        why = f"entry {index} was not applied within {APPLY_TIMEOUT_S:.0f} s; this server has applied {applied_index}"
         self._end_waiters(lambda waiter: waiter.index == index, SnapshotRefused(why))
 
     def _end_waiters(self, is_over: Callable[[_Waiter], bool], error: SnapshotRefused | None) -> None:

@@ -74,14 +74,14 @@ class LogLimit:
             return
         if self.is_reached != (self.bytes >= limit_bytes):
             self.is_reached = not self.is_reached
-            self._say(self.is_reached, limit_bytes, "refuses commands when it leads", "it takes commands")
+            self._log_state_change(self.is_reached, limit_bytes, "refuses commands when it leads", "it takes commands")
         followers_bytes = limit_bytes * _FOLLOWERS_SHARE
         is_held = self.bytes >= followers_bytes
         if self.is_held != is_held:
             self.is_held = is_held
-            self._say(is_held, followers_bytes, "writes entries only when it leads", "it writes entries")
+            self._log_state_change(is_held, followers_bytes, "writes entries only when it leads", "it writes entries")
 
-    def _say(self, is_over: bool, limit_bytes: int, does: str, does_again: str) -> None:
+    def _log_state_change(self, is_over: bool, limit_bytes: int, does: str, does_again: str) -> None:
         if is_over:
             _log.warn(
                 "{bytes} bytes of log are not in a snapshot yet, and snapshot_log_limit allows {limit}: until there is "

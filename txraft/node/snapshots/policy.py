@@ -68,7 +68,7 @@ This doesn't apply to a small state, or to a machine that writes its image in ti
 """
 HAS_CHILDREN = Obstacle("another child process may need the memory")
 STARTING_OR_STOPPING = Obstacle("this server is replaying its log, or has reached the last steps of its stop")
-OWES_REGULAR = Obstacle("a migration needs a regular snapshot first")
+NEEDS_REGULAR = Obstacle("a migration needs a regular snapshot first")
 
 
 @attrs.frozen(eq=False)
@@ -119,7 +119,7 @@ REPLAY_TIME = Cause(
     Kind.TIMED,
     awaits_check=True,
     on_failure=OnFailure.BACK_OFF,
-    obstacles=(CANNOT_FORK, OWES_REGULAR),
+    obstacles=(CANNOT_FORK, NEEDS_REGULAR),
     delays=(STARTING_OR_STOPPING, BACKING_OFF, HAS_CHILDREN),
 )
 """The cause for a timed snapshot when the replay after a crash would take longer than `max_replay_time`."""

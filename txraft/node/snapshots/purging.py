@@ -27,7 +27,7 @@ from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ILogStore, IPurgeableStore, Snapshot
 
-FORGOTTEN_WITHIN_S = 30.0
+DROP_TIMEOUT_S = 30.0
 """How long a purge on the leader waits for a peer that still needs the old entries."""
 
 
@@ -123,7 +123,7 @@ class Purger:
     async def _forget(self, index: int) -> None:
         clock = self._server.clock
         raft = self._trusted_raft()
-        give_up_at = clock.seconds() + FORGOTTEN_WITHIN_S
+        give_up_at = clock.seconds() + DROP_TIMEOUT_S
         self._keeper.compaction.keep_nothing_before(raft, max(index, raft.unkept_index))
         while self._trusted_raft().log.base_index < index:
             if clock.seconds() >= give_up_at:

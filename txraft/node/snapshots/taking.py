@@ -366,12 +366,12 @@ class SnapshotTaker:
         assert self.attempt is None
         done = attempt.outcome()
         attempt.started = self._clock.seconds()
-        attempt.running = Deferred.fromCoroutine(self._take_somehow(attempt))
+        attempt.running = Deferred.fromCoroutine(self._take_with_fallback(attempt))
         self.attempt = attempt
         attempt.running.addBoth(self._end, attempt)
         return done
 
-    async def _take_somehow(self, attempt: Attempt) -> Snapshot:
+    async def _take_with_fallback(self, attempt: Attempt) -> Snapshot:
         way = SnapshotWay.FORK if self._image is None else self._image.snapshot_way
         instead = SnapshotWay.INLINE if self._image is None and self._stream is None else SnapshotWay.INCREMENTAL
         if way is SnapshotWay.FORK and self._forker is not None:

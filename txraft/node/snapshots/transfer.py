@@ -29,7 +29,7 @@ from txraft.seams import IPartialSnapshot, ISnapshotReader, ISnapshotStore, ISna
 
 _log = Logger()
 
-SAID_AGAIN_S = 60.0
+LOG_INTERVAL_S = 60.0
 """The minimum seconds between log messages about failing snapshot transfers, on both sender and receiver."""
 
 
@@ -199,7 +199,7 @@ class SnapshotSender:
         Log a failed transfer, rate-limited, because it is retried several times a second and a disk may stay full.
         """
         now = self._clock.seconds()
-        self._failing = {server_id: said for server_id, said in self._failing.items() if now - said < SAID_AGAIN_S}
+        self._failing = {server_id: said for server_id, said in self._failing.items() if now - said < LOG_INTERVAL_S}
         if outgoing.server_id in self._failing:
             return
         self._failing[outgoing.server_id] = now
@@ -271,7 +271,7 @@ class SnapshotReceiver:
     offered: Callable[[], None] = lambda: None
     before_receiving: Callable[[Raft, Snapshot], Deferred[None]] = lambda raft, offer: succeed(None)
     _incoming: Incoming | None = None
-    _said_at: float = -SAID_AGAIN_S  # When this server last logged that it can't store a snapshot.
+    _failure_logged_at: float = -LOG_INTERVAL_S  # When this server last logged that it can't store a snapshot.
     _restoring: DeferredLock = attrs.field(factory=DeferredLock)
 
     @property
@@ -329,7 +329,7 @@ class SnapshotReceiver:
     def _begin(self, sender: str, offer: Snapshot, partial: Any) -> Incoming:
         self.stop()
         self.failure = ""
-        if not self._has_said:
+        if not self._has_logged_failure:
             _log.info(
                 "{sender} sends the snapshot at entry {index}: {size} bytes, of which {offset} are here",
                 sender=sender,
@@ -345,7 +345,7 @@ class SnapshotReceiver:
         Restore the state from a durably received snapshot, unless this server's commit index has since reached it.
         """
         self.received_count += 1
-        self._said_at = -SAID_AGAIN_S
+        self._failure_logged_at = -LOG_INTERVAL_S
         return self._become(snapshot).addCallback(lambda _: snapshot)
 
     def _become(self, snapshot: Snapshot) -> Deferred[None]:
@@ -374,16 +374,16 @@ class SnapshotReceiver:
         """
         if failure.check(StorageError):
             why = failure.getErrorMessage()
-            if not self.failure and not self._has_said:
-                self._said_at = self._clock.seconds()
+            if not self.failure and not self._has_logged_failure:
+                self._failure_logged_at = self._clock.seconds()
                 _log.error("no snapshot can be received: {why}", why=why)
             self.failure = why
         return failure
 
     @property
-    def _has_said(self) -> bool:
+    def _has_logged_failure(self) -> bool:
         """Whether this server has recently logged that it can't store a snapshot."""
-        return self._clock.seconds() - self._said_at < SAID_AGAIN_S
+        return self._clock.seconds() - self._failure_logged_at < LOG_INTERVAL_S
 
     def closed(self, incoming: Incoming) -> None:
         """Record that this transfer has ended."""

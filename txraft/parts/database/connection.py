@@ -177,12 +177,12 @@ class Connection:
         return [self.raw, self._dates.raw]
 
     @property
-    def file_trouble(self) -> DatabaseFailed | None:
+    def file_error(self) -> DatabaseFailed | None:
         """The first error in reading or writing the main database file, or None."""
         return self._files.main.trouble
 
     @property
-    def has_broken_keys(self) -> bool:
+    def has_foreign_key_violations(self) -> bool:
         """Whether a deferred foreign key constraint is currently violated."""
         return bool(self.raw.status(apsw.SQLITE_DBSTATUS_DEFERRED_FKS)[0])
 

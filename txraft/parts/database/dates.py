@@ -40,7 +40,7 @@ class Call(NamedTuple):
     texts: tuple[str | None, ...]
     time_at: int
 
-    def may_get(self, name: str, arguments: Sequence[object]) -> bool:
+    def may_match(self, name: str, arguments: Sequence[object]) -> bool:
         """Return whether a run-time call of the function `name` with `arguments` could come from this call site."""
         if (name, len(arguments)) != (self.name, len(self.texts)):
             return False
@@ -92,7 +92,7 @@ class Dates:
             return self.without_clock(name, arguments, advice)
         self.has_read_clock = False
         value = self._value(_in_select(name, len(arguments)), arguments)
-        if self.has_read_clock and any(call.may_get(name, arguments) for call in fixed()):
+        if self.has_read_clock and any(call.may_match(name, arguments) for call in fixed()):
             raise DatabaseError(
                 f"{FIXED}. One of them has this call of {name}(); in a default or a trigger, write CURRENT_TIMESTAMP"
             )

@@ -56,7 +56,7 @@ def plan(old: str, new: str) -> Plan:
         return Plan((), ())
     with _empty(old) as before, _empty(new) as after:
         found = _compare(before, after)
-        return found if found.obstacles else found._replace(obstacles=(*_rehearse(before, found, new),))
+        return found if found.obstacles else found._replace(obstacles=(*_dry_run(before, found, new),))
 
 
 @functools.cache
@@ -158,7 +158,7 @@ def _statements_for(
     :raises _NeedsMigration: the change isn't possible without a migration.
     """
     if new.kind == "index" and ("table", lower(new.table)) in objects:
-        _require_plain(new, after)
+        _require_infallible_index(new, after)
     old = objects.get((new.kind, lower(new.name)))
     if old is None or new.kind == "index":
         return [new.sql]
@@ -173,7 +173,7 @@ def _statements_for(
     raise _NeedsMigration(f"`{canonical(old.sql)}` is now `{canonical(new.sql)}`{advice}")
 
 
-def _require_plain(index: _Object, connection: Connection) -> None:
+def _require_infallible_index(index: _Object, connection: Connection) -> None:
     """Check that a new index can be built on any rows. :raises _NeedsMigration: it could fail on an existing row."""
     table = quoted(index.table)
     [about] = [row for row in connection.own(f"PRAGMA index_list({table})") if row[1] == index.name]
@@ -209,7 +209,7 @@ def _new_column(table: str, column: str, is_strict: bool) -> str:
     return f"ALTER TABLE {quoted(table)} ADD COLUMN {column}"
 
 
-def _rehearse(connection: Connection, found: Plan, new: str) -> Iterator[str]:
+def _dry_run(connection: Connection, found: Plan, new: str) -> Iterator[str]:
     """Dry-run a plan on the old schema's empty tables, and yield an obstacle unless the result is the schema `new`."""
     try:
         extend(connection, found)

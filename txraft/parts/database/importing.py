@@ -56,7 +56,7 @@ class Import:
         self.lacking: list[str] = []
         self._undeclared: list[str] = []
         listed = "SELECT name, wr FROM pragma_table_list WHERE schema = 'main' AND type NOT IN ('view', 'shadow')"
-        found = {lower(row[0]): row for row in source.execute(listed) if not _is_sqlites(row[0])}
+        found = {lower(row[0]): row for row in source.execute(listed) if not _is_internal_table(row[0])}
         declared = users_tables(self._target)
         self._undeclared += [f"the table {found[name][0]}" for name in sorted(found.keys() - declared.keys())]
         self.lacking += [f"the table {each.name}" for name, each in declared.items() if name not in found]
@@ -124,7 +124,7 @@ class Import:
         counts = {each.name: self._copy(each, progress) for each in self._copies}
         copy_counters(self._source, self._target)
         self._require_space()
-        self._require_parents()
+        self._require_foreign_keys()
         self._target.own("COMMIT")
         return counts
 
@@ -166,7 +166,7 @@ class Import:
                 f"the rows take more than the Database's max_bytes, which is {sizes['max_bytes']}; raise max_bytes"
             )
 
-    def _require_parents(self) -> None:
+    def _require_foreign_keys(self) -> None:
         first = "SELECT *, count(*) OVER () FROM pragma_foreign_key_check LIMIT 1"
         for name, rowid, parent, _, count in self._target.own(first):
             row = name if rowid is None else f"{name}, rowid {rowid}"
@@ -191,10 +191,10 @@ def copy_counters(source: apsw.Connection, target: Connection) -> None:
 
 def users_tables(connection: Connection) -> dict[str, schema.Table]:
     """Return the tables, except for SQLite's internal ones, keyed by lower-case name."""
-    return {lower(each.name): each for each in schema.tables(connection) if not _is_sqlites(each.name)}
+    return {lower(each.name): each for each in schema.tables(connection) if not _is_internal_table(each.name)}
 
 
-def _is_sqlites(table: str) -> bool:
+def _is_internal_table(table: str) -> bool:
     return lower(table).startswith("sqlite_")
 
 

@@ -29,13 +29,13 @@ _EXPRESSION = -2
 """The column number with which `PRAGMA index_xinfo` marks an expression."""
 
 
-def writer_of(pages: Pages) -> str:
+def sqlite_version_of(pages: Pages) -> str:
     """Return the version of SQLite that last wrote to a database, according to the file header."""
     number = int.from_bytes(pages.read(0)[96:100])
     return f"{number // 1_000_000}.{number // 1000 % 1000}.{number % 1000}"
 
 
-def computing(connection: Connection, only_partial: bool = False) -> dict[str, list[str]]:
+def computed_indexes(connection: Connection, only_partial: bool = False) -> dict[str, list[str]]:
     """
     Return the names of the indexes that depend on computed values, by table.
 
@@ -56,10 +56,10 @@ def computing(connection: Connection, only_partial: bool = False) -> dict[str, l
 
 def mend(connection: Connection) -> None:
     """Rebuild the stale indexes. :raises DatabaseFailed: this SQLite version can't build one from the existing rows."""
-    writer = writer_of(connection.pages)
+    writer = sqlite_version_of(connection.pages)
     # Earlier releases kept running with a stale index, and their entries must replay with the same results. Only a
     # stale partial index stopped them.
-    for table, names in computing(connection, only_partial=not connection.rules.rebuilds_indexes).items():
+    for table, names in computed_indexes(connection, only_partial=not connection.rules.rebuilds_indexes).items():
         for name in names if stale(connection, [table], bool) else ():
             if problem := _reindex(connection, name):
                 raise DatabaseFailed(
@@ -75,7 +75,7 @@ def rebuild(connection: Connection) -> None:
 
     An index that can't be rebuilt is left as it is, and `stale` reports it.
     """
-    for names in computing(connection).values():
+    for names in computed_indexes(connection).values():
         for name in names:
             _reindex(connection, name)
 

@@ -137,7 +137,7 @@ def run(connection: Connection, script: Script, steps: Iterable[Step], execute: 
 
 def _set_keys(connection: Connection, keys: Keys, line: int) -> None:
     # SQLite forgets foreign key violations when it stops deferring them.
-    if keys is not Keys.DEFERRED and connection.has_broken_keys:
+    if keys is not Keys.DEFERRED and connection.has_foreign_key_violations:
         raise ConstraintError(f"{_at(line)}a deferred FOREIGN KEY constraint has failed before this statement")
     connection.enforce_keys(keys is not Keys.OFF)
     connection.own(f"PRAGMA defer_foreign_keys={keys is Keys.DEFERRED}")
@@ -179,7 +179,7 @@ def altering(connection: Connection, are_keys_on: bool) -> Iterator[Execute]:
         raise
 
 
-def require_sound(connection: Connection, expected: str) -> None:
+def require_valid_result(connection: Connection, expected: str) -> None:
     """
     Validate the database after a script with DDL. `expected` is `Script.after`, which is empty in the dry run.
 

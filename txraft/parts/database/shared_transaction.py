@@ -39,7 +39,7 @@ class SharedTransaction:
         self._commit_at_bytes = 0
         self._has_deferred_keys = False
         # By savepoint depth: whether a deferred foreign key was already violated there.
-        self._had_broken_keys: dict[int, bool] = {}
+        self._had_key_violations: dict[int, bool] = {}
         self._max_bytes = 0
         self._safe_pages = 0  # With fewer pages than this, the database is surely within its limit.
         # The pages in use before this command. It may be too low while the database is within its limit.
@@ -66,7 +66,7 @@ class SharedTransaction:
             connection.do("SAVEPOINT s")
             self.savepoints += 1
             if self._has_deferred_keys:
-                self._had_broken_keys[self.savepoints] = connection.has_broken_keys
+                self._had_key_violations[self.savepoints] = connection.has_foreign_key_violations
 
     def rollback(self, connection: Connection) -> None:
         """Undo the changes since the last savepoint."""
@@ -85,7 +85,11 @@ class SharedTransaction:
             `is_undone`, they have been rolled back, and aren't checked.
         """
         if not is_undone:
-            if self._has_deferred_keys and connection.has_broken_keys and not self._had_broken_keys[self.savepoints]:
+            if (
+                self._has_deferred_keys
+                and connection.has_foreign_key_violations
+                and not self._had_key_violations[self.savepoints]
+            ):
                 raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
             must_count = self._has_deferred_keys or len(connection.pages.places) >= self._safe_pages
             used = self.require_space(connection) if must_count else 0

@@ -82,7 +82,7 @@ class Database(Machine):
         if store is None:
             raise TypeError("a Database works only as a part; write `db: Database = Database(...)` in a Machine")
         transactions: Any = self._txraft_undo
-        return transactions.unless_served(store.execute, sql, parameters)
+        return transactions.run_unless_served(store.execute, sql, parameters)
 
     def metrics(self) -> dict[str, float]:
         """Return the database's `bytes` and `max_bytes`. Outside of a command, also this server's `file_bytes`."""

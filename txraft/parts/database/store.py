@@ -121,9 +121,9 @@ class Store:
 
     def extend(self, old: str, new: str) -> None:
         if (plan := extending.plan(old, new)).statements:
-            self._rework(lambda connection: extending.extend(connection, plan), machine=None)
+            self._modify_and_reconnect(lambda connection: extending.extend(connection, plan), machine=None)
 
-    def _rework(self, how: Callable[[Connection], None], machine: Any) -> None:
+    def _modify_and_reconnect(self, how: Callable[[Connection], None], machine: Any) -> None:
         """
         Call `how` with a temporary connection to the pages, and then reconnect. `machine` is passed to `Connection`.
         """
@@ -329,7 +329,7 @@ class Store:
         except (Stopped, DatabaseFailed) as error:
             # Only an error in the database file is fatal for the server. A child that is short of memory may fail in
             # any way.
-            raise connection.file_trouble or DatabaseError(f"a slow query has failed: {error}") from None
+            raise connection.file_error or DatabaseError(f"a slow query has failed: {error}") from None
         finally:
             self._timer.patient_until = None
             connection.sort_in_memory(False)
@@ -394,7 +394,7 @@ class Store:
                 with scripts.altering(connection, are_keys_on=not script.before) as execute:
                     changed = scripts.run(connection, script, self._steps(connection, script), execute)
                     if script.before:
-                        scripts.require_sound(connection, script.after)
+                        scripts.require_valid_result(connection, script.after)
                     self._transaction.require_space(connection)
         finally:
             if self.trouble is None:
@@ -412,7 +412,7 @@ class Store:
 
     def stale_indexes(self) -> Callable[[Callable[[], bool]], list[str]] | None:
         with self._guarded():
-            tables = [*indexes.computing(self.connection)]
+            tables = [*indexes.computed_indexes(self.connection)]
 
         def find(is_late: Callable[[], bool]) -> list[str]:
             with self._guarded(), contextlib.closing(Connection(self.freeze().pages, self._part)) as connection:
@@ -420,13 +420,13 @@ class Store:
 
         return find if tables else None
 
-    def mend_indexes(self) -> None:
-        if indexes.writer_of(self.connection.pages) != VERSION:
-            self._rework(indexes.mend, self._part)
+    def repair_stale_indexes(self) -> None:
+        if indexes.sqlite_version_of(self.connection.pages) != VERSION:
+            self._modify_and_reconnect(indexes.mend, self._part)
 
     def rebuild_indexes(self) -> None:
         if rules_of(self._part._txraft_revision).rebuilds_indexes:
-            self._rework(indexes.rebuild, self._part)
+            self._modify_and_reconnect(indexes.rebuild, self._part)
 
     def freeze(self) -> DatabaseImage:
         pages = self._flushed().pages.freeze()

@@ -193,7 +193,7 @@ class Sums:
         if statement.empties_table:
             # SQLite uses its truncate optimization only if no hook is set when it compiles the statement. So this kind
             # of statement always runs without the hook, and all others start with it.
-            self._let_go()
+            self._stop_tracking()
         elif not self._is_hooked:
             self._set_hook(True)
 
@@ -209,11 +209,11 @@ class Sums:
         self.rows_left -= 1
         if table is None:
             if self.rows_left < -BULK_ROWS:
-                self._let_go()
+                self._stop_tracking()
             return
         table.rows += 1
         if table.rows > BULK_ROWS or table.size > BULK_BYTES:
-            self._let_go()
+            self._stop_tracking()
         elif table.keys is not None:
             if table.size > BATCH_BYTES:
                 self.rows_left = 0
@@ -224,7 +224,7 @@ class Sums:
                 # servers.
                 self._forget([lower(name)])
 
-    def _let_go(self) -> None:
+    def _stop_tracking(self) -> None:
         """
         Remove the hook for the rest of the statement, and mark the sums of the tables that it may write as unknown.
         """

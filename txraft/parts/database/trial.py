@@ -174,7 +174,7 @@ def _needs_keys_off(connection: Connection, drop: str) -> bool:
     Turning them off fails the script while a deferred key is violated, so in that case it is done only if the drop
     would cascade.
     """
-    if not connection.has_broken_keys:
+    if not connection.has_foreign_key_violations:
         return True
     would_cascade = bool(_cascades(connection, drop))
     connection.enforce_keys(True)

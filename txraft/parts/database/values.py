@@ -22,20 +22,20 @@ from txraft.typed.values.records import fields_of
 from txraft.typed.values.stand_ins import Source, convert, has_attrs
 
 _NATIVE = frozenset([type(None), bool, int, float, str, bytes])
-_OF_THE_CALLER = (KeyError, TypeError, OverflowError, ValueError, DatabaseError)
+_STATEMENT_ERRORS = (KeyError, TypeError, OverflowError, ValueError, DatabaseError)
 """
 The errors that `Connection` attributes to the statement rather than to the server.
 
 Their messages are in the results of old entries, so they must not change.
 """
-_OF_THE_SERVER = (MemoryError, RecursionError)
+_SERVER_ERRORS = (MemoryError, RecursionError)
 _BINARY = (kinds.BytesType, kinds.ByteArrayType, kinds.MemoryViewType)
 
 
 # -- parameters
 
 
-class _Unfit(NamedTuple):
+class _UnreadableParameter(NamedTuple):
     """A placeholder for a parameter that can't be read. It causes an error only if the statement uses it."""
 
     kind: str
@@ -43,7 +43,10 @@ class _Unfit(NamedTuple):
 
 
 def checked(parameters: Any) -> Any:
-    """Return the parameters, substituting an `_Unfit` for any whose binding error would look like a server failure."""
+    """
+    Return the parameters, substituting an `_UnreadableParameter` for any whose binding error would look like a server
+    failure.
+    """
     if type(parameters) is dict:
         if _NATIVE.issuperset(map(type, parameters.values())):
             return parameters
@@ -56,12 +59,12 @@ def _checked(value: Any) -> Any:
         if not isinstance(value, int | float | str | dt.date | None):
             # This requests the value's buffer as apsw does, without reading any bytes.
             struct.unpack_from("", value)
-    except _OF_THE_SERVER:
+    except _SERVER_ERRORS:
         raise
-    except _OF_THE_CALLER:
+    except _STATEMENT_ERRORS:
         return value
     except Exception as error:
-        return _Unfit(type(value).__name__, f"{error}; pass bytes(...) of it")
+        return _UnreadableParameter(type(value).__name__, f"{error}; pass bytes(...) of it")
     return value
 
 
@@ -69,11 +72,11 @@ def stored(number: int, value: object) -> Any:
     """Convert parameter `number` to a type that SQLite supports. :raises TypeError: there is no such conversion."""
     try:
         return _stored(number, value)
-    except (*_OF_THE_SERVER, *_OF_THE_CALLER):
+    except (*_SERVER_ERRORS, *_STATEMENT_ERRORS):
         raise
     except Exception as error:
         # The error came from the value's own code, such as its time zone object.
-        return _stored(number, _Unfit(type(value).__name__, f"{type(error).__name__}: {error}"))
+        return _stored(number, _UnreadableParameter(type(value).__name__, f"{type(error).__name__}: {error}"))
 
 
 def _stored(number: int, value: object) -> Any:
@@ -89,7 +92,7 @@ def _stored(number: int, value: object) -> Any:
         return str(value)
     if isinstance(value, enum.Enum) and isinstance(value.value, int | str):
         return value.value
-    if isinstance(value, _Unfit):
+    if isinstance(value, _UnreadableParameter):
         raise TypeError(f"parameter {number} is a {value.kind} that can't be read: {value.problem}")
     raise TypeError(f"parameter {number} is a {type(value).__name__}; pass a number, a text, bytes, a date or None")
 

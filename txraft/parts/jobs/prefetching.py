@@ -17,7 +17,7 @@ from functools import partial
 from typing import TYPE_CHECKING, Any, Generic, TypeVar
 
 from txraft.parts import leases
-from txraft.parts.leases import GOODBYE_S, PASSING, RETRY_S, log
+from txraft.parts.leases import GOODBYE_S, RETRY_S, TRANSIENT_ERRORS, log
 
 if TYPE_CHECKING:
     from txraft.parts.jobs.state import Jobs
@@ -124,7 +124,7 @@ class Batch(Generic[T]):
         if refused:
             # Don't warn about jobs that the keeper has also reported. They may have been refused only because its
             # report arrived first.
-            warn_of({*refused} & {job_id for job_id, _ in done})
+            warn_of_refused({*refused} & {job_id for job_id, _ in done})
 
     def goodbyes(self) -> list[Call]:
         """
@@ -183,14 +183,14 @@ class Batch(Generic[T]):
                     if self._reported is done:
                         self._reported = ()
                 if is_only and refused:
-                    warn_of(refused)
-            elif isinstance(error, PASSING) and not self._is_closed and leases.clock() < until:
+                    warn_of_refused(refused)
+            elif isinstance(error, TRANSIENT_ERRORS) and not self._is_closed and leases.clock() < until:
                 self._keeper.call_later(RETRY_S, partial(self._send, call, done, until, True))
 
         self._keeper.remote._for_goodbye(GOODBYE_S)._send(call[0], call[1:], answered)
 
 
-def warn_of(ids: Iterable[int]) -> None:
+def warn_of_refused(ids: Iterable[int]) -> None:
     """Log a warning for each job whose completion the servers have rejected."""
     for job_id in sorted(ids):
         log.warning("job %d may run again: its lease has ended, or the answer to its finish was lost", job_id)

@@ -23,7 +23,7 @@ class Cause(enum.Enum):
     """The user pressed Ctrl-C. The loop ends, and the attempt doesn't count."""
 
 
-class Orders:
+class StopRequests:
     """Detects requests to stop one worker loop, by Ctrl-C or by a cancellation."""
 
     def __init__(self, remote: Remote) -> None:

@@ -20,12 +20,21 @@ from txraft.client import Remote
 from txraft.errors import AnswerNotKept, CommandFailed, Refusal, Unavailable, UpgradePending
 from txraft.parts import leases
 from txraft.parts.arguments import MAX_ERROR, ZERO
-from txraft.parts.jobs.prefetching import Batch, Call, Done, warn_of
+from txraft.parts.jobs.prefetching import Batch, Call, Done, warn_of_refused
 from txraft.parts.jobs.records import Claimed
 from txraft.parts.jobs.state import Jobs
-from txraft.parts.jobs.stopping import Cause, Orders
+from txraft.parts.jobs.stopping import Cause, StopRequests
 from txraft.parts.jobs.texts import valid
-from txraft.parts.leases import FRESH, GOODBYE_S, PASSING, RENEWED, TRUSTED, Lease, clock, log
+from txraft.parts.leases import (
+    FRESH_FRACTION,
+    GOODBYE_S,
+    RENEW_FRACTION,
+    TRANSIENT_ERRORS,
+    TRUSTED_FRACTION,
+    Lease,
+    clock,
+    log,
+)
 from txraft.parts.statements import watched
 
 T = TypeVar("T")
@@ -91,7 +100,7 @@ class Job(Generic[T]):
 
         This reads only this host's clock, and asks no server.
         """
-        return self._state != "over" and self._lease.until(TRUSTED) > 0
+        return self._state != "over" and self._lease.until(TRUSTED_FRACTION) > 0
 
     def __enter__(self) -> Self:
         if not self._loop.remote.is_blocking:
@@ -200,12 +209,12 @@ class _Loop(Generic[T]):
         self._jobs, self._queue, self._duration = worker._jobs, worker._queue, worker._duration
         self._pid = os.getpid()
         self._keeper = leases.Keeper.of(worker._client)
-        self._start = leases.starter()
+        self._start = leases.work_starter()
         self._outage = leases.Outage("a worker")
-        self._orders = Orders(remote)
+        self._stop_requests = StopRequests(remote)
         self._job: Job[T] | None = None
         self._batch = Batch(self._jobs, self._queue, self._duration, self._keeper)
-        self._patience_s = min(PREFETCHED_S, RENEWED * self._duration.total_seconds())
+        self._patience_s = min(PREFETCHED_S, RENEW_FRACTION * self._duration.total_seconds())
         # When the last claim was sent, and how many jobs the loop held after it.
         self._asked, self._held = 0.0, 0
         # For the latest batch: when the application got its first job, how many jobs have ended, and their mean
@@ -215,7 +224,7 @@ class _Loop(Generic[T]):
         self._may_have_job = False  # Whether the servers may have assigned a job to this loop.
         self._is_idle = False  # Whether the servers list this worker as idle.
         # Whether the last claim showed that the active class has a different payload type.
-        self._has_other_class = False
+        self._has_payload_mismatch = False
         # Until this time, assume that revision 1 of `Jobs` is active, which has no `claim_next`.
         self._old_until = 0.0 if _has_claim_next(self._jobs) else math.inf
         self._timeouts = 0  # Consecutive claims that succeeded, but whose payload didn't arrive.
@@ -242,7 +251,7 @@ class _Loop(Generic[T]):
         if self._worker._client.is_closed:
             raise Unavailable("the client was closed, or its embedded server has stopped")
         job = self._batch.take()
-        if job is None or job._lease.until(FRESH) <= 0:
+        if job is None or job._lease.until(FRESH_FRACTION) <= 0:
             job = await self._fetch_until_stopped()
         self._job = None if self._worker._is_stopped else job
         if job := self._job:
@@ -257,7 +266,7 @@ class _Loop(Generic[T]):
             interrupt()
 
     async def _fetch_until_stopped(self) -> Job[T] | None:
-        self._orders.forget()
+        self._stop_requests.forget()
         fetching, interrupt = _interruptible(self.remote, self._fetch())
         # Use a new object for each wait, so that `_watch_client` can tell when its wait is over.
         self._interrupt = interrupt = partial(interrupt)
@@ -268,7 +277,7 @@ class _Loop(Generic[T]):
                 self._watch_client(interrupt)
             return await fetching
         except (Exception, asyncio.CancelledError):
-            if not self._worker._is_stopped or self._orders.is_task_cancelled:
+            if not self._worker._is_stopped or self._stop_requests.is_task_cancelled:
                 raise
             return None
         finally:
@@ -300,13 +309,13 @@ class _Loop(Generic[T]):
                 if jobs and await self._is_fresh(jobs[0]):
                     self._hold(jobs[1:], jobs[0])
                     return jobs[0]
-                if not may_wait and (self._has_other_class or (self._is_idle and not is_report)):
+                if not may_wait and (self._has_payload_mismatch or (self._is_idle and not is_report)):
                     break
-                if self._has_other_class:
+                if self._has_payload_mismatch:
                     await self.remote.sleep(OTHER_CLASS_S)
-            except PASSING as error:
+            except TRANSIENT_ERRORS as error:
                 self._is_idle = False
-                await self._outage.endure(self.remote, error)
+                await self._outage.pause_before_retry(self.remote, error)
         return None
 
     async def _wait_for_turn(self) -> None:
@@ -325,12 +334,12 @@ class _Loop(Generic[T]):
         try:
             _, found, _ = await self.remote.call(self._jobs._txraft_jobs_of, self._batch.name, self._queue, count)
         except Exception as error:
-            if not await self._is_of_payloads(error, count):
+            if not await self._is_payload_error(error, count):
                 raise
             return []
         return [Job(self, each, Lease(self._duration, self._asked), attempts) for each, attempts in found]
 
-    async def _is_of_payloads(self, error: Exception, count: int) -> bool:
+    async def _is_payload_error(self, error: Exception, count: int) -> bool:
         """
         Return whether a job's payload caused `error`. If that is unclear, repeat the query to see if it fails again.
 
@@ -338,7 +347,7 @@ class _Loop(Generic[T]):
         """
         if isinstance(error, UpgradePending | AnswerNotKept | CommandFailed | TypeError):
             return True
-        if isinstance(error, TimeoutError) or not self._may_be_of_payload(error):
+        if isinstance(error, TimeoutError) or not self._may_be_payload_error(error):
             return False
         try:
             await self.remote.within(GOODBYE_S).call(self._jobs._txraft_jobs_of, self._batch.name, self._queue, count)
@@ -352,11 +361,11 @@ class _Loop(Generic[T]):
 
         A new claim wouldn't help: a large payload would take just as long to arrive again.
         """
-        if job._lease.until(FRESH) <= 0:
+        if job._lease.until(FRESH_FRACTION) <= 0:
             asked = clock()
             if await self.remote.call(self._jobs.renew, job.id, job.token, self._duration):
                 job._lease.extend(asked)
-        return job._lease.until(FRESH) > 0
+        return job._lease.until(FRESH_FRACTION) > 0
 
     async def _claim(self) -> list[Job[T]]:
         """Report the finished jobs, and claim and return the next batch, sized by how fast recent jobs ran."""
@@ -377,11 +386,11 @@ class _Loop(Generic[T]):
             refused, self._held, attempts, claimed, _ = await self._send_claim(self._batch.done(), count)
         except _Undeliverable as undeliverable:
             self._batch.confirm()
-            await self._leave_unread(*undeliverable.args)
+            await self._give_back_unreadable(*undeliverable.args)
             return []
         self._batch.confirm(refused)
         self._outage.end()
-        self._has_other_class, self._timeouts = False, 0
+        self._has_payload_mismatch, self._timeouts = False, 0
         self._may_have_job, self._is_idle = bool(self._held), not self._held
         return [] if claimed is None else [Job(self, claimed, Lease(self._duration, self._asked), attempts)]
 
@@ -403,7 +412,7 @@ class _Loop(Generic[T]):
                 await self.remote.call(self._jobs.finish, job_id, token)
             raise _Undeliverable(error) from None
         except Exception as error:
-            if not self._may_be_of_payload(error):
+            if not self._may_be_payload_error(error):
                 raise
             # Repeat the claim, since the error may have rolled it back.
             _, held, attempts, _, elapsed = await self._call_claim(done, 1, with_payload=False)
@@ -450,7 +459,7 @@ class _Loop(Generic[T]):
         except Exception as error:
             if isinstance(error, AnswerNotKept) or type(error) is type(first):
                 raise _Undeliverable(error) from None
-            if isinstance(first, AnswerNotKept) and self._may_be_of_payload(error):
+            if isinstance(first, AnswerNotKept) and self._may_be_payload_error(error):
                 return await self._read_job(error)
             raise
         if not isinstance(first, AnswerNotKept | CommandFailed | TypeError):
@@ -458,34 +467,37 @@ class _Loop(Generic[T]):
             raise first
         return claimed
 
-    def _may_be_of_payload(self, error: Exception) -> bool:
+    def _may_be_payload_error(self, error: Exception) -> bool:
         if isinstance(error, Refusal):
             return isinstance(error, AnswerNotKept)
         # Any other error may come from the payload's class.
-        return self._orders.cause_of(error) is Cause.TROUBLE
+        return self._stop_requests.cause_of(error) is Cause.TROUBLE
 
-    async def _leave_unread(self, error: Exception) -> None:
+    async def _give_back_unreadable(self, error: Exception) -> None:
         """
         Release a claimed job whose payload this worker can't read.
 
         Normally the attempt fails. If the active class has a different payload type, the job is instead given back to
         its queue, and the attempt doesn't count.
         """
-        was_known, self._has_other_class = self._has_other_class, not await self.remote.is_active(self._jobs.put)
-        if not self._has_other_class:
+        was_known, self._has_payload_mismatch = (
+            self._has_payload_mismatch,
+            not await self.remote.is_active(self._jobs.put),
+        )
+        if not self._has_payload_mismatch:
             log.error("a worker can't read the payload of a job: %s", _text_of(error))
         elif not was_known:
             log.warning(
                 "a worker waits, since the active class has a different payload type, as in a migration: %s", error
             )
-        problem = None if self._has_other_class else f"the payload can't be delivered: {_text_of(error)}"
+        problem = None if self._has_payload_mismatch else f"the payload can't be delivered: {_text_of(error)}"
         await self.remote.call(self._jobs.leave, self._batch.name, self._queue, problem)
         self._may_have_job, self._timeouts = False, 0
 
     def _hold(self, waiting: list[Job[T]], current: Job[T] | None = None) -> None:
         # Measure the hold time from the response, or else a slow cluster would get each batch back immediately. But
         # nothing renews the leases of prefetched jobs, so give them back no later than their renewal time.
-        renewal_s = self._asked + RENEWED * self._duration.total_seconds() - clock()
+        renewal_s = self._asked + RENEW_FRACTION * self._duration.total_seconds() - clock()
         self._batch.hold(waiting, current, self._held, min(self._patience_s, renewal_s))
 
     # -- ending a job
@@ -494,8 +506,8 @@ class _Loop(Generic[T]):
         """Report the outcome of a `with job` block to the servers. Return whether to suppress the error."""
         if self._is_inherited:
             return False
-        cause = None if error is None else self._orders.cause_of(error)
-        self._orders.forget()
+        cause = None if error is None else self._stop_requests.cause_of(error)
+        self._stop_requests.forget()
         self._ended += 1
         self._pace_s = (clock() - self._began) / self._ended
         try:
@@ -503,7 +515,7 @@ class _Loop(Generic[T]):
                 await self._finish(job)
             elif cause is Cause.TROUBLE:
                 log.error("job %d has failed in attempt %d", job.id, job.attempt, exc_info=error)
-                await self._insist(self._jobs.fail, job.id, job.token, _text_of(error))
+                await self._retry_until_answered(self._jobs.fail, job.id, job.token, _text_of(error))
                 return True
             elif cause is Cause.CTRL_C or (cause is Cause.CANCELLED and self._worker._is_stopped):
                 await self._say_goodbye(*self._batch.goodbyes())
@@ -520,9 +532,9 @@ class _Loop(Generic[T]):
             return
         finishing = self._batch.finishing()
         assert finishing is not None
-        answer = await self._insist(*finishing, while_open=self._prefetch)
+        answer = await self._retry_until_answered(*finishing, while_open=self._prefetch)
         if answer is None:
-            warn_of([job.id])
+            warn_of_refused([job.id])
         else:
             self._batch.confirm(answer if isinstance(answer, list) else [] if answer else [job.id])
 
@@ -530,7 +542,7 @@ class _Loop(Generic[T]):
         self._hold(await self._claim())
         return True
 
-    async def _insist(
+    async def _retry_until_answered(
         self, command: Callable[..., Any], *arguments: object, while_open: Callable[[], Awaitable[bool]] | None = None
     ) -> Any:
         """
@@ -545,11 +557,11 @@ class _Loop(Generic[T]):
                     if while_open is None or self._worker._is_stopped or self._is_closed:
                         return await self.remote.call(command, *arguments)
                     return await while_open()
-                except PASSING as error:
+                except TRANSIENT_ERRORS as error:
                     if self._worker._is_stopped:
                         self._goodbyes.append((command, *arguments))
                         return None
-                    await self._outage.endure(self.remote, error)
+                    await self._outage.pause_before_retry(self.remote, error)
         except GeneratorExit:
             raise
         except BaseException:
@@ -630,16 +642,16 @@ class _Loop(Generic[T]):
 
         After `break`, the loop's own cleanup would run too late.
         """
-        if calls := self._last_words():
+        if calls := self._release_calls():
             await self._say_goodbye(*calls)
 
     def leave_at_exit(self) -> None:
         """At interpreter exit, report the finished jobs and give back the prefetched ones, if the loop has any."""
         if not self._is_inherited and self._may_have_job:
-            self._goodbyes += self._last_words()
+            self._goodbyes += self._release_calls()
             self.leave_blocking()
 
-    def _last_words(self) -> list[Call]:
+    def _release_calls(self) -> list[Call]:
         """Return the commands that release the jobs of a loop that may never resume. A running job isn't released."""
         if self._is_closed:
             return []

@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING, Any, Self
 from txraft.client import Remote
 from txraft.errors import LockLost, LockTimeout
 from txraft.parts import leases
-from txraft.parts.leases import FRESH, PASSING, RENEWED, TRUSTED, Keeper, Lease, clock
+from txraft.parts.leases import FRESH_FRACTION, RENEW_FRACTION, TRANSIENT_ERRORS, TRUSTED_FRACTION, Keeper, Lease, clock
 from txraft.parts.statements import watched
 
 if TYPE_CHECKING:
@@ -58,7 +58,7 @@ class Hold:
         self._lease = Lease(lease, -inf)
         self._is_over = False
         self._statement: weakref.ref[Any] | None = None
-        self._expect_no_news: Callable[[], object] = lambda: None
+        self._release_hub: Callable[[], object] = lambda: None
         # In asyncio, this timeout cancels the body of `async with` when the lock is lost.
         self._limit: asyncio.Timeout | None = None
         self._loop: asyncio.AbstractEventLoop | None = None
@@ -72,7 +72,7 @@ class Hold:
         """
         if self._lease.asked == -inf or self._is_over:
             return False
-        if self._lease.until(TRUSTED) <= 0:
+        if self._lease.until(TRUSTED_FRACTION) <= 0:
             self._lease.is_lost = True
         return not self._lease.is_lost
 
@@ -125,7 +125,7 @@ class Hold:
             raise RuntimeError(f"this hold of {self._name!r} was already used; call `hold` again")
         self._claim = secrets.token_hex(12)
         try:
-            await self._wait_in_line(remote)
+            await self._wait_in_queue(remote)
             if remote.is_asyncio:
                 self._loop, self._limit = asyncio.get_running_loop(), await asyncio.timeout(None).__aenter__()
             self._keep()
@@ -137,7 +137,7 @@ class Hold:
             await self._release(remote)
             raise
 
-    async def _wait_in_line(self, remote: Remote) -> None:
+    async def _wait_in_queue(self, remote: Remote) -> None:
         end = clock() + self._timeout_s
         outage = leases.Outage(f"the waiter for the lock {self._name!r}")
         while True:
@@ -149,10 +149,10 @@ class Hold:
                 if asked >= end:
                     raise LockTimeout(self._name, self._timeout_s)
                 await self._wait_for_turn(remote, min(end - clock(), self._until_renewal(asked)))
-            except PASSING as error:
+            except TRANSIENT_ERRORS as error:
                 if clock() >= end:
                     raise
-                await outage.endure(remote, error)
+                await outage.pause_before_retry(remote, error)
 
     def _until_renewal(self, asked: float) -> float:
         """
@@ -161,7 +161,7 @@ class Hold:
         The time is rounded down to a wall-clock boundary, so that the waiters on all hosts renew together, and share a
         disk sync.
         """
-        period_s = RENEWED * self._place_s
+        period_s = RENEW_FRACTION * self._place_s
         wait_s = asked + period_s - clock()
         # Without the margin, a timer that fires a little early would halve the next period.
         return wait_s - (time.time() + wait_s) % (period_s / 2) + period_s / 100
@@ -173,7 +173,7 @@ class Hold:
             self._locks.acquire, *arguments
         )
         lease = Lease(self._duration, asked)
-        if token is None or lease.until(FRESH) <= 0:
+        if token is None or lease.until(FRESH_FRACTION) <= 0:
             return False
         self.token, self._lease = token, lease
         return True
@@ -188,7 +188,7 @@ class Hold:
 
         If the lock is lost, `on_lost` is called and, under asyncio, the body is cancelled.
         """
-        start, self._expect_no_news = leases.starter(), leases.expect_news()
+        start, self._release_hub = leases.work_starter(), leases.keep_hub_alive()
 
         def tell() -> None:
             if self._loop is not None:
@@ -219,7 +219,7 @@ class Hold:
         was_held = self.is_held
         self._is_over = True
         self._lease.stop()
-        self._expect_no_news()
+        self._release_hub()
         return was_held
 
     async def _release(self, remote: Remote) -> None:

@@ -28,7 +28,7 @@ from txraft.client.blocking_connection import CLOSED
 from txraft.client.blocking_pool import BlockingCaller
 from txraft.client.calls import Goodbye
 from txraft.client.deadlines import Timed, untimed
-from txraft.client.driver import news_of, result_of
+from txraft.client.driver import decode_watch, result_of
 from txraft.client.remote import path_of
 from txraft.client.threads import Outcomes, ThreadCall
 from txraft.errors import CannotStart, FatalError, OutcomeUnknown, Stopped, Unavailable
@@ -100,7 +100,7 @@ class ServerThread:
         try:
             await self._server._start()
             try:
-                self._home = self._server._at_home()
+                self._home = self._server._home_loop()
                 _warn_of_other_decimals(self._callers_decimals)
                 self._started.set_result(None)
                 await asyncio.Event().wait()
@@ -155,7 +155,7 @@ class ServerThread:
         client = _Client(self._server)
         method, seen = client.driver.methods[method], b""
         while True:
-            result, seen = news_of(method, client.outcome(method, args, kwargs, seen))
+            result, seen = decode_watch(method, client.outcome(method, args, kwargs, seen))
             yield cast(R, result)
 
     def part(self, part: Any, /) -> Any:
@@ -225,7 +225,7 @@ class _Client:
     def __init__(self, server: AsyncServer) -> None:
         client = server._service._running_client()
         self.machine, self.driver, self.pool = client._machine, client._driver, client._pool
-        self._home, self._call_from_thread = server._at_home(), client._reactor.callFromThread
+        self._home, self._call_from_thread = server._home_loop(), client._reactor.callFromThread
         self._timeout_s = server._service._timeout_s
 
     def outcome(
@@ -303,7 +303,7 @@ class _Caller(BlockingCaller):
             yield outcomes
         finally:
             del self._waits[outcomes]
-            self._client.driver.outsiders.pop(outcomes, None)
+            self._client.driver.close_callbacks.pop(outcomes, None)
 
     def twin(self) -> _Caller:
         return _Caller(self._client)

@@ -129,11 +129,11 @@ class _Pipe:
 
     # -- deferred delivery, after the server's code has returned
 
-    def _go_on_soon(self) -> None:
+    def _schedule_delivery(self) -> None:
         if self._soon is None and self._port is not None:
-            self._soon = self._call_soon(self._go_on)
+            self._soon = self._call_soon(self._deliver)
 
-    def _go_on(self) -> None:
+    def _deliver(self) -> None:
         self._soon = None
         if self._requests and self._is_reading:
             requests, self._requests = self._requests, []
@@ -152,12 +152,12 @@ class _Pipe:
     def write(self, data: bytes) -> None:
         """Queue replies for delivery to the client."""
         self._replies.append(data)
-        self._go_on_soon()
+        self._schedule_delivery()
 
     def loseConnection(self) -> None:
         """Close the connection once the queued replies have been delivered."""
         self._is_closing = True
-        self._go_on_soon()
+        self._schedule_delivery()
 
     abortConnection = loseConnection
 
@@ -169,7 +169,7 @@ class _Pipe:
         """Resume passing requests to the port, starting with the buffered ones."""
         self._is_reading = True
         if self._requests:
-            self._go_on_soon()
+            self._schedule_delivery()
 
     def registerProducer(self, producer: object, streaming: bool) -> None:
         """Do nothing: the client consumes all replies by the next event loop turn, so no backpressure is needed."""

@@ -24,7 +24,7 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft.client.deferred import DeferredClient, caller_of, is_other_thread
-from txraft.client.driver import FORKED, news_of, result_of
+from txraft.client.driver import FORKED, decode_watch, result_of
 from txraft.client.protocol import TIMEOUT_S
 from txraft.client.remote import part_for
 from txraft.client.signatures import AnyClient, AsyncioClient, ThreadClient, TwistedClient, typed_like
@@ -44,7 +44,7 @@ from txraft.server.embedded import processes
 from txraft.server.embedded.blocking import ServerThread
 from txraft.server.embedded.conch_import import import_conch
 from txraft.server.embedded.direct import OwnPort
-from txraft.server.embedded.loop_reactor import LoopReactor, beside_loop, outcome_of
+from txraft.server.embedded.loop_reactor import LoopReactor, outcome_of, run_in_new_thread
 from txraft.server.embedded.stdlib_log import forward_log
 from txraft.server.plan import Plan, make_plan
 from txraft.server.service import FrontEnd, ServerService
@@ -234,11 +234,11 @@ class RaftService(Service):
             ports += [config.manhole_port, config.manhole_ssh_port]
             ports += [port for part in made.parts if isinstance(part, FrontEnd) for port in part.port_numbers()]
             processes.own(self._server, config, filter(None, ports))
-            self._tell_tools(plan)
+            self._write_settings(plan)
             self._own_port = _own_port(plan, made)
             self._attach_client()
 
-    def _tell_tools(self, plan: Plan) -> None:
+    def _write_settings(self, plan: Plan) -> None:
         """
         Write the server's settings and state machine to a file, so that commands such as `raftctl recover` find them.
         """
@@ -358,7 +358,7 @@ class RaftService(Service):
         results: SimpleQueue[R | Failure] = SimpleQueue()
 
         def begin() -> None:
-            if driver.outsiders.pop(results, None):
+            if driver.close_callbacks.pop(results, None):
                 # Don't use a `ThreadCall`, since a subclass may have overridden `call`.
                 call: Any = partial(self.call, method, *args, **kwargs)
                 maybeDeferred(call).addBoth(results.put)
@@ -518,7 +518,7 @@ class AsyncServer:
     async def _repeat(self, after_s: float, step: Callable[[], R]) -> R:
         """Retry a startup step after a delay. It runs in a thread, because DNS is slow while the network is down."""
         await asyncio.sleep(after_s)
-        return await beside_loop(step)
+        return await run_in_new_thread(step)
 
     async def _start_or_join(self, plan: Plan, waiting: late_addresses.Waiting) -> int | None:
         """Start the server and return None or, if another worker process already runs it, return that worker's pid."""
@@ -526,14 +526,14 @@ class AsyncServer:
         while True:
             machine = build_machine(plan)
             # A child process imports the machine's module, which takes a second with a library such as FastAPI.
-            await beside_loop(partial(read_code, plan, machine))
+            await run_in_new_thread(partial(read_code, plan, machine))
             made = make_server(plan, self._reactor, machine=machine)
             await waiting.until_async(partial(_require_addresses, made), self._repeat)
             deadline = deadline or self._reactor.seconds() + LOCKING_S
             try:
                 self._service._start_server(plan, made)
                 if processes.is_in_pool() or processes.is_being_spawned():
-                    self._orphan_watch = asyncio.create_task(self._resign_as_orphan())
+                    self._orphan_watch = asyncio.create_task(self._stop_when_orphaned())
                 return None
             except CannotStart as error:
                 may_join = processes.is_worker() and isinstance(plan.plugin, TypedPlugin)
@@ -564,7 +564,7 @@ class AsyncServer:
         _log.info(_ORPHANED)
         return FatalError(_ORPHANED)
 
-    async def _resign_as_orphan(self) -> None:
+    async def _stop_when_orphaned(self) -> None:
         """
         Stop the server once this process pool's parent has died, or if this process is the pool's fork server.
 
@@ -629,7 +629,7 @@ class AsyncServer:
 
         :raises RuntimeError: called on the thread of the server's event loop, or in a different process.
         """
-        self._at_home().require_may_block()
+        self._home_loop().require_may_block()
         driver = self._service._running_client()._driver
         method = driver.methods[method]
         result: R = result_of(method, ThreadCall(driver, self._reactor.callFromThread, method, args, kwargs).block())
@@ -645,28 +645,28 @@ class AsyncServer:
         driver = self._service._running_client()._driver
         method, seen = driver.methods[method], b""
         while True:
-            result, seen = news_of(method, await self._at_home().outcome(driver, method, args, kwargs, seen))
+            result, seen = decode_watch(method, await self._home_loop().outcome(driver, method, args, kwargs, seen))
             yield cast(R, result)
 
     @typed_like(AnyClient.part)
     def part(self, part: Any, /) -> Any:
         """Return an object with the helpers of a part. See `RaftService.part`."""
         client = self._service._running_client()
-        caller, outcome = caller_of(client), partial(self._at_home().outcome, client._driver)
+        caller, outcome = caller_of(client), partial(self._home_loop().outcome, client._driver)
         return part_for(
             self._service._machine, part, attrs.evolve(caller, outcome=outcome, sleep=asyncio.sleep, is_asyncio=True)
         )
 
     async def when_failed(self) -> FatalError:
         """Wait until this server fails, and return the reason. Stopping the server doesn't count as a failure."""
-        return await self._at_home().run(self._failure)
+        return await self._home_loop().run(self._failure)
 
     async def _failure(self) -> FatalError:
         if self._standby is not None and (failure := await asyncio.shield(self._standby)):
             return failure
         return await outcome_of(self._own_node().when_failed)
 
-    def _at_home(self) -> HomeLoop:
+    def _home_loop(self) -> HomeLoop:
         if self._home is None:
             raise Stopped(self._service._why_stopped)
         return self._home

@@ -29,7 +29,7 @@ R = TypeVar("R")
 _log = Logger()
 
 
-def beside_loop(function: Callable[[], R]) -> asyncio.Future[R]:
+def run_in_new_thread(function: Callable[[], R]) -> asyncio.Future[R]:
     """
     Run a function in a new thread, and return a future for its result.
 
@@ -208,4 +208,4 @@ class LoopReactor(AsyncioSelectorReactor):
         self.disconnectAll()
         self._restore_clock()
         # Stop the pool from another thread: a host name lookup may still run, and must not block the loop.
-        await asyncio.wait([beside_loop(self.getThreadPool().stop)])
+        await asyncio.wait([run_in_new_thread(self.getThreadPool().stop)])

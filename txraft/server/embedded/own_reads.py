@@ -45,7 +45,7 @@ class OwnReads:
 
     def outcome(self, request: bytes, max_age_ms: int) -> bytes | None:
         """Return the outcome of a stale query, or None if the query has to go through the client."""
-        if not self._may_read(self._node.logins) or self._has_had_its_slice():
+        if not self._may_read(self._node.logins) or self._is_time_slice_used():
             return None
         outcome = self._node.stale_reads.answer(request, max_age_ms)
         # A slow query returns `Unfinished`, and so goes through the client.
@@ -54,7 +54,7 @@ class OwnReads:
             return outcome
         return None
 
-    def _has_had_its_slice(self) -> bool:
+    def _is_time_slice_used(self) -> bool:
         """
         Return whether direct queries have delayed the server's tick for `apply_slice_ms`.
 

@@ -138,7 +138,7 @@ class ReplayPlan:
         self._read = Point(self.start.index, self.start.time_ms or 0)
         self._scan(progress)
         self.ranges[0].code = self.ranges[0].code or request.code
-        self.checkpoints = _chosen(self.checkpoints)
+        self.checkpoints = _choose_checkpoints(self.checkpoints)
 
     @property
     def is_snapshot(self) -> bool:
@@ -285,7 +285,7 @@ def _start_for(found: Inventory, index: int, request: RestoreRequest) -> Archive
     return fitting[-1]
 
 
-def _chosen(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
+def _choose_checkpoints(checkpoints: list[Checkpoint]) -> list[Checkpoint]:
     """
     Choose which of the log's state hashes a replay verifies, since hashing the state at all of them is too slow.
 

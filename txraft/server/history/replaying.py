@@ -142,7 +142,7 @@ class Replayer:
                 replicas += self.replicas(following.code, None)
             was_saved = self._is_saved
             try:
-                self._with_any(replicas, paths, log_range, last_index)
+                self._replay_with_any(replicas, paths, log_range, last_index)
             except ChildFailed as error:
                 if was_saved and not replicas:
                     self.problem = self.problem or f"{error}, which leads to the next digest"
@@ -164,11 +164,11 @@ class Replayer:
         if own and log_range.code and not log_range.code.has_source(own):
             self._substitution = f"the old code can't run ({why}), so the running code has replayed its entries, and "
             with suppress(ChildFailed):
-                self._with_any(self.replicas(own, None), paths, log_range, last_index)
+                self._replay_with_any(self.replicas(own, None), paths, log_range, last_index)
                 return True
         return False
 
-    def _with_any(
+    def _replay_with_any(
         self, replicas: Sequence[Replica], paths: Sequence[str], log_range: LogRange, last_index: int
     ) -> None:
         """

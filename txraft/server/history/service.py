@@ -140,13 +140,13 @@ class HistoryService(MultiService):
                 with contextlib.suppress(OSError):
                     os.rmdir(self._history.archive.folders_in(directory)[1])
             self._history.make_space(self._data_dir)
-            space.givers[self._data_dir] = self._history.give_way
+            space.space_freers[self._data_dir] = self._history.release_space
         super().startService()
 
     def stopService(self) -> Deferred[Any]:
         """Cancel a running backup. The Deferred fires when its processes and the pruning thread have ended."""
         super().stopService()
-        space.givers.pop(self._data_dir, None)
+        space.space_freers.pop(self._data_dir, None)
         self._end("the server is stopping")
         return self._worker_lock.run(self._disk.stop)
 
@@ -241,7 +241,7 @@ class HistoryService(MultiService):
         node, table, now_ms = self._node, self._node.sessions.comparisons, self._history.wall_ms
         complete_ms, is_far = 0, (time_ms or 0) > now_ms() + CATCH_UP_S * 1000
 
-        def lacks_digest() -> bool:
+        def is_digest_missing() -> bool:
             if IComparedMachine(node.machine, None) is None:
                 return False
             last_index = node.raft.log.last_index if node.raft else 0
@@ -259,13 +259,13 @@ class HistoryService(MultiService):
             asked_ms = now_ms()
             await node.catch_up().addTimeout(CATCH_UP_S, self._reactor)
             complete_ms = asked_ms
-            if lacks_digest():
+            if is_digest_missing():
                 backup.answer = {"state": "running", "step": "comparing the replicas"}
                 await node.replicas.check()
         # A follower or a single server can't request a check, but a periodic one may happen soon.
         is_idle = node.raft and (time_ms or 0) > node.raft.log.last_time_ms and table.last and not table.is_stale
         if (table.code is not None or table.last is not None) and not is_idle:
-            await self._wait_briefly(lambda: not lacks_digest())
+            await self._wait_briefly(lambda: not is_digest_missing())
         if (raft := node.raft) is not None:
             commit_index = raft.commit_index
             await self._wait_briefly(lambda: raft.log.durable_index >= commit_index)

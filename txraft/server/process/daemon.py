@@ -43,7 +43,7 @@ class DaemonStart:
         self._is_open = True
         self._forker: tuple[int, int] | None = (os.getpid(), threading.get_ident())
         self._threads = {thread.name for thread in threading.enumerate()}
-        os.register_at_fork(after_in_parent=self._wait_in_command)
+        os.register_at_fork(after_in_parent=self._wait_in_foreground)
 
     def after_fork(self) -> None:
         """
@@ -80,7 +80,7 @@ class DaemonStart:
             os.close(self._writer)
             os.close(self._reader)
 
-    def _wait_in_command(self) -> None:
+    def _wait_in_foreground(self) -> None:
         """
         In the foreground process, print the daemon's messages. Exit with status 1 if it fails, else return to `twistd`.
         """

@@ -46,15 +46,15 @@ STOP_S = 10.0
 
 _WITHOUT_ENTRY = ("query", "next_timer_ms", "next_time_ms", "next_command")
 """The methods of a state machine that a node calls outside of any entry."""
-_OF_NODE = ("txraft.node.", "txraft.deploy.", "txraft.sessions.")
-_CALLERS = (*_OF_NODE, "txraft.typed.")
-_OF_VERSIONS = (
+_NODE_MODULES = ("txraft.node.", "txraft.deploy.", "txraft.sessions.")
+_CALLERS = (*_NODE_MODULES, "txraft.typed.")
+_VERSION_SWITCH_MODULES = (
     "txraft.typed.versions.migration_entries",
     "txraft.parts.database.extending",
     "txraft.parts.database.indexes",
 )
 """The modules that switch to a new version. Their entries may take a long time, and must not be skipped."""
-_OF_SCRIPTS = "txraft.kv.store.scripts"
+_LUA_MODULE = "txraft.kv.store.scripts"
 _DEBUGGERS = ("bdb", "pydevd", "_pydevd_bundle")
 _SHOWN_FRAMES = 3
 
@@ -91,7 +91,7 @@ def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None)
     """
     for depth, (caller, frame) in enumerate(pairwise(stack), 1):
         is_entry = frame.f_code is State.apply.__code__
-        if is_entry or (frame.f_code.co_name in _WITHOUT_ENTRY and module_of(caller).startswith(_OF_NODE)):
+        if is_entry or (frame.f_code.co_name in _WITHOUT_ENTRY and module_of(caller).startswith(_NODE_MODULES)):
             inside = stack[depth:]
             if any(package_of(each) in _DEBUGGERS for each in inside):
                 return None
@@ -102,7 +102,7 @@ def call_in(stack: Sequence[FrameType], position: tuple[int, int | None] | None)
 def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None] | None) -> Call:
     run, (method, lines) = stack[0].f_locals["run"], _method_and_lines(stack)
     first, last, number = run.first_index, run.last_index, None
-    of_machine = next((frame for frame in stack if not module_of(frame).startswith(_OF_NODE)), stack[0])
+    of_machine = next((frame for frame in stack if not module_of(frame).startswith(_NODE_MODULES)), stack[0])
     is_timer = of_machine.f_code.co_name in ("advance", *_WITHOUT_ENTRY)
     if is_timer:
         last = first
@@ -112,7 +112,7 @@ def _call_for_entry(stack: Sequence[FrameType], position: tuple[int, int | None]
     where = f"entry {first}" if first == last else f"one of the entries {first} to {last}"
     if number is not None:
         where += f" (call {number + 1} of its pack)"
-    can_skip = not is_timer and not any(module_of(frame) in _OF_VERSIONS for frame in stack)
+    can_skip = not is_timer and not any(module_of(frame) in _VERSION_SWITCH_MODULES for frame in stack)
     return Call(stack[0], f"{method} at {where}", lines, str(first) if first == last else f"{first}-{last}", can_skip)
 
 
@@ -137,7 +137,7 @@ def _method_and_lines(stack: Sequence[FrameType]) -> tuple[str, str]:
         f"{os.path.basename(frame.f_code.co_filename)}:{frame.f_lineno} in {frame.f_code.co_name}"
         for frame in reversed(own[-_SHOWN_FRAMES:])
     ]
-    is_script = any(module_of(frame) == _OF_SCRIPTS for frame in called)
+    is_script = any(module_of(frame) == _LUA_MODULE for frame in called)
     name = written.__qualname__ if written else method.f_code.co_qualname
     return "a Lua script" if is_script else name, ", called from ".join(lines)
 

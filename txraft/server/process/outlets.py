@@ -87,7 +87,7 @@ class Outlet:
         else:
             self._make_space()
             with self._lock:
-                written = 0 if self._backlog or self._dropped else _write_at_once(descriptor, data)
+                written = 0 if self._backlog or self._dropped else _write_nonblocking(descriptor, data)
                 if written == len(data):
                     return written
                 pieces = _pieces(data, written)
@@ -115,7 +115,7 @@ class Outlet:
             self._keep_newest(LAST_LINES)
             if self._wait(0, LAST_S, monotonic() + LAST_S):
                 # The last line may have no newline, in which case the thread hasn't reported the dropped lines.
-                self._say_what_was_dropped()
+                self._report_dropped_lines()
 
     def _make_space(self) -> None:
         if len(self._backlog) >= MAX_BACKLOG and not self._wait(MAX_BACKLOG - 1, STALL_S):
@@ -160,7 +160,7 @@ class Outlet:
         if not self._backlog:
             self._moved_at = monotonic()
         self._backlog += writes
-        _ring(self._has_work)
+        _wake(self._has_work)
         return goal
 
     def _wait(self, goal: int, patience_s: float, end: float = float("inf")) -> bool:
@@ -183,15 +183,15 @@ class Outlet:
                     self._moved_at = monotonic()
                     # Report drops only at the end of the backlog, since an earlier notice might itself be dropped.
                     if lines and len(self._backlog) == 1:
-                        self._say_what_was_dropped()
+                        self._report_dropped_lines()
                 except Exception:
                     # The reader has gone. A named pipe may get a new one.
                     self._dropped += lines
                 with self._lock:
                     self._backlog.popleft()
-                _ring(self._has_moved)
+                _wake(self._has_moved)
 
-    def _say_what_was_dropped(self) -> None:
+    def _report_dropped_lines(self) -> None:
         if dropped := self._dropped:
             self._dropped = 0
             self._say(f"{dropped} lines were dropped, because nobody read {self._name}")
@@ -256,7 +256,7 @@ def _pieces(data: bytes, at: int) -> Iterator[bytes]:
         at = stop
 
 
-def _write_at_once(descriptor: int, data: bytes) -> int:
+def _write_nonblocking(descriptor: int, data: bytes) -> int:
     """
     Write as much as possible without blocking, and return the byte count. This works only for Linux pipes and sockets.
     """
@@ -275,6 +275,6 @@ def _write_all(descriptor: int, data: bytes) -> None:
             _select([], [descriptor], [])
 
 
-def _ring(bell: _thread.LockType) -> None:
+def _wake(bell: _thread.LockType) -> None:
     with suppress(RuntimeError):
         bell.release()

@@ -64,7 +64,7 @@ def note_own_code(plugin: object) -> None:
 
 def _is_users_call(logger: Any, frame: FrameType) -> bool:
     """Return whether the user's code calls this logger, or the logger has the name of one of the user's modules."""
-    while frame.f_back is not None and _passes_on(frame, logger):
+    while frame.f_back is not None and _is_logging_frame(frame, logger):
         frame = frame.f_back
     own = {"", *map(_distribution_of, _own_modules or _imported_first(frame))}
     if (caller := _distribution_of(module_of(frame))) in own:
@@ -75,7 +75,7 @@ def _is_users_call(logger: Any, frame: FrameType) -> bool:
     return logger.name in sys.modules and _distribution_of(logger.name) in own
 
 
-def _passes_on(frame: FrameType, logger: Any) -> bool:
+def _is_logging_frame(frame: FrameType, logger: Any) -> bool:
     """Return whether a stack frame belongs to the logging machinery, such as a method of the logger's class."""
     if package_of(frame) in _FRONT_ENDS or module_of(frame) == enable_extra_records.__module__:
         return True

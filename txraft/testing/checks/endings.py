@@ -146,7 +146,7 @@ class Endings:
         delayed_until = cluster.network.last_arrival
         cluster.elect(self._leader_within_s)
         self._require_agreement()
-        self._require_room()
+        self._require_space()
         if (leader := cluster.leader()) is not None and leader.succession.speed.is_near_transfer:
             # A leader evaluates its own speed at the end of each period, and this period may have started while it was
             # slow.
@@ -172,7 +172,7 @@ class Endings:
         have_agreed = self._cluster.run_until(self._have_all_applied_everything, self._commit_s)
         require(have_agreed, "the servers did not agree in time", self._commit_s)
 
-    def _require_room(self) -> None:
+    def _require_space(self) -> None:
         """
         Check that every member regains the space to accept commands. Pitfalls D08.
 
@@ -206,7 +206,7 @@ class Endings:
             if isinstance(outcomes[0], Failure) and outcomes[0].check(Overloaded):
                 # An automatic comparison can fill a tiny log. The refusal is immediate, but the snapshot that frees
                 # space takes time.
-                self._require_room()
+                self._require_space()
         broken("the replicas were not found equal", outcomes[0])
 
     def _require_stable_leader(self) -> None:
@@ -312,7 +312,7 @@ class Endings:
         self._write_and_take(leader, [member for member in self._member_ids() if member != away])
         match self._rng.randrange(3):
             case 0:
-                _spoil(cluster.servers[leader.settings.server_id], self._rng)
+                _corrupt_snapshot(cluster.servers[leader.settings.server_id], self._rng)
             case 1:
                 cluster.servers[away].disk.fail("pread", self._rng.randint(1, 4), under=DIRECTORY)
         cluster.network.heal()
@@ -385,10 +385,10 @@ class Endings:
         for number in range(PROBES):
             self._request_until_done(majority, self._workload.probe(number), done)
         self._require_of(majority, lambda: len(done) == PROBES, "requests were not committed in time", self._commit_s)
-        self._let_one_in(majority)
+        self._require_server_added(majority)
         self._is_supervised = False
 
-    def _let_one_in(self, majority: list[str]) -> None:
+    def _require_server_added(self, majority: list[str]) -> None:
         """
         Check that a healthy server that is connected to `majority` can be added to the cluster.
 
@@ -405,13 +405,13 @@ class Endings:
         for other in majority:
             cluster.network.mend(newcomer, other)
             cluster.network.mend(other, newcomer)
-        self._make_well(newcomer)
-        self._ask_in(newcomer)
+        self._make_healthy(newcomer)
+        self._add_with_retries(newcomer)
         limit_s = ADDED_WITHIN * self._election_s
         others = [server_id for server_id in cluster.ids if server_id != newcomer]
         for _ in range(SLOW_SNAPSHOTS):
             before = cluster.record.received_bytes(others)
-            has_come = cluster.run_until(lambda: self._is_in(newcomer), limit_s)
+            has_come = cluster.run_until(lambda: self._is_committed_voter(newcomer), limit_s)
             # A leader outside the majority may have no link to the new server.
             leader = self._leading()
             has_link = leader is not None and leader.server_id in majority
@@ -421,7 +421,7 @@ class Endings:
                 break
         broken("a new server was not added in time", limit_s, newcomer, majority)
 
-    def _is_in(self, newcomer: str) -> bool:
+    def _is_committed_voter(self, newcomer: str) -> bool:
         """
         Return whether the server is a voter of the newest leader's committed membership, with no change in progress.
         """
@@ -430,16 +430,16 @@ class Endings:
             return False
         return newcomer in leader.membership.voters
 
-    def _ask_in(self, newcomer: str) -> None:
+    def _add_with_retries(self, newcomer: str) -> None:
         """Ask the leader to add `newcomer` as a voter, and retry after each failure."""
 
         def again(_: object = None) -> None:
-            self._cluster.clock.callLater(ASK_AGAIN_S, self._ask_in, newcomer)
+            self._cluster.clock.callLater(ASK_AGAIN_S, self._add_with_retries, newcomer)
 
         leader = self._cluster.leader()
         if leader is None or self._cluster.is_paused(leader.settings.server_id):
             again()
-        elif not self._is_in(newcomer):
+        elif not self._is_committed_voter(newcomer):
             leader.change_membership(Change(voters=(newcomer,))).addErrback(again)
 
     def _require_of(self, majority: list[str], holds: Callable[[], bool], otherwise: str, limit_s: float) -> None:
@@ -504,17 +504,17 @@ class Endings:
             if self._rng.random() < 0.3:
                 cluster.servers[server_id].disk_seconds = lambda: DISKS["dead"]
         for server_id in majority:
-            self._make_well(server_id)
+            self._make_healthy(server_id)
         self._is_supervised = True
         self._supervise()
 
-    def _make_well(self, server_id: str) -> None:
+    def _make_healthy(self, server_id: str) -> None:
         server = self._cluster.servers[server_id]
         server.disk_seconds, server.snapshot_seconds = (lambda: 0.001), (lambda: 0.0)
         server.chunk_seconds, server.clock_rate = 0.0, 1.0
         server.disk.mend()
         # A process that isn't restarted keeps its role, its votes and its view of the other servers.
-        if self._rng.random() < 0.5 and self._is_well(server):
+        if self._rng.random() < 0.5 and self._is_healthy(server):
             self._cluster.resume(server_id)
             return
         if server.node is not None:
@@ -554,7 +554,7 @@ class Endings:
             if server_id != pier:
                 cluster.servers[server_id].disk_seconds = lambda: DISKS["dead"]
 
-    def _is_well(self, server: Server) -> bool:
+    def _is_healthy(self, server: Server) -> bool:
         """Return whether a server can work without a restart."""
         if server.node is None or server.node.failure is not None or server.clock is None:
             return False
@@ -605,7 +605,7 @@ class Endings:
         ask()
 
 
-def _spoil(server: Server, rng: random.Random) -> None:
+def _corrupt_snapshot(server: Server, rng: random.Random) -> None:
     """Flip a bit in a running server's newest snapshot."""
     path = max(path for path in server.disk.file_names() if path.endswith(".snapshot"))
     data = bytearray(server.disk.read_file(path))

@@ -188,22 +188,22 @@ def membership_violation(before: Membership, after: Membership) -> str | None:
     if not known <= {*after.members}:
         # If the server were added again, it would be mistaken for the removed one.
         return "the address or data directory id of a server that is not a member is kept"
-    if not is_recovery and not _always_meet(before, after):
+    if not is_recovery and not _quorums_intersect(before, after):
         return "two memberships have quorums without a common server"
     if after == before:
         return "a configuration entry changes nothing"
     if is_change and any(before.address(server_id) != after.address(server_id) for server_id in stay):
         return "an address and the members are changed together"
-    return "a change begins during another one" if is_change and not _brings_on(before, after) else None
+    return "a change begins during another one" if is_change and not _continues_change(before, after) else None
 
 
-def _always_meet(one: Membership, other: Membership) -> bool:
+def _quorums_intersect(one: Membership, other: Membership) -> bool:
     """Return whether every quorum of the membership `one` intersects every quorum of the membership `other`."""
     pairs = [(half, other_half) for half in one.halves for other_half in other.halves]
     return not one.voters or any(len(a) // 2 + len(b) // 2 + 2 > len({*a, *b}) for a, b in pairs)
 
 
-def _brings_on(before: Membership, after: Membership) -> bool:
+def _continues_change(before: Membership, after: Membership) -> bool:
     """Return whether `after` continues, abandons or completes the change in `before`, if any. Thesis §4.2.1, §4.3."""
     is_same = (after.voters, after.learners) == (before.voters, before.learners)
     if before.outgoing:
@@ -704,7 +704,7 @@ class ClusterInvariants:
                 continue
             log = (candidate.log.last_term, candidate.log.last_index)
             votes = {
-                voter.server_id: voter is candidate or (_counts(voter, candidate) and log >= _durable_end(voter))
+                voter.server_id: voter is candidate or (_vote_counts(voter, candidate) and log >= _durable_end(voter))
                 for voter in rafts.values()
             }
             is_harmless = vote_result(candidate.membership, votes) is not VoteResult.WON
@@ -721,7 +721,7 @@ def _was_ever_voter(raft: Raft) -> bool:
     return any(one.is_voter(us) and one.incarnation(us) == raft.incarnation for one in raft.memberships.since(0))
 
 
-def _counts(voter: Raft, candidate: Raft) -> bool:
+def _vote_counts(voter: Raft, candidate: Raft) -> bool:
     """
     Return whether `voter`'s vote would count for `candidate`, which identifies members by id and data directory.
 

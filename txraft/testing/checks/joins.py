@@ -58,7 +58,7 @@ class Joins:
         missing = self._missing()
         self.added = tuple(filter(self._needs_operator, missing))
         others = {server_id: why for server_id, why in missing.items() if server_id not in self.added}
-        require(not others or self._lacks_second_applicant(others), "no voter in time", others)
+        require(not others or self._has_only_one_applicant(others), "no voter in time", others)
         require_change(Change(voters=self.added))
         require(cluster.run_until(lambda: not self._missing(), JOIN_S), "no voter in time", self._missing())
 
@@ -78,7 +78,7 @@ class Joins:
         advice = f"{leader.raft.server_id}: {ASKS_FOR_OPERATOR}"
         return is_compacted and any(advice in sentence for sentence in node.status().waiting_for)
 
-    def _lacks_second_applicant(self, missing: dict[str, object]) -> bool:
+    def _has_only_one_applicant(self, missing: dict[str, object]) -> bool:
         """Return whether there is one voter and one server waiting to join. A sole voter adds servers only in pairs."""
         return len(self._named) == len(missing) == 1
 
@@ -90,4 +90,4 @@ class Joins:
             is_unwanted = self._unwanted_disks.get(server_id) is self._cluster.servers[server_id].disk
             if (server_id, node.identity.incarnation) not in self._named and not is_unwanted:
                 missing[server_id] = node.status().waiting_for
-        return {} if self._lacks_second_applicant(missing) else missing
+        return {} if self._has_only_one_applicant(missing) else missing

@@ -282,7 +282,7 @@ class _Search:
         known_done, open_done = self._known_done, self._open_done
         if entry.match is not None:
             known_done |= entry.bit
-        elif state == self._state or self._makes_last_vain(entry.operation, state):
+        elif state == self._state or self._makes_last_redundant(entry.operation, state):
             return False
         else:
             open_done |= entry.bit
@@ -295,7 +295,7 @@ class _Search:
         entry.lift()
         return True
 
-    def _makes_last_vain(self, operation: Operation, state: Hashable) -> bool:
+    def _makes_last_redundant(self, operation: Operation, state: Hashable) -> bool:
         """
         Return whether `operation` makes the last ordered operation, an open one, redundant by overwriting its effect.
         """

@@ -86,10 +86,10 @@ class Histories:
 
         :raises InvariantBroken: the snapshot is from a different history than the steps that it replaces.
         """
-        is_kept = not self.is_forked or self.are_one(before, after)
+        is_kept = not self.is_forked or self.are_compatible(before, after)
         require(is_kept, "a snapshot of another history replaced committed entries", server_id)
 
-    def are_one(self, digest: bytes, other: bytes) -> bool:
+    def are_compatible(self, digest: bytes, other: bytes) -> bool:
         """
         Return whether one of two histories is a prefix of the other. If `has_checksums` is false, always return True.
         """

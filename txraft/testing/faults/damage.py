@@ -47,7 +47,7 @@ class Damage:
         try:
             self._cluster.start(server_id)
         except StorageError:
-            if path.endswith(".snapshot") and self._does_without(server_id, path):
+            if path.endswith(".snapshot") and self._starts_without(server_id, path):
                 broken("a server refused to start although it does not need the damaged data", server_id, path)
             # Restore the file, as the error message recommends.
             disk.write_file(path, intact)
@@ -55,7 +55,7 @@ class Damage:
             return "rot refused"
         return "rot harmless"
 
-    def _does_without(self, server_id: str, path: str) -> bool:
+    def _starts_without(self, server_id: str, path: str) -> bool:
         """
         Delete the snapshot at `path`, and return whether the stopped server can start without it and without data loss.
 

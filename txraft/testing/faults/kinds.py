@@ -293,11 +293,11 @@ class Faults:
             case "kill":
                 self.do_bounce(server_id, "none", milliseconds)
             case "crown":
-                self._after("0", self._crown, server_id)
+                self._after("0", self._make_leader, server_id)
             case _:
                 raise ValueError(f"unknown ambush in a schedule: {how}")
 
-    def _crown(self, server_id: str) -> None:
+    def _make_leader(self, server_id: str) -> None:
         """Reconnect a server to the leader, and make the leader transfer leadership to it immediately."""
         leader = self._cluster.leader()
         if leader is not None and not self._cluster.is_paused(leader.settings.server_id):
@@ -503,11 +503,11 @@ class Faults:
                 for other_id in self._cluster.ids:
                     if other_id != receiver_id:
                         self._after("0", self.do_bounce, other_id, "all", "10")
-                self._cluster.watch_roles(lambda other_id, role: self._leave_alone(other_id, role, receiver_id))
+                self._cluster.watch_roles(lambda other_id, role: self._isolate_new_leader(other_id, role, receiver_id))
 
         network.on_commit = strike
 
-    def _leave_alone(self, server_id: str, role: str, other_id: str) -> None:
+    def _isolate_new_leader(self, server_id: str, role: str, other_id: str) -> None:
         """
         If `server_id` has become leader, cut it off from all servers except `other_id`, long enough for it to step
         down.
@@ -596,7 +596,7 @@ class Faults:
         }
         leader, histories = self._cluster.leader(), self._cluster.record.histories
         leaders = digests.get(leader.settings.server_id, b"") if leader is not None else b""
-        return [server_id for server_id, digest in digests.items() if not histories.are_one(digest, leaders)]
+        return [server_id for server_id, digest in digests.items() if not histories.are_compatible(digest, leaders)]
 
 
 SnapshotFaults = RollbackFaults = Faults

@@ -43,7 +43,7 @@ class Operators:
             return self._count(kind, node.transfer_leadership(words[0]))
         change = parse_change(words)
         if node.raft is not None:
-            if _misleads(node.raft, change):
+            if _uses_non_member_address(node.raft, change):
                 return succeed(False)
             self.rows.update(_rows(node.raft, change))
         return self._count(kind, node.change_membership(change).addCallback(self._check_made, node, change))
@@ -101,7 +101,7 @@ def parse_change(words: tuple[str, ...]) -> Change:
     return Change(tuple(named["+"]), tuple(named["~"]), tuple(named["-"]), addresses)
 
 
-def _misleads(raft: Raft, change: Change) -> bool:
+def _uses_non_member_address(raft: Raft, change: Change) -> bool:
     """Return whether a change gives a server a non-member's address, which is accepted but makes it unreachable."""
     homes = {address.partition("/")[0] for address in change.addresses.values()} - change.addresses.keys()
     return not homes <= {*raft.membership.members} or bool(homes & {*change.removed})

@@ -199,12 +199,12 @@ class ProcessClock:
         if not self._is_busy:
             self._is_busy = True
             self._busy_until = self._clock.seconds()
-            self._clock.callLater(seconds, self._go_on)
+            self._clock.callLater(seconds, self._end_busy)
         self._busy_until += seconds
 
-    def _go_on(self) -> None:
+    def _end_busy(self) -> None:
         if self.busy_seconds:
-            self._clock.callLater(self.busy_seconds, self._go_on)
+            self._clock.callLater(self.busy_seconds, self._end_busy)
         else:
             self._is_busy = False
             self._run_held()

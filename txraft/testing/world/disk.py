@@ -318,7 +318,7 @@ class FakeDisk:
         if path in self._names:
             raise self._error("create", path, errno.EEXIST)
         if self._freed == 0:
-            self._need_room("create", path, 1)
+            self._use_space("create", path, 1)
         self._need_directory("create", path)
         self._change({path: File()})
         return self._handle(path)
@@ -362,7 +362,7 @@ class FakeDisk:
     def pwrite(self, handle: FakeHandle, offset: int, data: bytes) -> None:
         self._need_open("pwrite", handle)
         self._count("pwrite", handle.path, lambda fault: handle.file.write(offset, data[: fault.written]))
-        self._need_room("pwrite", handle.path, offset + len(data) - len(handle.file.cached))
+        self._use_space("pwrite", handle.path, offset + len(data) - len(handle.file.cached))
         handle.file.write(offset, self._as_garbled(handle.path, data))
 
     def allocate(self, handle: FakeHandle, offset: int, length: int) -> None:
@@ -478,7 +478,7 @@ class FakeDisk:
         if not self._is_directory(self._names, os.path.dirname(path)):
             raise self._error(call, path, errno.ENOENT)
 
-    def _need_room(self, call: str, path: str, size: int) -> None:
+    def _use_space(self, call: str, path: str, size: int) -> None:
         if self.is_full and size > 0:
             if size > self._freed:
                 raise self._error(call, path, errno.ENOSPC)

@@ -161,7 +161,7 @@ class Network:
         for server_id in sorted(self._receivers):
             if server_id != transport.server_id and (is_new or transport.keeps_link_to(server_id)):
                 self.reached(transport, server_id)
-        if transport.is_wishing:
+        if transport.wants_to_bootstrap:
             self.clock.callLater(REDIAL_S, self._dial, transport, is_new=False)
 
     def other_end(self, sender_id: str, receiver_id: str) -> SimulatedTransport | None:
@@ -205,7 +205,7 @@ class Network:
         """
         return max(0.0, self._rng.uniform(-UNNOTICED_S, UNNOTICED_S))
 
-    def is_unlucky(self) -> bool:
+    def should_break(self) -> bool:
         """Decide at random whether a snapshot connection breaks now, with the probability of a dropped frame."""
         return self._rng.random() < self.faults.drop
 
@@ -463,7 +463,7 @@ class SimulatedTransport:
         self._registry.claimed = lambda claimant: self.when_awake(partial(claimed, claimant))
 
     @property
-    def is_wishing(self) -> bool:
+    def wants_to_bootstrap(self) -> bool:
         """Whether this process wants to bootstrap: it has no cluster yet, and is listed in its own `servers`."""
         return bool(self._registry.us.wish) and not self._registry.us.cluster_id
 
@@ -514,7 +514,7 @@ class SimulatedTransport:
         return {server_id: attrs.evolve(each, level=min(each.level, Level.V0_2)) for server_id, each in known.items()}
 
     def link_status(self, server_id: str) -> str:
-        if not self.is_wishing:
+        if not self.wants_to_bootstrap:
             return "cut" if self._network.is_cut(self.server_id, server_id) else "connected"
         # Only during a bootstrap does the status affect behavior, rather than just the wording of a message.
         other = self._network.other_end(self.server_id, server_id)

@@ -150,7 +150,7 @@ class SimulatedTransfer:
             if not is_open():
                 return
             is_there = there is not None and network.reached(self.sender, self.receiver_id) is connection.receiver
-            if connection.is_up and (not is_there or network.is_unlucky()):
+            if connection.is_up and (not is_there or network.should_break()):
                 self.break_off()
             if connection.is_up or is_late:
                 if is_there and there is not None:

@@ -14,7 +14,7 @@ from uuid import UUID
 import msgspec
 
 from txraft.typed.calls.methods import PLAIN, STOPPING
-from txraft.typed.json.json_values import dumps, open_up
+from txraft.typed.json.json_values import children_of, dumps
 from txraft.typed.values.records import RECORD, family_of
 
 MAX_BYTES = 4096
@@ -66,7 +66,7 @@ def _is_small(whole: object) -> bool:
                     return False
                 inner += [*value, *value.values()] if isinstance(value, Mapping) else value
             elif family_of(type(value)) == RECORD:
-                inner += open_up(value)[1]
+                inner += children_of(value)[1]
             elif not isinstance(value, _SCALARS):
                 return False
             if len(inner) > left:

@@ -15,7 +15,7 @@ from itertools import islice
 from typing import Any
 
 from txraft.typed.json.description import quoted, suggestion
-from txraft.typed.json.json_values import dumps, is_scalar, name_of, names_of, open_up, printable, readable
+from txraft.typed.json.json_values import children_of, dumps, is_scalar, name_of, names_of, printable, readable
 from txraft.typed.state_machine import TypedStateMachine
 
 Spend = Callable[[int], None]
@@ -23,7 +23,7 @@ Spend = Callable[[int], None]
 PREVIEW = 200
 """The maximum number of characters in the preview of a value."""
 
-_FEW = 1000
+_LARGE_DICT = 1000
 """
 The number of items above which a dict counts as large, so that browsing avoids converting all its keys to JSON.
 
@@ -88,13 +88,13 @@ def _child(value: Any, step: str, place: str, spend: Spend) -> Any:
     if is_scalar(value):
         raise NoSuchPath(f"{place} is a single {_type_of(value)}, so it has no {quoted(step)}")
     number = int(step) if re.fullmatch(r"0|-?[1-9][0-9]{0,99}", step) else None
-    if isinstance(value, Mapping) and len(value) > _FEW:
+    if isinstance(value, Mapping) and len(value) > _LARGE_DICT:
         for key in (step, number):
             if key is not None and key in value:
                 return value[key]
     if not isinstance(value, list | tuple) and isinstance(value, Sized):
         spend(len(value))
-    names, items = open_up(value)
+    names, items = children_of(value)
     if fields := getattr(value, "_fields", None) if number is None else None:
         names = fields
     if names is None:
@@ -104,7 +104,7 @@ def _child(value: Any, step: str, place: str, spend: Spend) -> Any:
         raise NoSuchPath(f"{place} has no item {quoted(step)}; {there}")
     with contextlib.suppress(ValueError):
         return items[names.index(step)]
-    advice = suggestion(step, names) if 0 < len(names) <= _FEW else "" if names else "; it is empty"
+    advice = suggestion(step, names) if 0 < len(names) <= _LARGE_DICT else "" if names else "; it is empty"
     raise NoSuchPath(f"{place} has no {quoted(step)}{advice}")
 
 
@@ -115,20 +115,20 @@ def page_of(value: Any, offset: int, count: int, spend: Spend) -> dict[str, Any]
     `items` lists up to `count` children, starting at `offset`. Each child has a `key`, `type`, `size` and `preview`.
     """
     found: Any = ()
-    if isinstance(value, Mapping) and len(value) > _FEW:
+    if isinstance(value, Mapping) and len(value) > _LARGE_DICT:
         spend(min(offset, len(value)) // _SKIPS)
         some = dict(islice(value.items(), offset, offset + count))
         found = zip(names_of(some), some.values(), strict=True)
     elif not is_scalar(value):
         spend(len(value) if isinstance(value, set | frozenset) else len(value) // _SKIPS if type(value) is deque else 0)
-        names, items = open_up(value)
+        names, items = children_of(value)
         keys = getattr(value, "_fields", range(len(items))) if names is None else names
         found = zip(keys[offset : offset + count], items[offset : offset + count], strict=True)
     return _row(value, spend) | {"items": [{"key": str(key), **_row(item, spend)} for key, item in found]}
 
 
 def _row(value: Any, spend: Spend) -> dict[str, Any]:
-    size = None if is_scalar(value) else len(value if isinstance(value, Sized) else open_up(value)[1])
+    size = None if is_scalar(value) else len(value if isinstance(value, Sized) else children_of(value)[1])
     return {"type": _type_of(value), "size": size, "preview": preview(value, PREVIEW, spend)}
 
 
@@ -159,7 +159,7 @@ def _beginning(value: Any, limit: int, spend: Spend) -> Iterator[str]:
     elif isinstance(value, set | frozenset | deque) and len(value) > limit:
         items = value  # Don't sort: it would be slow, and only a few items are shown.
     else:
-        names, items = open_up(value)
+        names, items = children_of(value)
     yield "[" if names is None else "{"
     labels = None if names is None else iter(names)
     for number, item in enumerate(items):
@@ -183,4 +183,4 @@ def weigh(value: Any, spend: Spend) -> None:
             spend(1 + size // _SKIPS + (value.bit_length() // _SKIPS if type(value) is int else 0))
         else:
             spend(1 + size)
-            waiting += open_up(value)[1]
+            waiting += children_of(value)[1]

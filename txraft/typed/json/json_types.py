@@ -89,7 +89,7 @@ class _Fields(dict[str, Any]):
     __hash__ = object.__hash__  # type: ignore[assignment]
 
 
-class _OtherKind(Exception):
+class _WrongJsonKind(Exception):
     """The JSON value is of the wrong kind for this type, but may match another member of a union."""
 
 
@@ -105,7 +105,7 @@ def _read(value: Any, kind: kinds.Type, depth: int) -> Any:
             if isinstance(each, COMPOUND):
                 return _read_compound(value, each, depth + 1)
             return _read_scalar(value, each)
-        except _OtherKind:
+        except _WrongJsonKind:
             continue
     cause = next((f"; {cause}" for each in members if (cause := cause_of(value, each, _is_read))), "")
     raise Mismatch(f"expected {expected(alternatives(kind))}, got {shown(value)}{cause}")
@@ -117,7 +117,7 @@ _LAST = kinds.TimeDeltaType | kinds.DecimalType
 def _read_scalar(value: Any, kind: Any) -> Any:
     match kind:
         case kinds.StrType() if type(value) is str:
-            return _whole_text(value)
+            return _valid_unicode(value)
         case kinds.NoneType() if value is None:
             return None
         case kinds.BoolType() if type(value) is bool:
@@ -137,14 +137,14 @@ def _read_scalar(value: Any, kind: Any) -> Any:
         case kinds.DateTimeType() | kinds.TimeType() if type(value) is str:
             value = as_rfc_3339(value, kind)
     if type(value) is not str or not (pattern := pattern_of(kind)) or not re.fullmatch(pattern, value):
-        raise _OtherKind
+        raise _WrongJsonKind
     return base64.b64decode(value) if isinstance(kind, BYTES) else value
 
 
 def _integer(value: Any) -> int:
     # In JSON Schema, 5.0 is an integer.
     if not is_number(value) or value != int(value):
-        raise _OtherKind
+        raise _WrongJsonKind
     return int(value)
 
 
@@ -155,7 +155,7 @@ def _float(value: Any) -> float:
     return number
 
 
-def _whole_text(text: str) -> str:
+def _valid_unicode(text: str) -> str:
     try:
         text.isascii() or text.encode()
     except UnicodeError:
@@ -171,7 +171,7 @@ def _read_compound(value: Any, kind: Any, depth: int) -> Any:
     if isinstance(kind, DICTS) and isinstance(value, dict):
         return _read_dict(value, kind, depth)
     if isinstance(kind, DICTS) or not isinstance(value, list):
-        raise _OtherKind
+        raise _WrongJsonKind
     types = kind.item_types if isinstance(kind, kinds.TupleType) else [kind.item_type] * len(value)
     if len(types) != len(value):
         raise Mismatch(f"expected {len(types)} items, got {len(value)}")
@@ -189,10 +189,10 @@ def _read_any(value: Any, kind: kinds.AnyType, depth: int) -> Any:
     if isinstance(value, list):
         return [_inside(place, _read, item, kind, depth) for place, item in enumerate(value)]
     if isinstance(value, dict):
-        return {_whole_text(key): _inside(key, _read, item, kind, depth) for key, item in value.items()}
+        return {_valid_unicode(key): _inside(key, _read, item, kind, depth) for key, item in value.items()}
     if isinstance(value, Decimal | float):
         return _float(value)
-    return _whole_text(value) if isinstance(value, str) else value
+    return _valid_unicode(value) if isinstance(value, str) else value
 
 
 def _read_dict(value: dict[str, Any], kind: Any, depth: int) -> dict[Any, Any]:
@@ -266,7 +266,7 @@ def _annotation(kind: Any) -> Any:
 def _read_key(name: str, kind: kinds.Type, depth: int) -> Any:
     members = alternatives(kind)
     if any(isinstance(each, kinds.StrType | kinds.AnyType) for each in members):
-        return _whole_text(name)
+        return _valid_unicode(name)
     if not any(isinstance(each, kinds.DecimalType) for each in members):
         value = None
         try:
@@ -286,7 +286,7 @@ def _read_key(name: str, kind: kinds.Type, depth: int) -> Any:
 def _read_row(value: Any, kind: Any, depth: int) -> tuple[Any, ...]:
     tag = [] if getattr(kind, "tag", None) is None else [kind.tag]
     if not isinstance(value, list) or dumps(value[: len(tag)]) != dumps(tag):
-        raise _OtherKind
+        raise _WrongJsonKind
     types = [kinds.AnyType()] * len(tag) + [field.type for field in kind.fields]
     if len(value) > len(types):
         raise Mismatch(f"expected at most {len(types)} items, got {len(value)}")
@@ -296,7 +296,7 @@ def _read_row(value: Any, kind: Any, depth: int) -> tuple[Any, ...]:
 def _read_record(value: Any, kind: Any, depth: int) -> Any:
     tag_field = getattr(kind, "tag_field", None)
     if not isinstance(value, dict) or (tag_field and dumps(value.get(tag_field)) != dumps(kind.tag)):
-        raise _OtherKind
+        raise _WrongJsonKind
     types = {field.encode_name: field.type for field in kind.fields}
     for name in value:
         if name not in types and name != tag_field:
@@ -341,6 +341,6 @@ def _inside(step: int | str, read: Callable[..., Any], *arguments: Any) -> Any:
 def _is_read(value: object, kind: Any) -> bool:
     try:
         _read_scalar(value, kind)
-    except (_OtherKind, Mismatch):
+    except (_WrongJsonKind, Mismatch):
         return False
     return True

@@ -92,7 +92,7 @@ def dumps(value: object) -> bytes:
     try:
         return _encode(to_json(value))
     except RecursionError:
-        return b"".join(_tangled(value, "#", {}))
+        return b"".join(_encode_cyclic(value, "#", {}))
 
 
 def pieces(value: object, progress: Callable[[int], None] = lambda count: None) -> Iterator[bytes]:
@@ -106,11 +106,11 @@ def pieces(value: object, progress: Callable[[int], None] = lambda count: None) 
 
 def count_items(value: object, share: int = _BATCH) -> int:
     """Return the total for a progress bar: how many items `pieces` will report while it writes this value."""
-    if not _is_taken_apart(value, share):
+    if not _is_streamed(value, share):
         return 1
     if isinstance(value, Sized) and len(value) > _BATCH:
         return len(value)
-    items = open_up(value)[1]
+    items = children_of(value)[1]
     return sum(count_items(item, share // (len(items) + 1)) for item in items)
 
 
@@ -134,7 +134,7 @@ def to_json(value: Any) -> Any:
             if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET:
                 found[key] = to_json(item)
         return found
-    names, items = open_up(value)
+    names, items = children_of(value)
     return [*map(to_json, items)] if names is None else dict(zip(names, map(to_json, items), strict=True))
 
 
@@ -144,7 +144,7 @@ def is_scalar(value: object) -> bool:
     return _scalar_writer(kind) is not None
 
 
-def open_up(value: Any) -> tuple[Sequence[str] | None, Sequence[Any]]:
+def children_of(value: Any) -> tuple[Sequence[str] | None, Sequence[Any]]:
     """Return a container's or record's children: `(names, values)` for a JSON object, `(None, items)` for an array."""
     if isinstance(value, list | tuple):
         return None, value
@@ -304,7 +304,7 @@ def _plain_fields(kind: Any) -> list[tuple[str, str]]:
 # -- large, cyclic and deeply nested values
 
 
-def _is_taken_apart(value: Any, share: int) -> bool:
+def _is_streamed(value: Any, share: int) -> bool:
     """
     Return whether a value's JSON is streamed in several pieces, instead of being encoded in one call.
 
@@ -323,10 +323,10 @@ class _Pieces:
         self._places: dict[int, tuple[object, _Place]] = {}
 
     def of(self, value: object, share: int, place: _Place) -> Iterator[bytes]:
-        if not _is_taken_apart(value, share):
+        if not _is_streamed(value, share):
             yield self._batch(None, [value], [place])
             return
-        names, items = open_up(value)
+        names, items = children_of(value)
         yield b"[" if names is None else b"{"
         steps = iter(range(len(items)) if names is None else names)
         size = _BATCH if len(items) > _BATCH else 1
@@ -349,7 +349,7 @@ class _Pieces:
                 return _encode([*written] if names is None else dict(zip(names, written, strict=True)))[1:-1]
             except RecursionError:
                 pass
-        texts = [b"".join(_tangled(item, place, self._places)) for item, place in zip(items, places, strict=True)]
+        texts = [b"".join(_encode_cyclic(item, place, self._places)) for item, place in zip(items, places, strict=True)]
         if names is not None:
             texts = [_encode(name) + b":" + text for name, text in zip(names, texts, strict=True)]
         return b",".join(texts)
@@ -359,7 +359,7 @@ _Place = Any
 """A location in a JSON document: `#` for the root, or a pair of the parent's location and a key or index."""
 
 
-def _tangled(whole: object, start: _Place, places: dict[int, tuple[object, _Place]]) -> Iterator[bytes]:
+def _encode_cyclic(whole: object, start: _Place, places: dict[int, tuple[object, _Place]]) -> Iterator[bytes]:
     """
     Yield the JSON of a cyclic or very deeply nested value, without recursion.
 
@@ -378,7 +378,7 @@ def _tangled(whole: object, start: _Place, places: dict[int, tuple[object, _Plac
         else:
             if not isinstance(value, tuple | frozenset):
                 places[id(value)] = value, place
-            names, items = open_up(value)
+            names, items = children_of(value)
             yield b"[" if names is None else b"{"
             waiting.append((b"]" if names is None else b"}", None, None))
             for number in reversed(range(len(items))):

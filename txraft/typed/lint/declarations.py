@@ -14,8 +14,8 @@ from msgspec import inspect as kinds
 
 from txraft.typed.calls.methods import fits, signature_of
 from txraft.typed.lint.determinism import ALLOWED, mistake_at, source_of
-from txraft.typed.model.machine import OF_ENTRY, OWN_PARTS, Machine
-from txraft.typed.model.parts import WRAPS, Part, layout_of, why_hidden
+from txraft.typed.model.machine import BUILTIN_PARTS, ENTRY_ATTRIBUTES, Machine
+from txraft.typed.model.parts import WRAPS, Part, layout_of, why_shadowed
 from txraft.typed.values.encoding import classes_in, parts_of, type_info
 from txraft.typed.values.records import RECORD, family_of, field_types, record_of
 from txraft.util.decorators import layers_of, undecorated
@@ -37,7 +37,7 @@ _CACHES = re.compile(r"cached_?(property|method)|lru_cache|reify|^cachetools\.",
 _MUTABLE = kinds.ListType | kinds.DictType | kinds.SetType | kinds.ByteArrayType | kinds.TypedDictType | kinds.AnyType
 
 
-def odd_declarations(machine: Any) -> list[str]:
+def declaration_warnings(machine: Any) -> list[str]:
     """Return warnings about hidden methods, caches and mistyped defaults in a valid machine class and its parts."""
     finders = _wrong_names, _lost_marks, _caches, _unfit_fields
     parts = layout_of(machine).parts.values()
@@ -55,7 +55,7 @@ def _wrong_names(part: Part) -> Iterator[str]:
     members = _members_of(part.machine)
     for key in members:
         method: Any = getattr(part.machine, key, None)
-        if hasattr(method, "txraft_kind") and (why := why_hidden(part.machine, key)):
+        if hasattr(method, "txraft_kind") and (why := why_shadowed(part.machine, key)):
             yield why
         elif hasattr(method, "txraft_kind") and method.__name__ not in members:
             yield (
@@ -86,7 +86,7 @@ def _lost_marks(part: Part) -> Iterator[str]:
 
 
 def _caches(part: Part) -> Iterator[str]:
-    yield from _caches_in(part.machine, {*part.attributes, *part.parts, *OF_ENTRY, "version"})
+    yield from _caches_in(part.machine, {*part.attributes, *part.parts, *ENTRY_ATTRIBUTES, "version"})
     for kind in classes_in(part.attributes.values()):
         if family_of(kind) == RECORD:
             types, names = field_types(kind), [*record_of(kind).fields.values()]
@@ -120,7 +120,7 @@ def _caches_in(kind: type, changing: Collection[str]) -> Iterator[str]:
     if not issubclass(kind, Machine):
         cure = "remove the cache, or make the record frozen, with immutable fields"
     for function in filter(None, map(undecorated, cached.values())):
-        if function.__module__.startswith(OWN_PARTS) or any(ALLOWED in line for line in source_of(function)[0]):
+        if function.__module__.startswith(BUILTIN_PARTS) or any(ALLOWED in line for line in source_of(function)[0]):
             continue
         used = (name for name in _attributes_used(function, members) if name in changing or (changing and not name))
         if (name := next(used, None)) is not None:

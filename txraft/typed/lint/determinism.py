@@ -16,7 +16,7 @@ from typing import Any
 
 from txraft.errors import ConfigError
 from txraft.typed.calls.methods import is_command
-from txraft.typed.model.machine import Machine, attributes_of, lost_timers, untyped_parts, why_untyped
+from txraft.typed.model.machine import Machine, attributes_of, shadowed_timers, untyped_parts, why_untyped
 from txraft.typed.model.parts import layout_of
 from txraft.typed.values.records import fields_of, is_attrs, is_dataclass, post_init_of
 from txraft.typed.values.substitutes import package_of
@@ -93,7 +93,7 @@ def hidden_mistakes(machine: type[Machine]) -> list[str]:
 
 def _all_mistakes(machine: type[Machine]) -> Iterator[tuple[ConfigError, bool]]:
     for each in _machines_in(machine):
-        if mistakes := [*_mistakes(each, _written)]:
+        if mistakes := [*_mistakes(each, _user_functions)]:
             visible = {it.problem for it in _mistakes(each, _outermost)}
             yield from ((it, it.problem not in visible) for it in mistakes)
 
@@ -119,14 +119,17 @@ def _machines_in(machine: type[Machine]) -> list[type[Machine]]:
 
 def _warnings(machine: type[Machine], classes: Sequence[type]) -> list[ConfigError]:
     finishers: list[Any] = [*map(post_init_of, classes)]
-    changing = _changing(machine, _written)
-    helpers = [*_helpers([*changing, *_written(finishers)])]
-    found = [*_mistakes(machine, _written), *_outside_world(each for each in helpers if each not in changing)]
+    changing = _mutating_methods(machine, _user_functions)
+    helpers = [*_helpers([*changing, *_user_functions(finishers)])]
+    found = [
+        *_mistakes(machine, _user_functions),
+        *_nondeterministic_uses(each for each in helpers if each not in changing),
+    ]
     found += [warning for function in helpers for warning in _unordered_or_global(function, machine)]
     records = [kind for kind in classes if is_dataclass(kind) or is_attrs(kind)]
     found += [warning for kind in records for warning in _odd_fields(kind, helpers)]
     found += [ConfigError(why_untyped(machine, *each)) for each in untyped_parts(machine)]
-    return [*found, *map(ConfigError, lost_timers(machine))]
+    return [*found, *map(ConfigError, shadowed_timers(machine))]
 
 
 def _mistakes(machine: type[Machine], view: View) -> Iterator[ConfigError]:
@@ -140,10 +143,10 @@ def _mistakes(machine: type[Machine], view: View) -> Iterator[ConfigError]:
         for function in view(functions):
             for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
                 yield mistake_at(function, line, why.format(changed))
-    yield from _outside_world(_changing(machine, view))
+    yield from _nondeterministic_uses(_mutating_methods(machine, view))
 
 
-def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigError]:
+def _nondeterministic_uses(functions: Iterable[types.FunctionType]) -> Iterator[ConfigError]:
     for function in functions:
         lines = set()
         for line, name in _names(function):
@@ -153,7 +156,7 @@ def _outside_world(functions: Iterable[types.FunctionType]) -> Iterator[ConfigEr
                 yield mistake_at(function, line, f"uses {name}, which differs between servers; {advice}")
 
 
-def outside_names(expression: ast.expr, space: dict[str, Any]) -> Iterator[str]:
+def nondeterministic_names(expression: ast.expr, space: dict[str, Any]) -> Iterator[str]:
     """
     Yield the names of the non-deterministic sources, such as clocks, that an expression uses directly or via functions.
 
@@ -166,7 +169,7 @@ def outside_names(expression: ast.expr, space: dict[str, Any]) -> Iterator[str]:
             if root in names and _advice(name := f"{_full_name(names[root])}.{rest}".rstrip(".")):
                 yield name
             elif inspect.isfunction(value := names.get(root)) and package_of(value) not in _MAKERS:
-                functions += _written([value])
+                functions += _user_functions([value])
     used = (name for function in _helpers(functions) for _, name in _names(function))
     yield from (name for name in used if _advice(name) and not name.startswith("the default"))
 
@@ -187,7 +190,7 @@ def _helpers(functions: list[types.FunctionType]) -> Iterator[types.FunctionType
         for name in sorted(_global_names(function.__code__)):
             value = function.__globals__.get(name)
             if inspect.isfunction(value) and value.__module__ == function.__module__:
-                functions += [each for each in _written([value]) if each not in functions]
+                functions += [each for each in _user_functions([value]) if each not in functions]
 
 
 def _unordered_or_global(function: types.FunctionType, machine: type[Machine]) -> Iterator[ConfigError]:
@@ -237,10 +240,10 @@ def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator
                     f"the default of {kind.__name__}.{field.name} is {name}, which differs between servers; {advice}"
                 )
             elif inspect.isfunction(factory):
-                yield from _outside_world([factory])
+                yield from _nondeterministic_uses([factory])
 
 
-def _changing(machine: type[Machine], view: View) -> list[types.FunctionType]:
+def _mutating_methods(machine: type[Machine], view: View) -> list[types.FunctionType]:
     """Return the methods of the user's class that may change the state."""
     functions = view(
         method
@@ -263,7 +266,7 @@ def _methods(machine: type[Machine]) -> list[Any]:
     ]
 
 
-def _written(methods: Iterable[object]) -> list[types.FunctionType]:
+def _user_functions(methods: Iterable[object]) -> list[types.FunctionType]:
     """
     Return the undecorated functions behind these methods, so that only the user's own source is checked.
 

@@ -22,7 +22,7 @@ import msgspec
 from msgspec import inspect as kinds
 
 from txraft.typed.calls.methods import is_command, signature_of
-from txraft.typed.lint.determinism import ALLOWED, outside_names
+from txraft.typed.lint.determinism import ALLOWED, nondeterministic_names
 from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.random_calls import invent_value
 from txraft.typed.snapshots.digest import Fields, digest_of
@@ -115,7 +115,7 @@ def why_varying(kind: type, name: str) -> str:
     Return why servers would fill in the missing field `name` with different values, or "" if they apparently wouldn't.
     """
     # Trial runs can't detect a date or a process id, which is the same in each run, so check the source too.
-    for used in _outside_names(kind, name, {kind}):
+    for used in _nondeterministic_names(kind, name, {kind}):
         return f"its value comes from {used}"
     about = record_of(kind)
     if name in about.derived and any(_varies(_completed(kind, name, seed)) for seed in range(TRIALS)):
@@ -156,7 +156,7 @@ def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
     return complete
 
 
-def _outside_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
+def _nondeterministic_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
     """
     Yield the non-deterministic sources, such as clocks, that are used to set a field. `seen` guards against cycles.
     """
@@ -165,12 +165,12 @@ def _outside_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
             continue
         space = vars(sys.modules[base.__module__]) if base.__module__ in sys.modules else {}
         for value in _assigned(base, name, post_init_name(kind)):
-            yield from outside_names(value, space)
+            yield from nondeterministic_names(value, space)
             inner = [space.get(each.id) for each in ast.walk(value) if isinstance(each, ast.Name)]
             for other in inner:
                 if isinstance(other, type) and family_of(other) == RECORD and other not in seen and _is_bare(value):
                     for field in record_of(other).fields.values():
-                        yield from _outside_names(other, field, {*seen, other})
+                        yield from _nondeterministic_names(other, field, {*seen, other})
 
 
 def _is_bare(value: ast.expr) -> bool:

@@ -16,7 +16,7 @@ from msgspec import inspect
 
 from txraft.typed.calls.methods import signature_of
 from txraft.typed.calls.round_trip import changes
-from txraft.typed.model.machine import OWN_PARTS, has_store, make
+from txraft.typed.model.machine import BUILTIN_PARTS, has_store, make
 from txraft.typed.model.parts import layout_of, parts_in
 from txraft.typed.model.stores import new_store, store_path
 from txraft.typed.values.encoding import Codec, inner_values, parts_of
@@ -52,7 +52,7 @@ def _changed_values(machine: Any) -> Iterator[str]:
     """
     made = parts_in(make(machine))
     for path, part in layout_of(machine).parts.items():
-        if part.machine.__module__.startswith(OWN_PARTS):
+        if part.machine.__module__.startswith(BUILTIN_PARTS):
             continue
         for name, kind in part.attributes.items():
             codec = Codec(kind)

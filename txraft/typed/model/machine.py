@@ -14,7 +14,7 @@ from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 import msgspec
 
-from txraft.typed.model.revisions import give_way
+from txraft.typed.model.revisions import resolve_name_clashes
 from txraft.typed.model.transactions import Undo
 from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
 from txraft.typed.values.generics import Arguments, arguments_of, class_of, substitute
@@ -33,7 +33,7 @@ MS = dt.timedelta(milliseconds=1)
 EMPTY: tuple[object, ...] = (None, {}, [], "", 0, False, b"", dt.timedelta())
 """Candidate initial values for an attribute that has no default. The first value that fits its type is used."""
 
-OF_ENTRY = ("now", "elapsed", "random")
+ENTRY_ATTRIBUTES = ("now", "elapsed", "random")
 """The attributes whose values come from the log entry that is being applied. All parts of a machine share them."""
 _OWNER = "txraft owner"
 """The key in a part's `vars` that holds its owner. The space keeps it from clashing with a user's attribute."""
@@ -47,7 +47,7 @@ It holds the function that handles an assignment to a part, such as `self.outbox
 """
 NEW_STORE = "_txraft_new_store"
 """The name of the method that creates a `Store`. Only `Database` defines it. See `txraft.typed.model.stores`."""
-OWN_PARTS = "txraft.parts."
+BUILTIN_PARTS = "txraft.parts."
 """The module name prefix of txraft's built-in parts."""
 
 Due = dt.timedelta | dt.datetime | None
@@ -106,9 +106,9 @@ class Machine:
 
     def __init_subclass__(cls, **options: Any) -> None:
         super().__init_subclass__(**options)
-        for why in lost_timers(cls) if is_txrafts(cls) else ():
+        for why in shadowed_timers(cls) if extends_builtin_part(cls) else ():
             raise TypeError(why)
-        give_way(cls)
+        resolve_name_clashes(cls)
         name_parts(cls)
         record_imports(cls)
 
@@ -130,7 +130,7 @@ class Machine:
         """Do nothing."""
 
     def __setattr__(self, name: str, value: object) -> None:
-        if name in OF_ENTRY and _OWNER in vars(self):
+        if name in ENTRY_ATTRIBUTES and _OWNER in vars(self):
             setattr(vars(self)[_OWNER], name, value)
             return
         if (
@@ -309,14 +309,14 @@ class PartName:
     def __getattr__(self, name: str) -> Any:
         if name.startswith(("__", "txraft_")):
             raise AttributeError(name)
-        from txraft.typed.model.parts import layout_of, why_hidden
+        from txraft.typed.model.parts import layout_of, why_shadowed
 
         layout, path = layout_of(self.txraft_owner), f"{self.txraft_path}.{name}"
         if path in layout.parts:
             return PartName(self.txraft_owner, path)
         part = layout.parts[self.txraft_path]
         if hasattr(member := getattr(part.machine, name, None), "txraft_kind"):
-            if why := why_hidden(part.machine, name):
+            if why := why_shadowed(part.machine, name):
                 raise AttributeError(why)
             path = part.full(cast(Any, member).__name__)
         if path not in layout.methods:
@@ -351,12 +351,12 @@ def part_types(machine: Any) -> dict[str, Any]:
     return {name: kind for name, kind in _annotations(machine, arguments_of(machine)).items() if _is_part(kind)}
 
 
-def is_txrafts(machine: type) -> bool:
+def extends_builtin_part(machine: type) -> bool:
     """Return whether a class is one of txraft's built-in parts, such as `Jobs`, or inherits from one."""
-    return any(str(each.__module__).startswith(OWN_PARTS) for each in machine.__mro__)
+    return any(str(each.__module__).startswith(BUILTIN_PARTS) for each in machine.__mro__)
 
 
-def lost_timers(machine: type[Machine]) -> Iterator[str]:
+def shadowed_timers(machine: type[Machine]) -> Iterator[str]:
     """
     Yield an error message if one base class shadows the timer methods of another, as in `class Both(Jobs, Locks)`.
     """
@@ -382,7 +382,7 @@ def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
     treated a type variable as `Any`, even in `class Names(Box[str])`. Resolving it now would change the tags that
     identify methods in calls.
     """
-    is_new = is_part or not isinstance(machine, type) or is_txrafts(machine) or part_types(machine)
+    is_new = is_part or not isinstance(machine, type) or extends_builtin_part(machine) or part_types(machine)
     return arguments_of(machine) if is_new else {}
 
 
@@ -407,10 +407,10 @@ def _fill(made: Machine, machine: Any, is_part: bool) -> None:
             # For an invalid type argument, as in `Jobs[Path]`, the error names a private attribute of the part. Name
             # the user's attribute instead.
             place, _, why = str(error).partition(": ")
-            if not (is_txrafts(class_of(kind)) and place.startswith(f"{class_of(kind).__name__}._")):
+            if not (extends_builtin_part(class_of(kind)) and place.startswith(f"{class_of(kind).__name__}._")):
                 raise
             raise TypeError(f"{type(made).__name__}.{name}: {why}") from None
-        for each in OF_ENTRY:
+        for each in ENTRY_ATTRIBUTES:
             vars(part).pop(each, None)
         vars(part)[_OWNER] = made
     if not is_part and has_store(machine):
@@ -529,7 +529,7 @@ def _require_types(machine: type[Machine]) -> None:
     for name, value in untyped_parts(machine):
         # Reject only txraft's built-in parts. A class written before parts existed may hold another machine as a plain
         # attribute, so that case only gets a warning.
-        if is_txrafts(type(value)):
+        if extends_builtin_part(type(value)):
             raise TypeError(why_untyped(machine, name, value))
 
 

@@ -18,7 +18,7 @@ from typing import Any
 import attrs
 
 from txraft.typed.calls.methods import INHERITED_IN, signature_of
-from txraft.typed.model.machine import Machine, attributes_of, is_txrafts, part_types, type_arguments
+from txraft.typed.model.machine import Machine, attributes_of, extends_builtin_part, part_types, type_arguments
 from txraft.typed.values.generics import class_of, substitute
 from txraft.util.decorators import functions_of, undecorated
 
@@ -107,9 +107,9 @@ def layout_of(machine: Any) -> Layout:
 def _layout_of(machine: Any) -> Layout:
     root = class_of(machine)
     kinds = dict(_kinds(machine, "", ()))
-    is_new = len(kinds) > 1 or root is not machine or is_txrafts(root)
+    is_new = len(kinds) > 1 or root is not machine or extends_builtin_part(root)
     # A command of an owner may raise the exceptions of its parts.
-    spaces = [*{id(each): each for kind in kinds.values() for each in _spaces(class_of(kind))}.values()]
+    spaces = [*{id(each): each for kind in kinds.values() for each in _module_globals(class_of(kind))}.values()]
     parts = {path: _part(root, path, kind, spaces if is_new else None) for path, kind in kinds.items()}
     methods = {
         part.full(name): method
@@ -165,14 +165,14 @@ def _kinds(machine: Any, path: str, owners: tuple[type, ...]) -> Iterator[tuple[
         yield from _kinds(kind, full_name(path, name), (*owners, class_of(machine)))
 
 
-def _spaces(machine: type) -> Iterator[dict[str, Any]]:
+def _module_globals(machine: type) -> Iterator[dict[str, Any]]:
     for _, member in inspect.getmembers(machine, callable):
         # Start with the user's function, since a decorator's library may have an exception of the same name.
         functions = reversed(functions_of(member))
         yield from (each.__globals__ for each in functions if each.__module__ != Machine.__module__)
 
 
-def why_hidden(machine: type, key: str) -> str:
+def why_shadowed(machine: type, key: str) -> str:
     """
     Return an error message if the command or query `key` is shadowed by another method, or "" if it can be called.
 
@@ -208,7 +208,7 @@ def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None)
     for key, method in members.items():
         if hasattr(method, "txraft_kind") and not hasattr(method, "__name__"):
             raise TypeError(f"{title}.{key} has no `__name__`; call functools.update_wrapper in its decorator")
-        # See `why_hidden`.
+        # See `why_shadowed`.
         if hasattr(method, "txraft_kind") and (key == method.__name__ or method.__name__ not in members):
             name = LEADER + key if LEADER + key in proposers.values() else method.__name__
             if spaces is not None or name.startswith(LEADER):

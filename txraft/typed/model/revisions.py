@@ -14,7 +14,7 @@ See `Schema.has_newer_version` and `Schema.has_newer_revision`.
 
 A user's subclass may already define a name that a later revision adds. New private names therefore start with two
 underscores. New public names are listed in `_txraft_added`, and the subclass's definition takes precedence
-(`give_way`).
+(`resolve_name_clashes`).
 """
 
 from __future__ import annotations
@@ -60,7 +60,7 @@ def revision_of(own: int, classes: Iterable[type]) -> int:
     return max([own, *(_RECORDS.get(f"{each.__module__}.{each.__qualname__}", 1) for each in classes)])
 
 
-def among_parts(revisions: Iterable[int]) -> dict[str, int]:
+def revision_item(revisions: Iterable[int]) -> dict[str, int]:
     """
     Return `{REVISION: highest}`, the item that adds the built-in parts' revision to a dict of versions by part.
 
@@ -80,7 +80,7 @@ class _Absent:
         raise AttributeError(self._name)
 
 
-def give_way(machine: type) -> None:
+def resolve_name_clashes(machine: type) -> None:
     """Resolve name clashes in the user's favour, where a later txraft has added a method to a built-in base class."""
     added = {name: each for each in machine.__mro__ for name in vars(each).get("_txraft_added", ())}
     for name, part in added.items():

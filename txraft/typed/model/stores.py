@@ -24,7 +24,7 @@ from msgspec import inspect as kinds
 
 from txraft.errors import DatabaseError, DatabaseFailed
 from txraft.machine_extras import TableSums
-from txraft.typed.model.machine import NEW_STORE, OF_ENTRY, OWN_PARTS, Machine, has_store, make
+from txraft.typed.model.machine import BUILTIN_PARTS, ENTRY_ATTRIBUTES, NEW_STORE, Machine, has_store, make
 from txraft.typed.model.parts import Part, layout_of, parts_in
 from txraft.typed.model.transactions import Nested, Undo
 from txraft.typed.values.encoding import parts_of
@@ -181,7 +181,7 @@ class Store(Nested, Protocol):
         periodically, and aborts if the callback returns True.
         """
 
-    def mend_indexes(self) -> None:
+    def repair_stale_indexes(self) -> None:
         """
         Rebuild stale indexes after a restore, if the content was written by different versions of the `libraries`.
         """
@@ -232,7 +232,7 @@ class Transactions(Undo):
     __slots__ = ("_is_reading", "_is_served", "_parts", "path", "store")
 
     def __init__(self, parts: Mapping[str, Machine], path: str, store: Store) -> None:
-        super().__init__([*map(vars, parts.values())], OF_ENTRY, store)
+        super().__init__([*map(vars, parts.values())], ENTRY_ATTRIBUTES, store)
         self._parts, self.path, self.store = parts, path, store
         self._is_served = self._is_reading = False
 
@@ -253,7 +253,7 @@ class Transactions(Undo):
             raise
         return result
 
-    def unless_served(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
+    def run_unless_served(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
         """
         Call a function in a new transaction, unless transactions are already managed elsewhere.
 
@@ -293,7 +293,7 @@ def _wrappers(kind: Any) -> dict[str, Callable[..., Any]]:
         method: Any = getattr(kind, name, None)
         marks = getattr(method, "__dict__", {})
         if name == "wake" or marks.get("txraft_kind") == "command":
-            found[name] = _wrapper(method, Transactions.unless_served)
+            found[name] = _wrapper(method, Transactions.run_unless_served)
         elif name in ("wake_at", "check") or "txraft_kind" in marks or "txraft_proposes" in marks:
             found[name] = _wrapper(method, Transactions.reading)
     return found
@@ -343,7 +343,7 @@ def store_path(kind: Any) -> str:
     for other in others:
         raise TypeError(f"{first.title} and {other.title} are both a Database; put all tables into one of them")
     for part in parts.values():
-        ours = [each for each in part.machine.__mro__ if str(each.__module__).startswith(OWN_PARTS)]
+        ours = [each for each in part.machine.__mro__ if str(each.__module__).startswith(BUILTIN_PARTS)]
         for name in sorted(part.attributes.keys() - {name for each in ours for name in inspect.get_annotations(each)}):
             if any(map(_is_mutable, parts_of(held := part.attributes[name]))):
                 raise TypeError(

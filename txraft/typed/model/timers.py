@@ -12,20 +12,20 @@ from txraft.typed.model.parts import LEADER, layout_of, parts_in
 _MAX_ROUNDS = 10_000
 
 
-class Dues(NamedTuple):
+class TimerDeadlines(NamedTuple):
     """A timer's deadlines in ms, on the cluster's elapsed-time clock and on the wall clock. None means no deadline."""
 
     elapsed_ms: int | None = None
     time_ms: int | None = None
 
-    def have_come(self, elapsed_ms: int, time_ms: int) -> bool:
+    def any_reached(self, elapsed_ms: int, time_ms: int) -> bool:
         """Return whether either deadline has been reached."""
         return (self.elapsed_ms is not None and self.elapsed_ms <= elapsed_ms) or (
             self.time_ms is not None and self.time_ms <= time_ms
         )
 
 
-NEVER = Dues()
+NEVER = TimerDeadlines()
 
 
 class Timer(NamedTuple):
@@ -35,7 +35,7 @@ class Timer(NamedTuple):
     wake: Callable[[], None]
 
 
-def dues_of(due: Any, is_current: bool = True) -> Dues:
+def deadlines_of(due: Any, is_current: bool = True) -> TimerDeadlines:
     """
     Convert a result of the user's `wake_at` to deadlines, rounded up to whole milliseconds.
 
@@ -45,22 +45,24 @@ def dues_of(due: Any, is_current: bool = True) -> Dues:
     if due is None:
         return NEVER
     if isinstance(due, dt.timedelta):
-        return Dues(-(-due // MS))
+        return TimerDeadlines(-(-due // MS))
     if is_current and isinstance(due, dt.datetime) and due.utcoffset() is not None:
-        return Dues(None, -((EPOCH - due) // MS))
+        return TimerDeadlines(None, -((EPOCH - due) // MS))
     if is_current and isinstance(due, tuple):
-        return earliest([*map(dues_of, due)])
+        return earliest([*map(deadlines_of, due)])
     raise TypeError(
         f"wake_at returned {due!r}; return a timedelta, such as a value of self.elapsed, a datetime with a time zone, "
         "or None"
     )
 
 
-def earliest(dues: Sequence[Dues]) -> Dues:
+def earliest(dues: Sequence[TimerDeadlines]) -> TimerDeadlines:
     """Return the earliest of these deadlines, separately for the elapsed time and for the wall-clock time."""
     if len(dues) == 1:
         return dues[0]
-    return Dues(*(min([ms for ms in clock if ms is not None], default=None) for clock in zip(*dues, strict=True)))
+    return TimerDeadlines(
+        *(min([ms for ms in clock if ms is not None], default=None) for clock in zip(*dues, strict=True))
+    )
 
 
 def waking_order(paths: Iterable[str]) -> list[str]:
@@ -94,7 +96,7 @@ def pass_time(machine: Machine, duration: dt.timedelta = dt.timedelta()) -> None
 
 
 def _do_what_is_due(part: Machine) -> bool:
-    if dues_of(part.wake_at()).have_come(part.elapsed // MS, (part.now - EPOCH) // MS):
+    if deadlines_of(part.wake_at()).any_reached(part.elapsed // MS, (part.now - EPOCH) // MS):
         part.wake()
         return True
     for name, target in layout_of(type(part)).parts[""].proposers.items():

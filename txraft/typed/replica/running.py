@@ -26,9 +26,9 @@ from txraft.typed.calls.methods import (
 from txraft.typed.calls.narrowing import METHODS
 from txraft.typed.calls.prefixes import UPGRADE
 from txraft.typed.counts import Count
-from txraft.typed.model.machine import OF_ENTRY, Machine, lost_timers, make
+from txraft.typed.model.machine import ENTRY_ATTRIBUTES, Machine, make, shadowed_timers
 from txraft.typed.model.parts import LEADER, Part, full_name, layout_of, original, parts_in
-from txraft.typed.model.revisions import among_parts
+from txraft.typed.model.revisions import revision_item
 from txraft.typed.model.stores import (
     MAX_BYTES,
     SQL,
@@ -133,7 +133,7 @@ class RunningVersion:
     def part_versions(self) -> dict[str, int]:
         """Return each part's active version by path, and txraft's revision. See `IMachineWithParts.parts_in_force`."""
         versions = {path: schema.version for path, schema in self.schemas.items() if path}
-        return versions | among_parts(schema.revision for schema in self.schemas.values())
+        return versions | revision_item(schema.revision for schema in self.schemas.values())
 
     # -- calls
 
@@ -312,7 +312,7 @@ class RunningVersion:
                 codec = _attributes_codec(self.running.kind, path, *names)
                 yield Added(self.running.objects[path], title, path not in versions, codec, each.state)
 
-    def require_sound(self) -> None:
+    def validate_class(self) -> None:
         """
         Reject a class with a definition error, such as a timer that never fires.
 
@@ -326,7 +326,7 @@ class RunningVersion:
         entry = upgrades.decode(cast(bytes, self.upgrade)[1:])
         for path, each in {"": entry, **entry.parts}.items():
             part = self.running.layout.parts[path]
-            for why in lost_timers(part.machine):
+            for why in shadowed_timers(part.machine):
                 raise TypeError(why)
             try:
                 self.running.initial_values(path, each, self.schemas)
@@ -334,10 +334,10 @@ class RunningVersion:
                 raise TypeError(f"the initial state of {part.title} doesn't fit its types: {error}") from None
 
 
-def forget_entry(machine: Machine) -> None:
+def clear_entry_cache(machine: Machine) -> None:
     """Clear the cached `now`, `elapsed` and `random`, so that the machine computes them for the current entry."""
     attributes = machine.__dict__
-    for name in OF_ENTRY:
+    for name in ENTRY_ATTRIBUTES:
         if name in attributes:
             del attributes[name]
 

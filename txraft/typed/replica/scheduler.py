@@ -13,8 +13,8 @@ from txraft.typed.calls.methods import (
 from txraft.typed.calls.outcome_sums import OutcomeSums
 from txraft.typed.calls.prefixes import FROM_LEADER
 from txraft.typed.model.parts import full_name
-from txraft.typed.model.timers import NEVER, Dues, Timer, dues_of, earliest
-from txraft.typed.replica.running import RunningVersion, forget_entry
+from txraft.typed.model.timers import NEVER, Timer, TimerDeadlines, deadlines_of, earliest
+from txraft.typed.replica.running import RunningVersion, clear_entry_cache
 from txraft.typed.snapshots.image import shown
 from txraft.typed.timer_faults import NO_RESULT, TimerFaults
 from txraft.typed.versions.additions import Additions
@@ -39,7 +39,7 @@ class Scheduler:
         self.version, self._machine, self._name = version, version.running.machine, version.running.name
         self._additions, self._sums, self._on_bug = additions, sums, on_bug
         self._timers = TimerFaults()
-        self._dues: tuple[object, Dues] = None, NEVER  # Caches a log position and the deadlines at it.
+        self._dues: tuple[object, TimerDeadlines] = None, NEVER  # Caches a log position and the deadlines at it.
         # `_asked` is the time and log position at which the `on_leader` methods were last called. `_proposed` has, for
         # each method, the time of its last proposal and the proposed command.
         self._asked: tuple[int, tuple[int, int, int] | None] = (0, None)
@@ -47,18 +47,18 @@ class Scheduler:
 
     # -- timers
 
-    def next_dues(self) -> Dues:
+    def next_deadlines(self) -> TimerDeadlines:
         """Return when the next timer is due."""
         # Every step that may change the state replaces the `_position` tuple, so the same tuple means the same timers.
         if self._dues[0] is not self._machine._position:
-            self._dues = self._machine._position, earliest([*map(self._dues_of, self.version.waking.values())])
+            self._dues = self._machine._position, earliest([*map(self._deadlines_of, self.version.waking.values())])
         return self._dues[1]
 
-    def _dues_of(self, timer: Timer) -> Dues:
-        dues: Dues = self._attempt(timer.wake_at, dues_of, self.version.is_current) or NEVER
+    def _deadlines_of(self, timer: Timer) -> TimerDeadlines:
+        dues: TimerDeadlines = self._attempt(timer.wake_at, deadlines_of, self.version.is_current) or NEVER
         if self._timers.wakes:
             _, time_ms, elapsed_ms = position = self._machine._position
-            self._timers.record_due(timer.wake, dues.have_come(elapsed_ms, time_ms), position)
+            self._timers.record_due(timer.wake, dues.any_reached(elapsed_ms, time_ms), position)
         return dues
 
     def failing(self, elapsed_ms: int) -> dict[str, str]:
@@ -77,8 +77,8 @@ class Scheduler:
         index, time_ms, elapsed_ms = self._machine._position
         has_woken = False
         for path, timer in self.version.waking.items():
-            dues = self._dues_of(timer)
-            if dues is not NEVER and dues.have_come(elapsed_ms, time_ms):
+            dues = self._deadlines_of(timer)
+            if dues is not NEVER and dues.any_reached(elapsed_ms, time_ms):
                 if not has_woken:
                     # `wake` must get different random numbers from the command at this index.
                     self._machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
@@ -116,18 +116,18 @@ class Scheduler:
 
     # -- commands of the leader
 
-    def has_seen_state(self) -> bool:
+    def has_polled_since_entry(self) -> bool:
         """Return whether the `@on_leader` methods have been called since the last entry was applied."""
         return self._asked[1] == self._machine._position
 
     def next_command(self, elapsed_ms: int) -> bytes | None:
         """Poll the `@on_leader` methods, and return the next command to append, or None. See `IProposingMachine`."""
-        if self.has_seen_state() and 0 <= elapsed_ms - self._asked[0] < PROPOSAL_RETRY_MS:
+        if self.has_polled_since_entry() and 0 <= elapsed_ms - self._asked[0] < PROPOSAL_RETRY_MS:
             return None
         if any(0 <= elapsed_ms - at_ms < PROPOSAL_PAUSE_MS for at_ms, _ in self._proposed.values()):
             return None
         self._asked = elapsed_ms, self._machine._position
-        forget_entry(self._machine)
+        clear_entry_cache(self._machine)
         # The method that has waited longest comes first, so that a busy one can't starve the others.
         for name in sorted(self.version.proposers, key=lambda name: self._proposed.get(name, (0, b""))[0]):
             proposer, target = self.version.proposers[name]

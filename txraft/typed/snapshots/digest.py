@@ -368,7 +368,7 @@ def _of_other(value: Any) -> bytes:
 # -- columns
 
 
-class _Entangled(Exception):
+class _NotBatchable(Exception):
     """A batch of values can't be hashed together, because one leads to a cycle, or because some contain others."""
 
 
@@ -380,8 +380,8 @@ class _ColumnWalk(_Walk):
     per field, and small containers of equal length one column per position. Other containers pool their items, or their
     keys and their values.
 
-    Short, deep and unusual columns fall back to the item-by-item walk. So does the whole batch if it is `_Entangled` or
-    raises an error.
+    Short, deep and unusual columns fall back to the item-by-item walk. So does the whole batch if it is `_NotBatchable`
+    or raises an error.
 
     :ivar _open: the type and the ids of each column of containers that is being hashed. These containers can't be
         marked in `_known`, because a reference from one to another isn't a cycle.
@@ -418,7 +418,7 @@ class _ColumnWalk(_Walk):
                 digests[::2], digests[1::2] = self._columns([batch[::2], batch[1::2]])
             else:
                 digests = self._column(batch)
-        except _Entangled:
+        except _NotBatchable:
             self._pause = len(batch) * _PAUSE_BATCHES
             return batch
         except Exception:
@@ -437,7 +437,9 @@ class _ColumnWalk(_Walk):
         return []
 
     def _columns(self, columns: list[list[Any]]) -> list[list[bytes]]:
-        """Return the digests of several columns. Those that may raise `_Entangled` are hashed first, to fail early."""
+        """
+        Return the digests of several columns. Those that may raise `_NotBatchable` are hashed first, to fail early.
+        """
         early = [self._column(each) if each and type(each[-1]) not in form.ENCODERS else None for each in columns]
         return [digests or self._column(each) for digests, each in zip(early, columns, strict=True)]
 
@@ -482,7 +484,7 @@ class _ColumnWalk(_Walk):
         """Return the digests of distinct containers of one type that haven't been memoized yet."""
         outer = self._open
         if any(other is kind and not by_id.keys().isdisjoint(ids) for other, ids in outer):
-            raise _Entangled
+            raise _NotBatchable
         values = [*by_id.values()]
         lengths = [*map(len, values)] if shape.names is None else [len(shape.names)] * len(values)
         longest = max(lengths)
@@ -502,7 +504,7 @@ class _ColumnWalk(_Walk):
         finally:
             self._open = outer
         if len(by_id.keys() & self._known.keys()) > len(by_id) // 2:
-            raise _Entangled  # A few of them contain the others, which the walk has hashed in the meantime.
+            raise _NotBatchable  # A few of them contain the others, which the walk has hashed in the meantime.
         contents = form.contents_of(shape.tag, columns, lengths)
         digests = form.of_contents(shape.tag, contents)
         # Like the walk, memoize all but the small, flat containers.
@@ -545,9 +547,9 @@ def _is_standard(kind: Any) -> bool:
 
 
 def _acyclic(found: list[Any]) -> list[bytes]:
-    """Return `found` if it has only digests. Raise `_Entangled` if it has a node number, which indicates a cycle."""
+    """Return `found` if it has only digests. Raise `_NotBatchable` if it has a node number, which indicates a cycle."""
     if int in {*map(type, found)}:
-        raise _Entangled
+        raise _NotBatchable
     return found
 
 

@@ -267,7 +267,7 @@ def exact(kind: Any, keep_ints: bool = True) -> Any:
         return int | float
     if is_record(kind):
         is_changed = any(
-            _first_values(getattr(part, "cls", None)) or (keep_ints and isinstance(part, inspect.FloatType))
+            _computed_names(getattr(part, "cls", None)) or (keep_ints and isinstance(part, inspect.FloatType))
             for part in parts_of(kind)
         )
         return _exact_subclass(kind, keep_ints) if is_changed else kind
@@ -278,7 +278,7 @@ def exact(kind: Any, keep_ints: bool = True) -> Any:
     return Union[arguments] if origin in (Union, UnionType) else origin[arguments]  # noqa: UP007
 
 
-def _first_values(kind: Any) -> list[str]:
+def _computed_names(kind: Any) -> list[str]:
     """
     Return the names of a record class's computed fields: those with `init=False` and no default.
 
@@ -296,7 +296,7 @@ def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
     key = kind, keep_ints
     if key not in _exact_subclasses:
         finish = post_init_of(kind) or (lambda record: None)
-        names = _first_values(kind)
+        names = _computed_names(kind)
 
         def become(record: Any) -> None:
             # A plain assignment would fail if the class is frozen.

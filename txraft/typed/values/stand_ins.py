@@ -355,7 +355,7 @@ def _finish(about: Record, record: Any, given: dict[str, Any], source: Source) -
         # `defaultdict`.
         if data is None or data != _encoded(new):
             undo()
-            about.set_one(record, name, kept := _in_form_of(new, old))
+            about.set_one(record, name, kept := _restored_value(new, old))
             if source is Source.RESULT and data is not None and (kept is not new or new is old):
                 _warn_of_others(about, record, name)
 
@@ -388,7 +388,7 @@ def _sorted(items: Iterator[Any]) -> tuple[Any, ...]:
     return tuple(sorted(items, key=repr))
 
 
-def _in_form_of(new: Any, old: Any) -> object:
+def _restored_value(new: Any, old: Any) -> object:
     """
     Return the value that undoes a change, from `old` to `new`, that `__post_init__` has made to a decoded field.
 

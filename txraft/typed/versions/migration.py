@@ -20,7 +20,7 @@ import attrs
 
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import is_command, signature_of
-from txraft.typed.model.machine import OWN_PARTS, has_store, is_machine
+from txraft.typed.model.machine import BUILTIN_PARTS, has_store, is_machine
 from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import layout_of
 from txraft.typed.model.stores import new_store, store_path
@@ -253,7 +253,7 @@ def changed_results(machine: Any) -> Iterator[str]:
     for each in _migrations_in(machine):
         before = layout_of(each.old).methods
         for name, method in layout_of(machine).methods.items():
-            if name not in before or not is_command(method) or str(method.__module__).startswith(OWN_PARTS):
+            if name not in before or not is_command(method) or str(method.__module__).startswith(BUILTIN_PARTS):
                 continue
             results = [typing.get_type_hints(side).get("return", Any) for side in (before[name], method)]
             old, new = map(describe, results)

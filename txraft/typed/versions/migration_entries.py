@@ -131,7 +131,7 @@ class Switching:
         self._attempt: Attempt | None = None
 
     @property
-    def _due(self) -> Migration | None:
+    def _next_migration(self) -> Migration | None:
         replica = self._replica
         if replica.active is None or not self._texts:
             return None
@@ -155,12 +155,12 @@ class Switching:
 
     @property
     def offer(self) -> str:
-        due = self._due
+        due = self._next_migration
         return "" if due is None else _offer_of(self._texts[due], self._schemas_of(due.new), self._closed[due])
 
     @property
     def title(self) -> str:
-        due, pending = self._due, self.state.pending
+        due, pending = self._next_migration, self.state.pending
         version = pending.begin.schemas[""].version if pending else version_of(due.new) if due else 0
         name, active = self._lineage.newest.__name__, self._replica.version_in_force
         return f"migration of {name} from version {active} to {version}"
@@ -187,7 +187,7 @@ class Switching:
         return self.state.problem if self.state.failed == self.offer else ""
 
     def begin(self) -> bytes:
-        due = self._due
+        due = self._next_migration
         assert due is not None
         return SWITCH + _entries.encode(self._begin(due))
 
@@ -198,7 +198,7 @@ class Switching:
         return SWITCH + _entries.encode(End(index, digest, _storable(problem)))
 
     def attempt(self) -> Attempt | None:
-        pending, due = self.state.pending, self._due
+        pending, due = self.state.pending, self._next_migration
         if pending is None or due is None or pending.begin.offer != self.offer:
             return None
         self._attempt = Attempt(self._replica, due, pending)
@@ -245,10 +245,10 @@ class Switching:
             except STOPPING:
                 raise
             except BaseException as error:
-                raise _not_repeated(migration, index, f"now it raises {_problem_of(error)}") from None
+                raise _replay_mismatch(migration, index, f"now it raises {_problem_of(error)}") from None
             # Another release may use a different digest algorithm, so compare only digests with the same algorithm.
             if attempt.digest != digest and attempt.digest.partition(":")[0] == digest.partition(":")[0]:
-                raise _not_repeated(migration, index, "now it gives another state")
+                raise _replay_mismatch(migration, index, "now it gives another state")
         replica.become(attempt.successor)
         name = self._lineage.newest.__name__
         self._log.info("version {version} of {name} is active", version=replica.version_in_force, name=name)
@@ -262,7 +262,7 @@ class Switching:
             self.void()
             if (upgrade := replica.next_upgrade(Feature.EXACT_TYPED_STATE, True)) is not None:
                 replica.apply(replica.position[0], [upgrade], replica.position[1])
-            elif (due := self._due) is not None:
+            elif (due := self._next_migration) is not None:
                 attempt = Attempt(replica, due, Pending(replica.position, self._begin(due)))
                 attempt.run()
                 replica.become(attempt.successor)
@@ -325,7 +325,7 @@ class Attempt:
                 # The old database has failed, and the user's method has caught the exception.
                 raise old_store.trouble
             described = b"" if store is None else store.end_migration(text, alive)
-            parts = sorted(successor.digest(_now_and_then(alive)).items())
+            parts = sorted(successor.digest(_throttled(alive)).items())
         digest = hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
         return described, chunks, f"{METHOD}:{digest}"
 
@@ -416,7 +416,7 @@ def _unshared(machine: Machine, kind: Any) -> list[object]:
     return [state[name] for name in state if sys.getrefcount(state[name]) <= 3]
 
 
-def _now_and_then(alive: Alive) -> Callable[[int], None]:
+def _throttled(alive: Alive) -> Callable[[int], None]:
     """Return a progress callback that throttles the heartbeat `alive`, which costs more than hashing a record."""
     left = PIECE_ITEMS
 
@@ -486,7 +486,7 @@ def _migration_for(lineage: Lineage, running: Any, version: int, begin: Begin) -
     return migration
 
 
-def _not_repeated(migration: Migration, index: int, why: str) -> WrongVersion:
+def _replay_mismatch(migration: Migration, index: int, why: str) -> WrongVersion:
     return WrongVersion(
         f"{migration.name} has migrated the cluster's state at entry {index}, but {why}. Put back the code that ran "
         "then. To correct its result, write a migration to the next version; see docs/migrations.md#if-it-fails"

@@ -15,7 +15,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
 from types import CodeType
 from typing import Any
 
-from txraft.typed.model.machine import OWN_PARTS, TAKES_PARTS, Machine, make
+from txraft.typed.model.machine import BUILTIN_PARTS, TAKES_PARTS, Machine, make
 from txraft.typed.model.parts import Part, full_name, layout_of, parts_in, set_state, state_of
 from txraft.typed.snapshots.image import Image, Reader, Unwritable, image_of
 from txraft.typed.values.encoding import classes_in
@@ -40,18 +40,18 @@ def migrate(migration: Migration, old: Machine, new: Machine, alive: Alive) -> l
     names = _Translation(migration, is_carried=True)
     set_state(new, _read(image_of(migration.new), names.write(carried), alive, is_upgrade=True))
     # Compute this first, because the method may empty the containers that it reads.
-    excused = _empty_and_named(migration, old_state)
+    excused = _exempt_attributes(migration, old_state)
     read = _run(migration, old, new)
     left = old_state.keys() - carried.keys() - excused
     _require_nothing_lost(migration, left - read)
     _require_converted(migration, left)
     names = _Translation(migration, is_carried=False)
-    chunks = [*_paced(names.write(state_of(new, migration.new)), alive)]
+    chunks = [*_with_heartbeat(names.write(state_of(new, migration.new)), alive)]
     if not names.has_translated:
         return chunks
     image = image_of(migration.new)
     set_state(new, _read(image, chunks, alive))
-    return [*_paced(image.write(state_of(new, migration.new)), alive)]
+    return [*_with_heartbeat(image.write(state_of(new, migration.new)), alive)]
 
 
 def copy_as(machine: Any, source: Any, state: Mapping[str, object]) -> Machine:
@@ -65,7 +65,7 @@ def copy_as(machine: Any, source: Any, state: Mapping[str, object]) -> Machine:
     return made
 
 
-def _paced(chunks: Iterable[bytes], alive: Alive) -> Iterator[bytes]:
+def _with_heartbeat(chunks: Iterable[bytes], alive: Alive) -> Iterator[bytes]:
     for chunk in chunks:
         alive()
         yield chunk
@@ -73,7 +73,7 @@ def _paced(chunks: Iterable[bytes], alive: Alive) -> Iterator[bytes]:
 
 def _read(image: Image, chunks: Iterable[bytes], alive: Alive, is_upgrade: bool = False) -> dict[str, Any]:
     reader = Reader(image, is_upgrade, is_replayed=True)
-    for chunk in _paced(chunks, alive):
+    for chunk in _with_heartbeat(chunks, alive):
         reader.add(chunk)
     return reader.finish()
 
@@ -128,7 +128,7 @@ def _class_fits(new: Any, old: Any) -> bool:
 
 def _own_attributes(part: Part) -> set[str]:
     """Return the attributes of a part that txraft's built-in classes declare, as opposed to the user's subclass."""
-    ours = [each for each in part.machine.__mro__ if str(each.__module__).startswith(OWN_PARTS)]
+    ours = [each for each in part.machine.__mro__ if str(each.__module__).startswith(BUILTIN_PARTS)]
     return {name for each in ours for name in inspect.get_annotations(each)} & part.attributes.keys()
 
 
@@ -260,7 +260,7 @@ def _take_part(migration: Migration, source: str, old: dict[str, Machine], path:
 # -- what would be lost
 
 
-def _empty_and_named(migration: Migration, state: Mapping[str, object]) -> set[str]:
+def _exempt_attributes(migration: Migration, state: Mapping[str, object]) -> set[str]:
     """
     Return the old attributes that are exempt from the data loss check: empty ones that the migration's code mentions.
 

@@ -17,7 +17,7 @@ from collections.abc import Iterable
 import msgspec
 
 from txraft.typed.calls.prefixes import FLOOR
-from txraft.typed.model.machine import Machine, is_txrafts
+from txraft.typed.model.machine import Machine, extends_builtin_part
 
 MAX_FLOOR = 2**53 - 2**50
 """The maximum floor, since JavaScript and Lua are exact only up to 2**53. The clock reaches it after the year 2219."""
@@ -50,4 +50,4 @@ class Floor(msgspec.Struct, frozen=True, array_like=True):
 
 def has_counters(part: type[Machine]) -> bool:
     """Return whether a class is one of txraft's parts that issue tokens or ids."""
-    return is_txrafts(part) and hasattr(part, "_raise_counters")
+    return extends_builtin_part(part) and hasattr(part, "_raise_counters")
