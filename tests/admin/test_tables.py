@@ -186,7 +186,7 @@ def test_members_names_a_changed_key_and_marks_a_failed_standby():
     assert [line[lines[0].index("code") :] for line in lines[1:4]] == [
         "changed key (fee, debug), on standby",
         "changed (cc), FAILED on standby",
-        "changed dependency, on standby, computes another state",
+        "changed dependency, on standby, computes a different state",
     ]
 
 

@@ -131,7 +131,7 @@ def _code(member: Answer, machine: Answer) -> str | None:
     changed = f"changed key ({', '.join(keys)})" if keys else other
     if member.get("code_failed"):
         return f"{changed}, FAILED on standby"
-    return f"{changed}, on standby{', computes another state' if member.get('code_differs') else ''}"
+    return f"{changed}, on standby{', computes a different state' if member.get('code_differs') else ''}"
 
 
 def active(machine: Answer) -> str:
