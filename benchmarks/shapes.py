@@ -1,17 +1,15 @@
 """
-Large typed states of several shapes, and a machine that places orders.
+The orders of the sizing table, and a typed class that places them.
 
-For a deployment, copy this file and edit the copy: `PRICE` changes each new order.
+A deployment benchmark copies this file and edits the copy: changing `PRICE` changes each new order.
 """
 
 from __future__ import annotations
 
 import enum
-from collections.abc import Callable
 from dataclasses import dataclass
 from datetime import UTC, datetime, timedelta
 from decimal import Decimal
-from typing import Any
 
 from txraft import Machine, command, query
 
@@ -61,54 +59,3 @@ class Orders(Machine):
     @query
     def count(self) -> int:
         return len(self.orders)
-
-
-@dataclass
-class Job:
-    name: str
-    tries: int
-    cost: float
-
-
-def document(number: int) -> dict[str, Any]:
-    address = {"city": f"city {number % 500}", "zip": number % 99_999}
-    return {"id": number, "name": f"user {number}", "tags": ["new", f"group {number % 50}"], "address": address}
-
-
-@dataclass
-class Folder:
-    name: str
-    parent: Folder | None
-    children: list[Folder]
-
-
-def folders(count: int) -> list[Folder]:
-    """Return the root of a tree in which each folder also refers to its parent."""
-    made = [Folder("", None, [])]
-    for number in range(1, count):
-        parent = made[number // 10]
-        made.append(Folder(f"folder {number}", parent, []))
-        parent.children.append(made[-1])
-    return made[:1]
-
-
-class Shapes(Machine):
-    orders: dict[int, Order]
-    records: dict[int, Job]
-    documents: dict[int, dict[str, Any]]
-    numbers: dict[str, int]
-    folders: list[Folder]
-
-    @query
-    def count(self) -> int:
-        return len(self.orders)
-
-
-SHAPES: dict[str, Callable[[int], object]] = {
-    "orders": lambda count: {number: order(number) for number in range(count)},
-    "records": lambda count: {number: Job(f"job {number}", number, number / 7) for number in range(count)},
-    "documents": lambda count: {number: document(number) for number in range(count)},
-    "numbers": lambda count: {f"key {number}": number for number in range(count)},
-    "folders": folders,
-}
-"""For each attribute of `Shapes`, a function that makes its value with so many items."""
