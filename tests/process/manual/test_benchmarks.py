@@ -13,9 +13,19 @@ import pytest
 from tests.support.processes import ROOT
 
 
+@pytest.fixture(autouse=True)
+def find_the_benchmarks(monkeypatch):
+    """Put the checkout on the path, because the scripts run in temporary directories."""
+    monkeypatch.setenv("PYTHONPATH", str(ROOT), prepend=os.pathsep)
+
+
+def script(name: str) -> list[str]:
+    return [sys.executable, "-m", f"benchmarks.{name}"]
+
+
 @pytest.mark.long
 def test_the_overload_benchmark_counts_each_command_of_a_batch_whose_leader_is_killed(tmp_path):
-    command = [sys.executable, ROOT / "benchmarks" / "overload.py", "kill", "--seconds=1"]
+    command = [*script("capacity.overload"), "kill", "--seconds=1"]
     output = subprocess.check_output(command, cwd=tmp_path, text=True)
     figures = dict(re.findall(r"^ +(\S.*?)  +(\S.*)$", output, re.MULTILINE))
     assert figures["calls"] == figures["commands that ran once"] == "40"
@@ -23,9 +33,9 @@ def test_the_overload_benchmark_counts_each_command_of_a_batch_whose_leader_is_k
     assert list(tmp_path.iterdir()) == []
 
 
-def shortest_run(script: str, *arguments: str) -> str:
+def shortest_run(name: str, *arguments: str) -> str:
     """Return the output of one short turn, and check that it leaves no files."""
-    command = [sys.executable, ROOT / "benchmarks" / script, "--turns=1", "--seconds=0.05", *arguments]
+    command = [*script(name), "--turns=1", "--seconds=0.05", *arguments]
     with tempfile.TemporaryDirectory() as directory:
         # The user postgres can't enter pytest's own directories.
         os.chmod(directory, 0o755)
@@ -45,7 +55,7 @@ def shortest_run(script: str, *arguments: str) -> str:
     ],
 )
 def test_the_encryption_benchmark_gives_the_ratio_and_the_cpu_times_of_both_clusters(arguments):
-    output = shortest_run("encryption.py", *arguments.split())
+    output = shortest_run("hot_path.encryption", *arguments.split())
     assert re.findall(r"(\w+) +[\d,]+ calls/s +CPU µs: leader .* follower .* client ", output) == ["TLS", "plain"]
     assert re.search(r"TLS: [\d.]+ times plain", output)
 
@@ -73,13 +83,13 @@ needs_go_client = pytest.mark.skipif(
     ],
 )
 def test_a_comparison_with_tls_proves_that_each_side_encrypts(arguments, encrypted):
-    output = shortest_run("compare.py", "--tls", *arguments.split())
+    output = shortest_run("comparisons.compare", "--tls", *arguments.split())
     assert set(re.findall(r"(\w+) speaks TLSv1", output)) == encrypted
     assert set(re.findall(r"(\w+) +[\d,]+ ops/s", output)) == encrypted
 
 
 def young_recovery(directory, *arguments: str) -> subprocess.CompletedProcess[str]:
-    command = [sys.executable, ROOT / "benchmarks" / "recovery.py", *arguments, "--ages=young", "--turns=1"]
+    command = [*script("recovery.measure"), *arguments, "--ages=young", "--turns=1"]
     return subprocess.run(command, cwd=directory, capture_output=True, text=True)
 
 
@@ -123,7 +133,7 @@ def test_the_recovery_benchmark_reuses_kept_data_and_notices_a_wrong_state(tmp_p
 @pytest.mark.parametrize("workload", ["bank", "plugin", "kv"])
 def test_the_quick_ageing_leaves_the_balances_of_real_calls(workload, tmp_path):
     arguments = workload, "--quick", "--ages=1000", "--age-only", "--keep=aged"
-    subprocess.run([sys.executable, ROOT / "benchmarks" / "recovery.py", *arguments], cwd=tmp_path, check=True)
+    subprocess.run([*script("recovery.measure"), *arguments], cwd=tmp_path, check=True)
     assert (tmp_path / "aged" / f"{workload}-1000-kill" / "balances.json").read_text() == str([10] * 100)
 
 
@@ -135,13 +145,13 @@ def test_many_clients_give_each_call_an_entry_and_the_chart_shows_the_recovery(w
     done = young_recovery(tmp_path, workload, "--clients=8", "--stops=kill", "--figures=figures", "--label=a line")
     assert done.returncode == 0, done.stderr
     assert int(re.findall(r"(\d+) entries", done.stdout)[0]) > 100
-    command = [sys.executable, ROOT / "benchmarks" / "recovery_chart.py", "figures", "chart.svg"]
+    command = [*script("recovery.chart"), "figures", "chart.svg"]
     subprocess.run(command, cwd=tmp_path, check=True)
     assert "a line" in (tmp_path / "chart.svg").read_text()
 
 
 def test_a_recovery_event_verifies_the_state_and_leaves_only_the_logs(tmp_path):
-    command = [sys.executable, ROOT / "benchmarks" / "recovery.py", "--events=crash-all", "--work=1", "--logs=logs"]
+    command = [*script("recovery.measure"), "--events=crash-all", "--work=1", "--logs=logs"]
     output = subprocess.check_output(command, cwd=tmp_path, text=True)
     assert re.search(r"answered +[\d.]+ s", output)
     assert "the replicas are equal" in output
@@ -154,7 +164,7 @@ def test_a_recovery_event_verifies_the_state_and_leaves_only_the_logs(tmp_path):
 )
 def test_a_deployment_row_finishes_its_rollout_and_leaves_only_the_logs(row, tmp_path):
     arguments = row, "--orders=200", "--digest=0.2", "--logs=logs", f"--checkout={ROOT}"
-    command = [sys.executable, ROOT / "benchmarks" / "deployments.py", *arguments]
+    command = [*script("state.deployments"), *arguments]
     output = subprocess.check_output(command, cwd=tmp_path, text=True)
     figures = dict(re.findall(r"^ +(\S.*?)  +(\S.*)$", output, re.MULTILINE))
     assert re.fullmatch(r"[1-9]\d*, none is missing", figures["acknowledged orders"])
@@ -170,7 +180,7 @@ def test_a_deployment_row_finishes_its_rollout_and_leaves_only_the_logs(row, tmp
 
 @pytest.mark.soak
 def test_the_sizing_benchmark_finds_the_difference_and_leaves_no_files(tmp_path):
-    command = [sys.executable, ROOT / "benchmarks" / "sizing.py", "--orders=200", "--deploy", "--limit=60"]
+    command = [*script("state.sizing"), "--orders=200", "--deploy", "--limit=60"]
     output = subprocess.check_output(command, cwd=tmp_path, text=True)
     assert len(re.findall(r"peak memory \(PSS\) +[1-9][\d, ]+ MiB", output)) == 3
     assert re.search(r"difference found +[\d.]+ s", output)
@@ -180,7 +190,7 @@ def test_the_sizing_benchmark_finds_the_difference_and_leaves_no_files(tmp_path)
 @pytest.mark.soak
 def test_the_database_events_copy_a_snapshot_raise_an_alarm_and_leave_no_files(tmp_path):
     events = "scan", "comparison", "snapshot", "starts", "crash", "member", "alarm"
-    command = [sys.executable, ROOT / "benchmarks" / "database.py", "--mib=1", "--only", *events]
+    command = [*script("state.database"), "--mib=1", "--only", *events]
     output = subprocess.check_output(command, cwd=tmp_path, text=True)
     figures = dict(re.findall(r"^ +(\S.*?)  +(\S.*)$", output, re.MULTILINE))
     assert figures["snapshots received"] == "1"

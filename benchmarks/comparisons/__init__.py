@@ -1,0 +1,1 @@
+"""Benchmarks that compare txraft with other systems."""

@@ -1,0 +1,1 @@
+"""Benchmarks of the time to recover after a crash or a stop."""

@@ -1,0 +1,1 @@
+"""Benchmarks of a large state and its deployments."""

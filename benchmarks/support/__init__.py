@@ -1,0 +1,1 @@
+"""Helpers that the benchmarks of several subjects share."""
