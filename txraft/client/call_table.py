@@ -549,6 +549,9 @@ class CallTable:
 
         Only the first point applies to a watch, which must survive any number of server failures. After a lost
         connection or a refusal, all calls are resent.
+
+        Keeping the old connection open for the query would avoid resending it, but every driver would then have to
+        manage a third socket, besides the current connection and the scout's.
         """
         for call in [*self.in_flight.pending.values(), *self.in_flight.watches.values()]:
             if call.kind is QUERY and call.id in self._repeats:

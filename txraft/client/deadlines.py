@@ -40,6 +40,10 @@ def within(method: F, timeout: float | timedelta) -> F:
 
     A late call raises `Unavailable` or `OutcomeUnknown`, as after the client's timeout.
 
+    For a watch, the timeout limits how long the cluster may be unavailable. It starts once the watching server has
+    noticed the outage, which can take 2 s plus `forward_timeout`. To limit the total wait in a helper, use
+    `Remote.within` instead.
+
     :param method: what you would call without this function, or pass to `call`. It may be a result of `stale`.
     :param timeout: how many seconds each call may take, from its start.
     :raises TypeError: `method` is neither a command nor a query, or `timeout` isn't a duration.

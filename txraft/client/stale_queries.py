@@ -38,7 +38,9 @@ def stale(query: F, max_age: float | timedelta | None = None) -> F:
 
     :param query: what you would call without this function, or pass to `call`.
     :param max_age: a server answers only if it has heard from a leader within this many seconds, and has applied what
-        was committed then. A leader must have heard from a majority. None means no limit.
+        was committed then. A leader must have heard from a majority. None means no limit. If `max_age` is below
+        `max_election_timeout`, a server whose state is too old may run an ordinary query instead, which needs a
+        majority.
     :raises TypeError: `query` is a command, or isn't a query at all.
     :raises ValueError: `max_age` is less than a millisecond.
     """

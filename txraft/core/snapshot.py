@@ -27,7 +27,8 @@ class Extra:
     snapshots, until the next snapshot.
 
     :ivar previous_index: the last entry of the snapshot before it; 0 if there was none.
-    :ivar log_bytes: the size of the log between the newest regular snapshot and this one.
+    :ivar log_bytes: the size of the log between the newest regular snapshot and this one. It is stored so that a
+        restart doesn't postpone the next regular snapshot.
     """
 
     previous_index: int

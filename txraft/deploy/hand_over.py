@@ -430,6 +430,9 @@ class HandOver:
         """
         Return whether the state consists mostly of a typed class's attributes, and is faster to snapshot and restore
         than to hash. That is the case for records, but not for stored files.
+
+        This compares elapsed times, because on a busy host a digest takes several times the CPU time that its report
+        states.
         """
         extras = self._tracked.extras
         database_bytes = extras.txraft_files.used_bytes if extras.txraft_files else 0

@@ -2,6 +2,9 @@
 Tracks the conditions under which a cluster may continue with an unverified state: operator approval, or a timeout.
 
 The decision itself is made by `rules.recovery.override_reason`.
+
+`accept_changed_code` is a last resort, and doesn't skip the attempts to verify the state. So a start that needs it may
+replay the log several times: once in the server, and again in child processes.
 """
 
 from __future__ import annotations

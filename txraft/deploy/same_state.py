@@ -4,6 +4,10 @@ Detects that changed code has computed the same state as the old code, by compar
 Replacing a plugin's state has its own risks: `restore` may expect a new machine, and a child process doesn't have what
 the service sets up. So a server keeps its state if the old code produces an identical snapshot. Different bytes prove
 nothing, but the state is then replaced.
+
+After a crash, the exact bytes come from two child processes with the same hash seed, one for each version of the code;
+see `control_run`. The server's own snapshot may have those bytes in a different order without causing a warning,
+because otherwise any set in the state would cause one.
 """
 
 from __future__ import annotations

@@ -293,7 +293,8 @@ def _log_under_twist(twist: dict[str, Any], config: Config) -> LogFile | None:
     """
     Set up the log observer under `twist`, and return the log file to reopen on a signal, if any.
 
-    `twist` keeps its own file and level, and its own JSON format unless `log_format` is set.
+    `twist`'s options determine the file and the level. The key `log_format`, if set, overrides `--log-format`. Without
+    the key, JSON output keeps `twist`'s own format.
     """
     is_on_stdout = twist["logFile"] in (None, sys.stdout, sys.__stdout__)
     file = twist["logFile"] = stdout_for_log() if is_on_stdout else twist["logFile"]

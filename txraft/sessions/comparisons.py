@@ -82,7 +82,8 @@ class Report(Struct, frozen=True, tag="report"):
     :ivar is_partial: whether the state has values in fields that the active version doesn't have, which the digests
         omit.
     :ivar exact: see `MachineExtras.exact_digest`. It is set only while a server is unconfirmed or on standby. At a
-        timed check, it is an ordinary hash of the snapshot, which affects only what operators are shown.
+        timed check, it is an ordinary hash of the snapshot, which affects only what operators are shown, so logs
+        that were written without it replay as before.
     """
 
     index: int

@@ -91,7 +91,12 @@ class RecentTimes:
         self._by_start: dict[bytes, Count] = {}
 
     def estimate_us(self, call: bytes) -> int:
-        """Return the expected duration of an encoded call in microseconds, or 1 if the method doesn't exist."""
+        """
+        Return the expected duration of an encoded call in microseconds, or 1 if the method doesn't exist.
+
+        A pack is estimated as its first call's duration times its number of calls, up to `MAX_PACK_US`. A fixed
+        estimate per pack would needlessly throttle a large number of clients that send small packs.
+        """
         # Start searching after the array and string headers, in which a length byte can look like a slash.
         start = call[: call.find(b"/", 3, 300) + 1]
         if (count := self._by_start.get(start)) is None:

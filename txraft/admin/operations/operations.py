@@ -286,6 +286,9 @@ class Operations:
         With `payloads`, each entry includes the first `MAX_PAYLOAD_BYTES` of its data as text, with backslash escapes
         for bytes that aren't UTF-8. Unlike `read_log`, this blocks while it reads older entries from disk.
 
+        The log reaches back to the newest regular snapshot, and up to `log_keep_entries` further. If `first` is earlier
+        than that, the page starts at the oldest remaining entry.
+
         :raises BadRequest: `count` isn't from 1 to `MAX_PAGE`, or `first` is negative.
         :raises Stopped: the server hasn't started.
         """

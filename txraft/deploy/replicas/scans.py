@@ -4,6 +4,9 @@ Decides when a check reads all rows of a `Database`, and handles rows that don't
 Most checks compare the tables' running checksums ("sums"), which takes constant time. But a sum misses a row that was
 changed without SQLite's knowledge, and may itself be wrong. So only a *scan*, a check that reads all rows, raises or
 clears an alarm about a diverged replica.
+
+A standby also scans at its first comparison, unless clients are already waiting for the switch to its code. If a server
+crashes before a scan has corrected a wrong sum, its replay may be judged to differ from the original run.
 """
 
 from __future__ import annotations

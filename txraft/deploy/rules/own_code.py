@@ -25,7 +25,8 @@ def wants_protection(plugin: object, machine: IStateMachine) -> bool | None:
     """
     Return whether to protect this plugin against changed code that replays old entries with different results.
 
-    None: the plugin doesn't specify it, so it is protected only in a new cluster.
+    None: the plugin doesn't specify it, so it is protected only in a new cluster. A cluster counts as new if an entry
+    about its code precedes its first command in the log.
     """
     # An older plugin may have an attribute of this name for another purpose.
     if isinstance(protected := getattr(plugin, "protected", None), bool):

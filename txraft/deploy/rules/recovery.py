@@ -207,6 +207,9 @@ Whether a server may continue with its own replay, if neither a peer nor a repla
 
 Each verdict maps to a pair of reasons. The first applies if the server has the active source and dependencies, and the
 second if it doesn't. None: the server answers no clients, and overwrites no data.
+
+The table isn't tied to a feature level, because each server decides for itself. A member that runs txraft 0.6 continues
+by that release's rules.
 """
 
 

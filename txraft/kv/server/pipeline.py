@@ -52,7 +52,12 @@ MAX_SCRIPTS = 8
 SCRIPT_PREFIX = bytes([Query.SCRIPT])
 
 EXPIRY_WAIT_S = 1.0
-"""The timeout for a read that is waiting for the entry that will expire a key."""
+"""
+The timeout for a read that is waiting for the entry that will expire a key.
+
+Reads of other keys don't need that entry. DBSIZE, KEYS, SCAN, RANDOMKEY and read-only scripts do, because they may see
+any key. After a timeout, queries expire keys by this server's own clock until the next entry is applied.
+"""
 
 _NOTHING = bytes([Op.DELETE])
 

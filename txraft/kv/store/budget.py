@@ -7,6 +7,14 @@ commands, and `lua/limits.lua` the costs within Lua. Limits and costs are part o
 change. Versions 3 and 4 have the same costs. Version 4 allows more steps, and `Op.MAX_STEPS` can lower that limit.
 
 A single command has no budget, because its cost is bounded by the sizes of the request and the state.
+
+The budget underestimates some Lua instructions, which count as one step but can take milliseconds:
+
+- adding a key to a large, full table after removing another key, which rebuilds the table;
+- looking up a table key among thousands that have the same hash;
+- arithmetic on a very long string of digits;
+- passing thousands of values with `...` or `return`;
+- concatenating long strings, if the `..` expression then fails or calls a `__concat` metamethod.
 """
 
 from __future__ import annotations

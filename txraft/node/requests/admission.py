@@ -377,8 +377,9 @@ class Admission:
             if not self.lines:
                 self._reset_when_empty()
         elif (key := line.next_key(self._is_held)) is not None:
-            # A quiet caller waits only as long as if all shares were equal. It is charged for its smaller share after
-            # its turn.
+            # A quiet caller waits only as long as if all shares were equal, and is charged for its smaller share after
+            # its turn. Otherwise, a single call of 0.2 s would wait for eight such calls of a batching caller. A caller
+            # that reconnects for each call is never charged, so it leaves less time for batching callers.
             shares = self._shares(line)
             shares = max(shares, (self._all_shares() - shares) / max(1, len(self.lines) - 1))
             end_us = line.used_us + self._weight(shares, self._cost_us(line, line.tickets[key]))

@@ -106,7 +106,8 @@ DISK_FULL = Cause(on_failure=OnFailure.IGNORE)
 """
 The cause for a snapshot when the disk has just filled up.
 
-The new snapshot frees space if the state has shrunk since the previous one.
+The new snapshot frees space if the state has shrunk since the previous one. It does so by replacing the oldest snapshot
+and its log, so it frees nothing while the server has fewer than `snapshot_keep` snapshots, as after a purge.
 """
 
 REQUEST = Cause()

@@ -61,7 +61,13 @@ If the failed attempt took longer than this, the delay is as long as that attemp
 """
 
 TOO_LARGE_RETRY_S = 600
-"""A snapshot that didn't fit on the disk is tried again after this time, even if nothing seems to have changed."""
+"""
+A snapshot that didn't fit on the disk is tried again after this time, even if nothing seems to have changed.
+
+The delay is long because each attempt writes until the disk is nearly full. The retry comes earlier once the free space
+has grown by a sixteenth. If commands have changed the state, it comes after `RETRY_S` or `COST_FACTOR` times the
+attempt's duration, whichever is longer.
+"""
 
 REPAIR_SHARE = 64
 """

@@ -4,6 +4,9 @@ Schema changes that need no migration.
 Each server makes these changes at the entry that activates the new version. A committed entry must succeed, so only
 changes that can't fail on any existing row are allowed. `plan` proves that from the two schemas alone, before a server
 starts with the new class.
+
+Changing only the case of a column's name doesn't count as a schema change. The table keeps the old spelling, so a
+query's `into` still matches that spelling against the record's fields.
 """
 
 from __future__ import annotations

@@ -90,6 +90,11 @@ MAX_READY = 1000
 """The cap on the number of due jobs that `overview` counts in a queue."""
 
 QUIET = timedelta(seconds=50)
+"""
+How long an empty queue may go without a claim before a roll call checks that it still has a live worker.
+
+Because of these roll calls, an empty queue with idle workers causes about two log entries per minute.
+"""
 ROLL_CALL = timedelta(seconds=10)
 """
 How long the workers have to claim during a roll call, before their empty queue is deleted.

@@ -44,8 +44,19 @@ _Answer = tuple[list[int], int, int, Claimed[T] | None, timedelta]
 """The result type of `Jobs.claim_next`."""
 
 TURN_S = 0.1
-"""When a job is due, an idle worker waits this long for each worker ahead of it before it claims the job itself."""
+"""
+When a job is due, an idle worker waits this long for each worker ahead of it before it claims the job itself.
+
+The server first waits for `wait_queues.REACTION_S` before it wakes the next worker, so one dead worker delays a job by
+0.2 s in total.
+"""
 MAX_TURNS = 10
+"""
+Caps the wait of a worker that has many others ahead of it at 10 to 14.5 times `TURN_S`, so at most 1.45 s.
+
+Including the time that the server takes to wake a live worker, hundreds of dead workers delay a job by up to about 2.5
+s.
+"""
 PREFETCHED_S = 0.5
 """How long a prefetched job may wait to start, or a finished job to be reported, before the batch is given back."""
 SHORT = 0.2

@@ -444,6 +444,9 @@ def serve(
     Entering the block raises `CannotStart` if the server can't start. If one of the server's addresses isn't available
     on this host yet, as at boot, it first waits for up to two minutes. See `RaftService` for the parameters. The ports
     of a `txraft.frontend.Plugin` are opened. Those of other plugins stay closed; call `server.node.propose` instead.
+
+    The first use of `txraft.serve` imports Twisted, which blocks a running event loop. To avoid that, write `from
+    txraft import serve` at the top of your module.
     """
     return AsyncServer(RaftService(path, machine, None, user, password, timeout=timeout, **settings))
 
@@ -455,10 +458,13 @@ class AsyncServer:
     In `async with`, it runs on the current event loop. Other threads may call it, too.
 
     In a plain `with`, it runs on a private thread. Then `watch`, `when_failed`, the objects from `part` and the methods
-    of `node` block, and need no `await`.
+    of `node` block, and need no `await`. Type checkers see the blocking methods only on the name after `as`.
 
     The workers of gunicorn or uvicorn share one server of a typed machine. The first worker runs the server, and the
     others send their calls to it. When that worker exits, another one takes over.
+
+    While the server is on standby during a deployment of a typed class, `call` is answered by another server, but
+    `node.propose` and `node.read` fail with `Quarantined`.
 
     To wait for a Deferred of `node`, use `await deferred.asFuture(loop)`.
     """

@@ -3,6 +3,17 @@ Builds JSON Schemas (draft 2020-12, as in OpenAPI 3.1) for what `json_types` acc
 
 The two differ: an argument may omit a field that has a default, and only a result may be NaN. Each class therefore has
 two schemas, such as `Item` and `Item-Input`.
+
+An input schema can't express every rule, so it also admits these arguments, which `json_types` refuses:
+
+- two different values for the same dict key;
+- an invalid dict key, if the key type is an array, an object, a float, a duration or a constrained number;
+- a datetime with a UTC offset on the first day of year 1 or the last day of year 9999;
+- bytes that exceed their length limit by one or two, if that limit is above `_MAX_COUNTED_BYTES`;
+- an integer outside the constraints of an `int` that is in a union with `float`.
+
+JSON Schema's `date-time` format requires a UTC offset, but a `datetime` may have none. So a `datetime` is described as
+a plain `date-time` only if it is annotated with `msgspec.Meta(tz=True)`, and by default as a union of both forms.
 """
 
 from __future__ import annotations

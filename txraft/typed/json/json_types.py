@@ -4,6 +4,9 @@ Converts JSON to Python values of an annotated type. `docs/json.md` defines the 
 msgspec analyses the types, checks their constraints, and builds the values. Our mapping differs from msgspec's JSON
 where that would lose data or couldn't be described exactly by a schema. `_read` therefore first normalizes the JSON
 into the form that `msgspec.convert` accepts.
+
+The converter of an attrs field receives a value that already has the field's type. If the converter raises `TypeError`
+or `AttributeError`, as `date.fromisoformat` would, the value is used unconverted.
 """
 
 from __future__ import annotations

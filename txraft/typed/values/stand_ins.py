@@ -64,6 +64,11 @@ class Source(enum.Enum):
     | `CALL` | | run | may reject the record, but can't change a field that was sent |
     | the others | | | only adds what is missing |
 
+    The `CALL` row holds only for classes that get a stand-in: attrs classes, and records that contain one. msgspec
+    decodes other dataclasses and structs itself, so their `__post_init__` runs again and can change a field that was
+    sent. The server then receives the changed value, and the client issues a `RuntimeWarning`; see
+    `txraft.typed.calls.round_trip`.
+
     `STORED` is the default, used for initial values, for example. `STATE` is for a whole attribute that is converted to
     a new type, and for snapshots of release 0.2.
     """
