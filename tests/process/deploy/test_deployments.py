@@ -242,7 +242,9 @@ def test_a_change_of_a_busy_command_and_its_rollback_need_no_guard(tmp_path, sta
             server.start(source)
             if server is servers[0]:
                 server.wait_for("It computes a different state, in balances")
-                wait_until(lambda: "computes a different state" in servers[1].raftctl("members").stdout, "members say so")
+                wait_until(
+                    lambda: "computes a different state" in servers[1].raftctl("members").stdout, "members say so"
+                )
             server.wait_until_ready()
             wait_until(lambda: server.health().startswith("Healthy"), "healthy")  # noqa: B023
     fees = balance(*servers, account="fees")
