@@ -1,4 +1,4 @@
-"""What a crowd of clients costs a server, in counts. `benchmarks/crowd.py` has the times."""
+"""What a crowd of clients costs a server, in counts. `benchmarks/capacity/crowd.py` has the times."""
 
 from types import SimpleNamespace
 

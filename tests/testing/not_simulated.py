@@ -8,8 +8,8 @@ IN_PART = {
     "S08": "a simulated child process finishes at once; tests/node/test_forking.py and tests/node/test_many_forks.py "
     "test that a real one sees the memory at the time of the fork, what it inherits, and what happens if it hangs",
     "S11": "tests/storage/test_snapshot_file.py damages each byte of a file",
-    "S12": "a simulated fork takes no time; tests/node/test_taking.py and benchmarks/snapshots.py measure how long a "
-    "fork, a slice and a chunk take",
+    "S12": "a simulated fork takes no time; tests/node/test_taking.py tests slices and chunks, and "
+    "benchmarks/state/pauses.py measures how long a fork takes",
     "S14": "tests/storage/test_snapshot_store.py and tests/storage/test_compaction.py test a crash and a failure at "
     "each system call",
 }

@@ -1,4 +1,4 @@
-"""How much work a start spends on each of the user's modules. `benchmarks/restart.py` measures the time."""
+"""How much work a start spends on each of the user's modules."""
 
 import ast
 import collections
