@@ -25,6 +25,7 @@ plugin-keys.md plugin-snapshots.md reasons.md
 
 RELEASED_ANCHORS = [
     "clients.md#repeat-a-command-safely",
+    "clients.md#spread-queries-over-the-servers",
     "configure.md#change-a-key-of-a-plugin",
     "configure.md#keys-of-the-service",
     "containers.md#run-your-own-class",
@@ -44,6 +45,8 @@ RELEASED_ANCHORS = [
     "deploy.md#plugins",
     "deploy.md#roll-back",
     "import.md#warnings",
+    "lost-servers.md#a-directory-was-replaced-under-a-running-server",
+    "lost-servers.md#a-server-has-lost-its-disk",
     "lost-servers.md#most-servers-have-new-addresses",
     "lost-servers.md#two-histories",
     "migrations.md#if-it-fails",
@@ -55,6 +58,7 @@ RELEASED_ANCHORS = [
     "plugin-deployments.md#calls-on-a-standby",
     "plugin-keys.md#change-a-key-of-a-plugin",
     "plugin-keys.md#keys-of-the-service",
+    "plugin-keys.md#keys-that-differ-between-hosts",
     "plugin-snapshots.md#if-snapshot-or-restore-is-a-stub",
     "replicas.md#a-database",
     "replicas.md#a-machine-of-bytes",
@@ -63,6 +67,7 @@ RELEASED_ANCHORS = [
     "snapshots.md#timed-snapshots",
     "state-machine.md#push-to-subscribers",
     "state-machine.md#threads",
+    "troubleshoot.md#the-state-machine-stops-every-server",
     "typed-machine.md#change-the-class",
     "typed-machine.md#decorators",
 ]

@@ -361,3 +361,8 @@ STANDING_0_10 = msgspec.structs.replace(STANDING_0_8, is_on_probation=False)
 HELLOS_0_11 = {"Hello 0.11": codec.Hello(1, "", "s1", "s2", 7, level=9, version="0.11.0")}
 STANDING_0_11 = msgspec.structs.replace(STANDING_0_10, is_hashing=True, is_restoring=True)
 SERVER_REPORT_0_11 = attrs.evolve(SERVER_REPORT_0_6, regular_index=141)
+
+# -- new in release 0.12
+
+HELLOS_0_12 = {"Hello 0.12": codec.Hello(1, "", "s1", "s2", 7, level=9, version="0.12.0", address="h:29922")}
+JOIN_REQUEST_0_12 = msgspec.structs.replace(JOINING["join request"], knows_moves=True)

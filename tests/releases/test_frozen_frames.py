@@ -49,6 +49,7 @@ BETWEEN_SERVERS = [
         ("0.7", MESSAGES | frames.MESSAGES_0_6, HELLOS | frames.HELLOS_0_7, frames.SNAPSHOT_FRAMES_0_3),
         ("0.8", MESSAGES | frames.MESSAGES_0_8, HELLOS | frames.HELLOS_0_8, {}),
         ("0.11", {}, frames.HELLOS_0_11, {}),
+        ("0.12", {}, frames.HELLOS_0_12, {}),
     ]
     for values, decode, encode in [
         (messages, codec.decode_message, codec.encode_message),
@@ -199,6 +200,11 @@ def test_an_operators_request_is_signed_as_before_and_its_answers_are_read():
 @pytest.mark.parametrize("name", frames.JOINING)
 def test_what_servers_say_and_store_about_joining_is_read(name):
     assert msgspec.json.decode(FRAMES["0.7"][name], type=type(frames.JOINING[name])) == frames.JOINING[name]
+
+
+def test_a_join_request_of_0_12_says_that_it_knows_moved_leaders():
+    request = frames.JOIN_REQUEST_0_12
+    assert msgspec.json.decode(FRAMES["0.12"]["join request"], type=type(request)) == request
 
 
 @pytest.mark.parametrize(
