@@ -112,7 +112,7 @@ class Key:
         default_ms = (self.default and self.kind.parse(self.default)) or 0
         if not 0 < int(number) < max(self.kind.plausible_ms, default_ms // 20):
             return ""
-        return f"{name}={text} means {number} milliseconds; write {number}s for seconds, or {number}ms if it is right"
+        return f"{name}={text} means {number} milliseconds; write {number}s for seconds, or {number}ms to confirm"
 
 
 def in_quotes(path: object) -> str:
@@ -420,7 +420,7 @@ def _parse_name(text: str) -> str:
 
 def _parse_fingerprint(text: str) -> str:
     if not re.fullmatch("[0-9a-f]{12}(@[0-9]{1,19})?", text.lower()):
-        raise ValueError("is not a fingerprint; copy the whole value from the server's refusal")
+        raise ValueError("is not a fingerprint; copy the whole value from the server's error message")
     return text.lower()
 
 

@@ -596,7 +596,7 @@ def ssl_error(reason: str) -> ssl.SSLError:
     return error
 
 
-WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or has it reached max_clients?)"
+WRONG_PORT = " (is this its client_port? Has it reached max_clients? If the servers use TLS, pass tls_dir)"
 
 
 @pytest.mark.parametrize(
@@ -609,7 +609,7 @@ WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. O
             ssl_error("TLSV1_ALERT_INTERNAL_ERROR"),
             ". The server refuses the certificate in tls_dir, and its log says why",
         ),
-        (ssl.SSLCertVerificationError(), ". The files in tls_dir are of another cluster, or have expired"),
+        (ssl.SSLCertVerificationError(), ". The files in tls_dir belong to a different cluster, or have expired"),
         (Exception([("SSL routines", "", "tlsv1 alert unknown ca")]), ""),
     ],
 )

@@ -162,5 +162,5 @@ def test_a_watch_only_times_out_without_a_server(site):
 def test_swapped_arguments_and_helpers_get_their_own_advice():
     with pytest.raises(TypeError, match="the method comes before the timeout"):
         within(2, Bank.deposit)
-    with pytest.raises(TypeError, match="but a helper; pass its own `timeout`"):
+    with pytest.raises(TypeError, match="but a helper; use its `timeout`"):
         within(Locks.hold, 2)

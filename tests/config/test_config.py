@@ -155,7 +155,7 @@ class RuleTests(SynchronousTestCase):
             (problem,) = problems_of(f"core_map_file={name}")
             self.assertRegex(
                 problem,
-                f"raft.conf:1: core_map_file=.*/{name} is the name of a file of the log, because log_file=.*/raft.log;",
+                f"raft.conf:1: core_map_file=.*/{name} conflicts with the log files of log_file=.*/raft.log;",
             )
         self.assertTrue(parse("core_map_file=raft.log.state").core_map_file.endswith("/raft.log.state"))
 
@@ -170,9 +170,9 @@ class RuleTests(SynchronousTestCase):
             ("manhole_host_key=lock", "data_dir"),
         ):
             (problem,) = problems_of(line)
-            self.assertIn(" is a name that the server needs for other data, because ", problem)
+            self.assertIn(" conflicts with the files of ", problem)
             self.assertIn(f"{other}=", problem)
-        self.assertIn("a file of the log", problems_of("core_map_file=raft.log.next")[0])
+        self.assertIn("conflicts with the log files", problems_of("core_map_file=raft.log.next")[0])
         self.assertTrue(parse("snapshot_dir=.\ncore_map_file=state/raft").snapshot_dir)
 
     def test_fsync_can_be_off_if_data_loss_is_accepted(self) -> None:

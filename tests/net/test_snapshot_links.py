@@ -318,7 +318,7 @@ def test_a_sender_too_far_ahead_of_the_disk_is_disconnected(piece_bytes: int) ->
             caller.say(frame(encode_snapshot_frame(SnapshotData(sent, bytes(piece_bytes)))))
             sent += piece_bytes
     assert sent <= MAX_PENDING_BYTES + piece_bytes
-    assert "more than 1048576 bytes of a snapshot were sent ahead" in lines[0]
+    assert "more than 1048576 bytes of a snapshot were sent but not yet acknowledged" in lines[0]
 
 
 def test_snapshot_frames_survive_encoding() -> None:

@@ -96,7 +96,7 @@ def test_the_key_of_another_certificate_is_refused_by_clients_and_raftctl(tmp_pa
 
 def test_a_server_that_refuses_itself_does_not_start(tmp_path, own):
     (own / "refused.txt").write_text(f"{US}\n")
-    assert f"refused.txt has {US}, which is this server" in problem(tmp_path)
+    assert f"refused.txt lists {US}, which is this server" in problem(tmp_path)
 
 
 def test_an_expired_certificate_is_refused(tmp_path, own):

@@ -110,7 +110,7 @@ def test_verify_shows_the_state_machine_and_reports_a_snapshot_of_another_one(se
     assert state.endswith("server s1 of cluster c, state machine counter/1")
     assert (snapshot.endswith("bytes, state machine counter/1"), problem) == (True, "")
     add_snapshot(server, "kv")
-    assert findings()[1][1].endswith(".snapshot: it is of the state machine kv, but the log is of counter/1")
+    assert findings()[1][1].endswith(".snapshot: its state machine is kv, but the log's is counter/1")
 
 
 def test_a_snapshot_file_gives_its_machine_back():

@@ -170,7 +170,7 @@ def test_a_renamed_snapshot_is_refused(server):
     (path,) = server.disk.file_names()
     server.disk.write_file(path.replace("3-", "4-"), server.disk.read_file(path))
     assert server.start().meta.last_index == 3
-    assert "entry 3, but its name says otherwise" in server.store.problem
+    assert "entry 3, which doesn't match its file name" in server.store.problem
 
 
 def test_a_start_removes_incomplete_snapshots(server):

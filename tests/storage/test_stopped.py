@@ -213,7 +213,10 @@ def test_chopped_entries_are_removed_durably(server):
 
 def test_chop_refuses_entries_in_a_snapshot_and_missing_ones(server):
     with stopped(server) as data:
-        for index, why in ((9, "in the snapshot at entry 9"), (13, "there is no entry 13; the log has 4 to 12")):
+        for index, why in (
+            (9, "in the snapshot at entry 9"),
+            (13, "there is no entry 13; the log has entries 4 to 12"),
+        ):
             with pytest.raises(StorageError, match=why):
                 data.chop(index)
 
@@ -503,8 +506,8 @@ def test_chop_deletes_a_timed_snapshot_only_after_a_yes(server):
     ("index", "timed", "damaged", "why"),
     [
         (5, [9], [], "in the snapshot at entry 5"),
-        (5, [5, 9], [], "the log doesn't lead there"),
-        (7, [9], [5], "the log doesn't lead there"),
+        (5, [5, 9], [], "can't be recreated from the log"),
+        (7, [9], [5], "can't be recreated from the log"),
         (11, [50], [50], "the log lacks its entry 50"),
     ],
 )

@@ -165,7 +165,7 @@ class Api:
             origin = exchange.header(b"Origin") or (referer and b"/".join(referer.split(b"/", 3)[:3]))
             if not is_same_origin(host, origin, exchange.header(b"Sec-Fetch-Site")):
                 seen = quoted((host or b"").decode("latin-1"))
-                advice = f"a proxy for your own pages must not change the Host header, which is {seen} here"
+                advice = f"if it is your own page, your proxy must not change the Host header, which is {seen} here"
                 raise Problem(Kind.FORBIDDEN, f"the request comes from a web page of another origin; {advice}")
 
     def _require_serving(self) -> None:

@@ -216,7 +216,7 @@ class BlockingConnection:
         # While gevent's hub runs a signal handler, all greenlets of its thread are suspended.
         if self._tasks and (task in self._tasks or (is_in_hub() and task[0] in dict([*self._tasks]))):
             raise RuntimeError(
-                "this interrupts another call of the same client; a signal handler needs a client of its own"
+                "this call interrupts another call of the same client; a signal handler needs a client of its own"
             )
         return task
 

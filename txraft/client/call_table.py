@@ -272,7 +272,7 @@ class CallTable:
         A watch fails with `TimeoutError` instead of `Unavailable`, because an unchanged result isn't a cluster failure.
         """
         if call_id in self.by_id and self.by_id[call_id].kind is WATCH:
-            self._end(self.by_id[call_id], TimeoutError("the query hasn't had the result in time"))
+            self._end(self.by_id[call_id], TimeoutError("the query didn't return the awaited result in time"))
         self.expire(call_id, f"no answer within {timeout_s:g} s; last problem: {problem}")
 
     def close(self, why: str) -> bytes:

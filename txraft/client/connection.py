@@ -59,10 +59,10 @@ UNREADY_S = 0.5
 
 SERVER_CLOSED = "the server has closed the connection"
 
-_WRONG_PORT = " (is this its client_port? If the servers encrypt, pass tls_dir. Or has it reached max_clients?)"
+_WRONG_PORT = " (is this its client_port? Has it reached max_clients? If the servers use TLS, pass tls_dir)"
 
 _TLS_ADVICE = {
-    TlsFault.UNTRUSTED_SERVER: ". The files in tls_dir are of another cluster, or have expired",
+    TlsFault.UNTRUSTED_SERVER: ". The files in tls_dir belong to a different cluster, or have expired",
     TlsFault.REFUSED_CLIENT: ". The server refuses the certificate in tls_dir, and its log says why",
     TlsFault.EXPLAINED: "",
 }

@@ -52,7 +52,7 @@ def within(method: F, timeout: float | timedelta) -> F:
     if callable(timeout):
         raise TypeError("the method comes before the timeout, as in within(bank.deposit, 2)")
     if hasattr(method, "txraft_helper"):
-        raise TypeError(f"{method.__name__} isn't a command or query, but a helper; pass its own `timeout`, if any")
+        raise TypeError(f"{method.__name__} isn't a command or query, but a helper; use its `timeout` argument, if any")
     seconds = timeout.total_seconds() if isinstance(timeout, timedelta) else timeout
     if isinstance(seconds, bool) or not isinstance(seconds, int | float):
         raise TypeError(f"timeout is {timeout!r}; pass seconds or a timedelta")

@@ -166,7 +166,7 @@ _RULES = (
         Rule(
             (key, "log_file"),
             functools.partial(_paths_are_distinct, key, "log_file"),
-            "{0} is the name of a file of the log, because {1}; use another name",
+            "{0} conflicts with the log files of {1}; use another name",
         )
         for key in ("core_map_file", "snapshot_dir", "manhole_host_key")
     ),
@@ -174,7 +174,7 @@ _RULES = (
         Rule(
             (key, other),
             functools.partial(_paths_are_distinct, key, other),
-            "{0} is a name that the server needs for other data, because {1}; use another name",
+            "{0} conflicts with the files of {1}; use another name",
         )
         for key, other in itertools.combinations(("core_map_file", "snapshot_dir", "manhole_host_key", "data_dir"), 2)
     ),
@@ -444,7 +444,7 @@ class _Reading:
         if _has_started(other["core_map_file"]):
             source = f"data_dir at {file_alone.where('data_dir')}" if "data_dir" in file_alone.found else "the default"
             self.warn(
-                f"this server begins without data in {values['data_dir']!r}, although there is data in "
+                f"this server starts without data in {values['data_dir']!r}, although there is data in "
                 f"{other['data_dir']!r} ({source}). To use that data, stop the server and unset the variable",
                 "data_dir",
             )
@@ -492,7 +492,7 @@ class _Reading:
                 return literal
         self.warn(
             f"{name}={text} is taken literally, because there is data in {literal!r}. Stop the server, move the data "
-            f"to a plain name, and correct {name}",
+            f"to a path without quotes, ~ or comments, and correct {name}",
             name,
         )
         self.path_warnings.append(self.warnings[-1])

@@ -69,7 +69,7 @@ def from_file(text: str, file: str, problems: list[ConfigError]) -> list[Setting
             settings += _setting(line, where, problems)
         elif section:
             # Several sections may be meant as alternatives, such as [production] and [test].
-            problems.append(ConfigError(f"{line} is a second section, after {section}; remove both lines", where))
+            problems.append(ConfigError(f"{line} is a second section, after {section}; remove both headers", where))
         else:
             section = line
     return settings

@@ -152,7 +152,7 @@ class Acceptor(Factory):
 
     def _accept_for_snapshot(self, link: AcceptedLink, hello: Hello) -> None:
         if hello.server_id not in self._links:
-            link.close("a snapshot from a server that has no connection for messages")
+            link.close("a server tried to send a snapshot without an open message connection")
             return
         if hello.server_id in self._snapshot_links:
             self._snapshot_links[hello.server_id].close(REPLACED)

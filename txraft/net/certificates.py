@@ -125,7 +125,7 @@ def _issue(
     issuer = x509.load_pem_x509_certificate(authority.certificate.encode())
     issuer_key = serialization.load_pem_private_key(authority.key.encode(), None)
     if not isinstance(issuer_key, ec.EllipticCurvePrivateKey) or issuer_key.public_key() != issuer.public_key():
-        raise ValueError("the key of the authority doesn't belong to its certificate")
+        raise ValueError("the certificate authority's key doesn't match its certificate")
     if datetime.datetime.now(datetime.UTC) + datetime.timedelta(days=days) > issuer.not_valid_after_utc:
         raise ValueError(f"the authority is valid until {issuer.not_valid_after_utc:%Y-%m-%d} only")
     key = ec.generate_private_key(ec.SECP256R1())

@@ -107,7 +107,9 @@ def read_credentials(
         )
     names = read_refused(refused)
     if own := refused_name(names_in(credentials.certificate), names):
-        raise ValueError(f"{FILE} has {own}, which is this server{'' if own == server_id else ' by its certificate'}")
+        raise ValueError(
+            f"{FILE} lists {own}, which is this server{'' if own == server_id else ' according to its certificate'}"
+        )
     valid_until = min(each.not_valid_after_utc for each in _verified_chain(credentials, server_id, files))
     return attrs.evolve(credentials, refused=names, valid_until=valid_until)
 
@@ -188,7 +190,7 @@ def _verified_chain(credentials: Credentials, server_id: str, files: Sequence[st
                 other.bio_write(end.bio_read(1 << 21))
     except SSL.Error as error:
         reasons = ", ".join(str(each[-1]) for each in error.args[0])
-        advice = "use a key of RSA with 2048 bits or more, ECDSA with P-256 or P-384, or Ed25519, and SHA-256"
+        advice = "use an RSA (2048 bits or more), ECDSA (P-256 or P-384) or Ed25519 key, and sign with SHA-256"
         raise ValueError(f"{files[0]} can't be used for TLS 1.3: {reasons}; {advice}") from None
     return server.get_verified_chain(as_cryptography=True) or []
 

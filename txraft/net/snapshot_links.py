@@ -272,7 +272,7 @@ class SnapshotReception:
         size = len(piece.data) + PIECE_OVERHEAD_BYTES
         self._pending_bytes += size
         if self._pending_bytes > MAX_PENDING_BYTES:
-            raise ProtocolError(f"more than {WINDOW_BYTES} bytes of a snapshot were sent ahead")
+            raise ProtocolError(f"more than {WINDOW_BYTES} bytes of a snapshot were sent but not yet acknowledged")
 
         def written(offset: int) -> Deferred[None] | None:
             self._pending_bytes -= size

@@ -71,15 +71,15 @@ limit for clients is higher, since they may connect in advance, or all together 
 _WHY_INVALID = {
     9: "isn't valid yet: set the clocks of both hosts",
     10: "has expired: renew it with `raftctl certs`",
-    26: "is a client's, but a server needs one of its own",
+    26: "is a client certificate, but a server needs a server certificate",
 }
 """Explanations by OpenSSL's verification error code. Any other code is reported as an untrusted issuer."""
 
 
 _WHY_NO_CLIENT = (
-    ("did not return a certificate", "it shows no certificate: make one with `raftctl certs --client NAME`"),
-    ("wrong version", "it doesn't encrypt: give it a certificate of `raftctl certs --client NAME`"),
-    ("http request", "it sends plain HTTP: use https and a certificate of `raftctl certs --operator NAME`"),
+    ("did not return a certificate", "it presented no certificate: make one with `raftctl certs --client NAME`"),
+    ("wrong version", "it doesn't encrypt: give it a certificate from `raftctl certs --client NAME`"),
+    ("http request", "it sends plain HTTP: use https and a certificate from `raftctl certs --operator NAME`"),
     ("unsupported protocol", "it doesn't support TLS 1.3"),
     ("unknown ca", "it doesn't accept this server's certificate: give it the cluster's ca.pem"),
 )
@@ -535,7 +535,7 @@ class _Handshake(_Waiting):
         """
         needs_login = self._holding_factory.needs_login
         if needs_login is not None and not needs_login() and certificate_of(self.transport) is None:
-            self._log_refusal("it shows no certificate, and the cluster asks for no password: see `raftctl user`")
+            self._log_refusal("it presented no certificate, and the cluster requires no password: see `raftctl user`")
             self.transport.abortConnection()
             return
         protocol = self.successor(self._holding_factory.wrappedFactory)

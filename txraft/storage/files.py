@@ -119,11 +119,11 @@ class OpenFile:
 _HINTS = {
     errno.ENOSPC: ". Free some space on this disk",
     errno.EDQUOT: ". Delete files of this user, or raise its disk quota",
-    errno.EFBIG: ". Raise this process's limit of file sizes (`ulimit -f`)",
-    errno.EROFS: ". This file system is read-only; if it wasn't mounted so, look for disk errors in the kernel's log",
+    errno.EFBIG: ". Raise this process's file size limit (`ulimit -f`)",
+    errno.EROFS: ". This file system is read-only; if that is unexpected, look for disk errors in the kernel's log",
     errno.EIO: ". The disk may be broken; look for disk errors in the kernel's log",
     errno.EACCES: ". The server's user must own its files and directories",
-    errno.ELOOP: ". It is a symbolic link, and a server writes only to files of its own. Remove the link",
+    errno.ELOOP: ". It is a symbolic link, and the server doesn't write through links. Remove the link",
     errno.EMFILE: ". Raise the limit of open files (`ulimit -n`)",
 }
 """Advice for the operator to append to an error message, by `errno`."""
@@ -155,7 +155,7 @@ def storage_error(path: str, call: str, number: int, reason: str) -> StorageErro
     kind = NoSpace if number in _RECOVERABLE_ERRNOS and "sync" not in call else StorageError
     hint = _HINTS.get(number, "")
     if (call, number) == ("create", errno.ENOSPC):
-        hint += ". If `df` shows free space, delete small files: `df -i` shows that there are too many"
+        hint += ". If `df` shows free space, the disk may be out of inodes (see `df -i`): delete some files"
     return kind(f"{path}: {call} failed: {reason}{hint}")
 
 

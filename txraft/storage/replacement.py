@@ -289,7 +289,7 @@ class DirectoryGuard:
                 bar.set_bar(self._files, self._syncs, directory, f"{message}See {_MANUAL}")
         except (OSError, StorageError) as error:
             unguarded = f"nothing prevents a start, because {bar.NAME} couldn't be written ({error})"
-            return f"{message}Don't start the server before that; {unguarded}. "
+            return f"{message}Don't start the server until you have done that; {unguarded}. "
         return f"{message}Until then, {os.path.join(directory, bar.NAME)} prevents a start. "
 
     def _locate(self, directory: str, state: Callable[[], bytes], is_different: bool) -> tuple[str, str]:
@@ -308,7 +308,8 @@ class DirectoryGuard:
             return f"in {path}", "Move the replacement away, and then put the original back"
         return (
             "in the original directory, which is hidden by a new mount, or whose disk was unmounted",
-            f"Undo that (`findmnt -T {directory}` shows the mount), and copy data only while the server is stopped",
+            f"Put the original mount back (`findmnt -T {directory}` shows the current one), and copy data only while "
+            "the server is stopped",
         )
 
     def _rescue(self, directory: str, state: bytes, is_different: bool) -> str:

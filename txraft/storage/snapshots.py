@@ -215,7 +215,9 @@ class SnapshotDirectory:
         with closing(SnapshotFileReader(self._files, path)) as reader:
             snapshot = reader.verify() if whole else reader.outline()
         if self.path_of(snapshot.meta) != path:
-            raise damaged(path, f"it has the state at entry {snapshot.meta.last_index}, but its name says otherwise")
+            raise damaged(
+                path, f"it has the state at entry {snapshot.meta.last_index}, which doesn't match its file name"
+            )
         return snapshot
 
     def _join(self, name: str) -> str:

@@ -218,7 +218,7 @@ class StoppedServer:
             snapshot, finding = self._verify_snapshot(path, progress)
             newest = snapshot or newest
             if snapshot is not None and is_other_machine(snapshot.meta.machine, identity.machine):
-                problem = f"it is of the state machine {snapshot.meta.machine}, but the log is of {identity.machine}"
+                problem = f"its state machine is {snapshot.meta.machine}, but the log's is {identity.machine}"
                 finding = Finding(path, "snapshot", f"{path}: {problem}")
             yield finding
         yield self._verify_log(newest, progress)
@@ -330,11 +330,11 @@ class StoppedServer:
                 raise StorageError(f"entry {index} can't be removed: it is in the snapshot at entry {snapshot_index}")
         if paths and not self._can_replace(paths):
             raise StorageError(
-                f"entry {index} can't be removed: it is in the timed snapshot {paths[-1]}, and the log doesn't lead "
-                f"there from an intact earlier one. Keep that file, because the server needs it"
+                f"entry {index} can't be removed: it is in the timed snapshot {paths[-1]}, which can't be recreated "
+                f"from the log and an intact earlier snapshot. Keep that file, because the server needs it"
             )
         if not first_index <= index <= last_index:
-            raise StorageError(f"there is no entry {index}; the log has {first_index} to {last_index}")
+            raise StorageError(f"there is no entry {index}; the log has entries {first_index} to {last_index}")
         return last_index - index + 1
 
     def snapshots_with(self, index: int) -> list[str]:

@@ -510,8 +510,8 @@ class LogStore:
             return False
         if missing:
             _log.error(
-                "somebody has deleted {count} files that this server needs, such as {path}. It writes them again. Find "
-                "out what deletes them, such as a job that cleans up *.log* files",
+                "somebody has deleted {count} files that this server needs, such as {path}. The server recreates them. "
+                "Find out what deletes them, such as a job that cleans up *.log* files",
                 count=len(missing),
                 path=missing[-1],
             )

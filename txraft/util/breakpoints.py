@@ -18,8 +18,8 @@ from types import FrameType, ModuleType
 from typing import Any
 
 ADVICE = (
-    "a breakpoint is skipped. To debug a command, query or timer, run `raftctl dev --nodes 1` in a terminal, "
-    "with another --dir if yours has more servers"
+    "a breakpoint is skipped. To debug a command, query or timer, run `raftctl dev --nodes 1` in a terminal. "
+    "If your dev cluster already has more servers, pass a different --dir"
 )
 
 paused_s = 0.0
