@@ -427,7 +427,7 @@ def test_a_slow_command_is_logged_and_not_interrupted(log, monkeypatch):
     values(log)
     with capturedLogs() as events:
         write(log, "INSERT INTO t (v) " + ENDLESS.replace("FROM n)", "FROM n WHERE i < 9999)"))
-    assert ["it is at `INSERT INTO t (v) WITH" in formatEvent(each) for each in events] == [True]
+    assert ["now executing `INSERT INTO t (v) WITH" in formatEvent(each) for each in events] == [True]
     assert values(log) == ["first", 9999]
 
 

@@ -194,7 +194,7 @@ def takes_nothing(self): ...
         ),
         (lambda: on_failed("locks")(lambda self, job: None), "has no Jobs of that name"),
         (lambda: on_failed("jobs.jobs")(lambda self, job: None), "has no Jobs of that name"),
-        (lambda: on_failed(takes_nothing), "needs the name of a part as a text"),
+        (lambda: on_failed(takes_nothing), "needs the name of a part as a string"),
         (lambda: on_failed("jobs", queue=7), "queue is 7"),
         (lambda: on_failed("jobs")(waits), "without `async` or `yield`"),
         (lambda: on_failed("jobs")(takes_nothing), "must take `self` and one argument"),

@@ -93,4 +93,6 @@ async def test_a_changed_key_is_named_without_its_values(project):
         assert f"the key {name} has changed" in note and "deployment" in note and "service_keys" in note
         assert "10" not in note
     plugin.service_keys = {"shop_token", "shop_fee"}
-    assert check() == ["note: the key shop_fee is new in service_keys, so it won't count as code after this deployment"]
+    assert check() == [
+        "note: the key shop_fee was added to service_keys, so it won't count as code after this deployment"
+    ]

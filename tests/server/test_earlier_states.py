@@ -320,7 +320,7 @@ def test_no_other_server_is_advised_if_no_check_has_followed_yet():
     world = World()
     world.sell(5000)
     index = world.node(name := world.node("s1").raft.leader_id).raft.applied_index + 1
-    assert backup(world, name, index)[1] == "the log has no digest after it to compare with"
+    assert backup(world, name, index)[1] == "the log has no later digest to compare with"
 
 
 def test_an_activation_may_cover_earlier_entries(monkeypatch):

@@ -88,7 +88,7 @@ class OptionsTests(SynchronousTestCase):
         (lock := self.directory / "raft-data" / "lock").parent.mkdir()
         lock.touch()
         (options := Options()).parseOptions(["--config", str(self.config)])
-        giving_up = pytest.raises(SystemExit, match="reads this data; end it")
+        giving_up = pytest.raises(SystemExit, match="is reading this data; quit that command")
         with closing_handle(files := ReadOnlyFiles(), files.lock(str(lock))), giving_up:
             makeService(options)
 

@@ -569,5 +569,5 @@ def test_the_rules_for_versions_cover_parts(after: Any, message: str | None) -> 
 
 @pytest.mark.parametrize("duration", [60, 0.5, "60", None])
 def test_time_passes_only_by_a_timedelta(duration):
-    with pytest.raises(TypeError, match=r"is no timedelta; pass one such as timedelta\(seconds=30\)"):
+    with pytest.raises(TypeError, match=r"is not a timedelta; pass a value such as timedelta\(seconds=30\)"):
         pass_time(Locks(), duration)

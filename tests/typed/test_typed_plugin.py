@@ -441,8 +441,8 @@ def test_a_server_warns_of_each_likely_mistake_and_starts() -> None:
         "stamp uses time.time",
         "Desk.open changes COUNT",
         "Desk.open uses the order of the set self.names",
-        "Ticket.done has no type, so it is no field",
-        "Ticket.tags has no type, so it is no field",
+        "Ticket.done has no type, so it is not a field",
+        "Ticket.tags has no type, so it is not a field",
         "the default of Ticket.key is uuid.uuid4",
         "the default of Ticket.made is datetime.datetime.now",
     ]

@@ -69,7 +69,7 @@ def _notes_on_keys(plan: Plan, code: Code | None, active: Activate | None) -> It
     keyed = with_keys(code, counted_values(plan.plugin, plan.config.machine_options))
     for name in active.differing_keys(id_of(keyed, active)):
         if plain_key(name) in service_keys_of(plan.plugin):
-            yield f"note: the key {name} is new in service_keys, so it won't count as code after this deployment"
+            yield f"note: the key {name} was added to service_keys, so it won't count as code after this deployment"
             continue
         yield (
             f"note: the key {name} has changed, so starting this server is a deployment. If no command depends on "

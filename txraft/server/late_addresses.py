@@ -70,7 +70,10 @@ def require_no_readers(data_dir: str) -> None:
     The server reports any other holder of the lock when it opens its log.
     """
     if has_readers(data_dir):
-        raise NotYet(f"{data_dir}: a command such as `raftctl log` or `verify` reads this data; end it, or its pager")
+        raise NotYet(
+            f"{data_dir}: a command such as `raftctl log` or `verify` is reading this data; quit that command or its "
+            "pager"
+        )
 
 
 @attrs.define

@@ -143,7 +143,10 @@ class Options(usage.Options):
             return named
         state = None if named else find_state_file(None, self.overrides)
         if state and os.path.exists(state) and state != find_state_file(other, self.overrides):
-            _tell(f"{other} is ignored, because there is data in {os.path.dirname(state)}. To read it, add --config")
+            _tell(
+                f"{other} is ignored, because there is data in {os.path.dirname(state)}. To use that file, pass it "
+                "with --config"
+            )
             return None
         return other
 

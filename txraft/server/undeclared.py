@@ -35,9 +35,9 @@ def undeclared_interfaces(plugin: object, machine: object) -> Iterator[str]:
         for interface, names in table.items():
             if (found := [name for name in names if _has(owner, interface[name])]) and interface(owner, None) is None:
                 yield (
-                    f"txraft ignores {type(owner).__name__}.{found[0]}, since the class doesn't declare its interface. "
-                    f"Add @implementer({interface.__name__}), which needs {', '.join(sorted(interface))}. "
-                    f"If `{found[0]}` has another purpose, rename it."
+                    f"txraft ignores {type(owner).__name__}.{found[0]}, since the class doesn't declare the interface "
+                    f"that it belongs to. Add @implementer({interface.__name__}), which needs "
+                    f"{', '.join(sorted(interface))}. If `{found[0]}` has another purpose, rename it."
                 )
 
 

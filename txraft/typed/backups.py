@@ -44,7 +44,7 @@ def load_backup(machine: Any, path: str | os.PathLike[str], options: dict[str, s
     if IStateMachinePlugin.providedBy(machine):
         return _load_plugin(machine, os.fspath(path), options or {})
     if not is_machine(machine):
-        raise TypeError(f"{machine!r} is no subclass of txraft.Machine; pass such a class, or the instance of a plugin")
+        raise TypeError(f"{machine!r} is not a subclass of txraft.Machine; pass such a class, or a plugin instance")
     replica = load_replica(machine, os.fspath(path), tempfile.gettempdir())
     if replica.transactions is not None:
         replica.transactions.serve(False)
@@ -74,7 +74,9 @@ def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStat
     with open_backup(path) as reader:
         first = reader.next_chunk() or b""
         if not is_typed_snapshot(first):
-            raise WrongVersion(f"{path} has no state of a txraft.Machine, but of {name or 'another state machine'}")
+            raise WrongVersion(
+                f"{path} doesn't contain the state of a txraft.Machine, but that of {name or 'another state machine'}"
+            )
         try:
             restoring.add(first)
         except WrongVersion as error:

@@ -260,7 +260,7 @@ class ClientConnection(Connection):
             if type(request) is Pack and not self._takes_packs():
                 # Another server has told the client that it may send packs, but this server hasn't yet applied the
                 # entry that enables them.
-                self._send(Refused(request.id, Reason.NOT_LEADER, "this server takes no packs of calls yet"))
+                self._send(Refused(request.id, Reason.NOT_LEADER, "this server doesn't accept packs of calls yet"))
             elif isinstance(request, Command):
                 commands.append(request)
             elif isinstance(request, Query):
@@ -696,7 +696,7 @@ class RelayedConnection(ClientConnection):
 
     def _reply(self, outcome: object, request_id: int) -> Reply:
         if self._tunnel.outgoing_bytes >= self.limits.unread_bytes:
-            why = f"too many results are on their way to {self._tunnel.peer_id}"
+            why = f"too many results are waiting to be sent to {self._tunnel.peer_id}"
             return Refused(request_id, Reason.OUTCOME_UNKNOWN, why)
         return super()._reply(outcome, request_id)
 

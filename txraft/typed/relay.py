@@ -88,7 +88,7 @@ class Upstream:
         """
         if self.tunnel.outgoing_bytes >= FULL_BYTES:
             return succeed(
-                Refused(0, Reason.OVERLOADED, f"too many requests are on their way to {self.tunnel.peer_id}")
+                Refused(0, Reason.OVERLOADED, f"too many requests are waiting to be sent to {self.tunnel.peer_id}")
             )
         id_, self._idle_ticks = next(self._ids), 0
         reply: Deferred[Any] = Deferred(partial(self._forget, id_))
@@ -122,6 +122,6 @@ class Upstream:
     def _closed(self) -> None:
         # A tunnel sends nothing until its other end has answered, so before that no request can have been applied.
         reason = Reason.OUTCOME_UNKNOWN if self.tunnel.target else Reason.NOT_LEADER
-        why = f"this server passes calls on to {self.tunnel.peer_id}, and has lost its link to it"
+        why = f"this server forwards calls to {self.tunnel.peer_id}, but has lost its link to that server"
         for id_ in [*self._pending]:
             self._deliver(Refused(id_, reason, why))

@@ -107,7 +107,7 @@ class TimerFaults:
         if fault and (left_due or elapsed_ms - fault.elapsed_ms < REMEMBERED_MS):
             return "wake", f"{fault.what}, so it hasn't finished what was due"
         if left_due >= STUCK_WAKES:
-            return "wake", "leaves its timer due; afterwards, wake_at must return a later time, or None"
+            return "wake", "leaves its timer due; after wake, wake_at must return a later time, or None"
         return None
 
 

@@ -52,8 +52,8 @@ The PBKDF2 rounds for a salted hash, about 10 ms. Each start spends that per dat
 alias.
 """
 _TOO_MANY = (
-    f"the state machine imports or reads more than {MAX_NAMES} other files. All count as code, but messages call the "
-    f'rest "{OTHERS}"; let its module and its package import less'
+    f"the state machine imports or reads more than {MAX_NAMES} other files. All count as code, but messages refer to "
+    f'those beyond that number as "{OTHERS}"; reduce the imports of its module and its package'
 )
 
 _PURE = re.compile(

@@ -41,4 +41,7 @@ def interpreter() -> str:
     for path in (os.path.join(sys.exec_prefix, "bin", name), *own, os.path.join(sys.base_exec_prefix, "bin", name)):
         if os.access(path, os.X_OK):
             return path
-    raise ChildFailed(f"this program has no Python to start: {os.path.join(sys.exec_prefix, 'bin', name)} is missing")
+    raise ChildFailed(
+        f"no Python executable was found for starting a child process: {os.path.join(sys.exec_prefix, 'bin', name)} "
+        "is missing"
+    )

@@ -43,8 +43,8 @@ def why_stale(module: Module) -> str:
             fresh = loader.source_to_code(loader.get_data(loader.path), loader.path)
             if (cached := loader.get_code(loader.name)) != fresh and _text_of(cached) != _text_of(fresh):
                 return (
-                    f"Python runs stale bytecode for {module.path}, as after an edit that keeps a file's size and "
-                    f"time; delete {bytecode}, and restart the program"
+                    f"Python runs stale bytecode for {module.path}, as can happen if an edit keeps the file's size "
+                    f"and modification time; delete {bytecode}, and restart the program"
                 )
     return ""
 
@@ -52,16 +52,17 @@ def why_stale(module: Module) -> str:
 def replaced(path: str) -> str:
     """Return the error message that refuses a server's start because this file has changed since its import."""
     return (
-        f"{path} has changed since this process imported the state machine, so it would run the old code under the "
-        "name of the new one; restart the whole program, with gunicorn --preload also its master"
+        f"{path} has changed since this process imported the state machine, so the server would run the old code "
+        "under the new code's fingerprint; restart the whole program, including the master process if you use "
+        "gunicorn --preload"
     )
 
 
 def overwritten(path: str) -> str:
     """Return the warning for a data file that was changed between the import and the server's start."""
     return (
-        f"{path} has changed since the import read it, so a replay after a crash gets its new content; write it before "
-        "the import"
+        f"{path} has changed since the import read it, so a replay after a crash would read its new content; write "
+        "the file before the import"
     )
 
 

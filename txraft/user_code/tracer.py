@@ -210,8 +210,8 @@ class _Tracer(Overlay):
             self._has_refused = True
             self._trace.warnings.append(
                 f"{where} {_EFFECTS[event]} while the state machine is imported. That step fails in txraft's trial "
-                "import, so a file that is read only after its success doesn't count as code. If there is such a file, "
-                "move the step out of the import"
+                "import, so a file that is read only if the step succeeds doesn't count as code. If there is such a "
+                "file, move the step out of the import"
             )
             if self._request.compared:
                 # Stop here, since later values may differ merely because this side effect was blocked.

@@ -28,10 +28,10 @@ def test_a_forked_child_neither_has_nor_ends_the_lock_and_the_job_of_its_parent(
         if not (child := os.fork()):
             try:
                 assert not (lock.is_held or job.is_held)
-                with pytest.raises(LockLost, match="has forked this one"):
+                with pytest.raises(LockLost, match="belongs to the parent process"):
                     lock.__exit__(None, None, None)
                 job.__exit__(SystemExit, SystemExit(), None)
-                with pytest.raises(RuntimeError, match="has forked this one"):
+                with pytest.raises(RuntimeError, match="belongs to the parent process"):
                     next(loop)
                 os._exit(0)
             finally:

@@ -62,8 +62,8 @@ def _require_unused(path: str) -> None:
     # These may have the only copy of somebody's last writes, so they aren't deleted here.
     if left := [path + ending for ending in ("-wal", "-journal", "-shm") if os.path.lexists(path + ending)]:
         raise FileExistsError(
-            f"an earlier {path} has left {' and '.join(left)}, and SQLite would mix that into the new file; close the "
-            "programs that use it and remove what it has left, or choose another name"
+            f"an earlier {path} has left behind {' and '.join(left)}, and SQLite would mix that data into the new "
+            "file; close the programs that use the old database and remove the leftover files, or choose another name"
         )
 
 

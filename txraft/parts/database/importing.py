@@ -68,7 +68,7 @@ class Import:
                 "Change the class, or use DROP or RENAME in a copy of the file"
             )
         if not self._copies:
-            raise DatabaseError("the file has no table; if it had a -wal file, put that beside it")
+            raise DatabaseError("the file has no table; if it had a -wal file, put that file in the same directory")
 
     def _plan(self, table: schema.Table, has_rowid: bool) -> _Copy:
         name, columns = quoted(table.name), f"PRAGMA table_xinfo({quoted(table.name)})"
@@ -77,7 +77,7 @@ class Import:
         # The last field of a `table_xinfo` row is 0 unless the column is generated.
         settable = {key: row[1] for key, row in ours.items() if not row[-1]}
         self._undeclared += [
-            f"the column {table.name}.{row[1]}{' (it only generates one)' if key in ours else ''}"
+            f"the column {table.name}.{row[1]}{' (the class declares it as a generated column)' if key in ours else ''}"
             for key, row in theirs.items()
             if key not in settable and not row[-1]
         ]
@@ -172,8 +172,8 @@ class Import:
             row = name if rowid is None else f"{name}, rowid {rowid}"
             others = f", as do {count - 1:,} more references" if count > 1 else ""
             raise DatabaseError(
-                f"{row}: FOREIGN KEY constraint failed: it refers to a missing row of {parent}{others}. "
-                "`PRAGMA foreign_key_check` lists them, if the file declares that key"
+                f"{row}: FOREIGN KEY constraint failed: it refers to a missing row of {parent}{others}. `PRAGMA "
+                "foreign_key_check` lists such rows, if the file declares that foreign key"
             )
 
 

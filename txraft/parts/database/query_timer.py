@@ -55,8 +55,8 @@ class QueryTimer:
         if wall_s - self.began[1] > SLOW_S and wall_s >= self._log_at:
             self._log_at = wall_s + LOG_PAUSE_S
             _log.warn(
-                "a command has run for {seconds:.1f} s, in which this server does nothing else; it is at `{sql}`. "
-                "Add an index, or change fewer rows in one command",
+                "a command has run for {seconds:.1f} s, blocking this server; it is now executing `{sql}`. Add an "
+                "index, or change fewer rows in one command",
                 seconds=wall_s - self.began[1],
                 sql=shown(sql),
             )

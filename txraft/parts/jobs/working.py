@@ -256,7 +256,7 @@ class _Loop(Generic[T]):
     async def next(self) -> Job[T] | None:
         """Wait for a job. Return None if the worker was stopped."""
         if self._is_inherited:
-            raise RuntimeError("this loop belongs to the process that has forked this one; begin a loop after the fork")
+            raise RuntimeError("this loop belongs to the parent process; start a new loop after the fork")
         if self._job is not None and self._job._state != "over":
             raise RuntimeError(f"the loop asks for the next job, but job {self._job.id} isn't done; {_ONE_AT_A_TIME}")
         if self._worker._client.is_closed:
@@ -499,7 +499,9 @@ class _Loop(Generic[T]):
             log.error("a worker can't read the payload of a job: %s", _text_of(error))
         elif not was_known:
             log.warning(
-                "a worker waits, since the active class has a different payload type, as in a migration: %s", error
+                "a worker is waiting, since the active class has a different payload type from the worker's, as "
+                "during a migration: %s",
+                error,
             )
         problem = None if self._has_payload_mismatch else f"the payload can't be delivered: {_text_of(error)}"
         await self.remote.call(self._jobs.leave, self._batch.name, self._queue, problem)

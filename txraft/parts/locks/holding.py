@@ -239,7 +239,7 @@ class Hold:
 
     def _loss(self) -> LockLost:
         if self._lease.is_inherited:
-            return LockLost(f"the lock {self._name!r} belongs to the process that has forked this one")
+            return LockLost(f"the lock {self._name!r} belongs to the parent process, not to this forked child")
         if not self._lease.is_lost:
             return LockLost(f"the lock {self._name!r} isn't held outside of `with`")
         why = "the cluster has ended its lease" if self._lease.is_refused else "its lease wasn't renewed in time"

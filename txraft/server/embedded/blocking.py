@@ -72,7 +72,10 @@ class ServerThread:
     def start(self) -> None:
         """Start the server, and block until it has started. :raises CannotStart:"""
         if original(_thread, "start_new_thread") is not _thread.start_new_thread:
-            raise CannotStart("gevent has replaced threads, but this server needs one; use twistd and `connect`")
+            raise CannotStart(
+                "gevent has replaced threads, but this server needs a real thread; run the server with twistd, and "
+                "use `connect`"
+            )
         try:
             self._thread.start()
             self._started.result()

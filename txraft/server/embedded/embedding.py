@@ -128,7 +128,9 @@ class RaftService(Service):
         if machine is None and not isinstance(path, str | os.PathLike):
             path, machine = None, path
         if machine is None or isinstance(path, type):
-            raise TypeError("pass the machine's class, after the file if there is one: ('raft.conf', Bank)")
+            raise TypeError(
+                "pass the machine's class, after the configuration file if there is one: ('raft.conf', Bank)"
+            )
         if not (isinstance(timeout, int | float) and timeout > 0):
             raise ValueError(f"timeout is {timeout!r}; pass a number of seconds, such as 5")
         self._timeout_s = timeout
@@ -158,8 +160,8 @@ class RaftService(Service):
         # Starting the server assigns an instance attribute, which shadows this property.
         raise AttributeError(
             "`node` exists once this server has started: after startService(), or inside `with serve(...)`. twistd "
-            "starts services after it has read the tac file, so there, use `node` in the startService of a later "
-            "service, or in a function for reactor.callWhenRunning"
+            "starts services after it has read the tac file, so in a tac file, use `node` in the startService of a "
+            "later service, or in a function passed to reactor.callWhenRunning"
         )
 
     def startService(self) -> None:
@@ -514,7 +516,9 @@ class AsyncServer:
             waiting = _waiting()
             plan = await waiting.until_async(service._plan, self._repeat)
             if owner := await self._start_or_join(plan, waiting):
-                _log.info("process {owner} runs the server; this worker takes over when that one ends", owner=owner)
+                _log.info(
+                    "process {owner} runs the server; this worker takes over when that process exits", owner=owner
+                )
                 self._standby = asyncio.create_task(self._take_over(plan))
             service._start_client(plan)
         except BaseException:

@@ -101,7 +101,7 @@ class Replayer:
                 advice = ". If you have changed its settings for a deployment, finish or undo that first"
                 advice *= str(error).endswith("while it was imported")
                 raise Refused(f"the replay fails{where}: {error}{advice}", self._matched) from None
-            self._fail_verification(f"on the way to the next digest, the replay fails{where}: {error}")
+            self._fail_verification(f"the replay fails{where}, before it reaches the next digest: {error}")
         except DamagedSnapshot as error:
             earlier = [each for each in self.archive.look().starts if each.index < self.plan.start.index]
             nearest = Point(self.plan.start.index, self._matched.time_ms) if earlier else None
@@ -114,7 +114,7 @@ class Replayer:
             elif self._substitution:
                 self._fail_verification("no digest confirms the result")
             else:
-                self.problem = "the log has no digest after it to compare with"
+                self.problem = "the log has no later digest to compare with"
                 if self.plan.obstacle:
                     self.problem += f"{TRY_ANOTHER} {self.request.server_id}, because {self.plan.obstacle}"
 

@@ -278,13 +278,13 @@ class HangWatch:
 
     def _wait_or_exit(self, call: Call, passed_s: float) -> None:
         if not self._stopping_s:
-            _log.warn("the stop waits for {call}, for {seconds:g} s at most", call=call.title, seconds=STOP_S)
+            _log.warn("the shutdown is waiting up to {seconds:g} s for {call}", call=call.title, seconds=STOP_S)
         self._stopping_s += passed_s
         if self._stopping_s < STOP_S:
             return
         _log.critical(
-            "this server ends without a snapshot, as in a crash, because {call} still runs, now at {lines}. "
-            "No acknowledged write is lost. {advice}",
+            "this server is exiting without a snapshot, as in a crash, because {call} is still running, now at "
+            "{lines}. No acknowledged write is lost. {advice}",
             call=call.title,
             lines=call.lines,
             advice=self._advice(call),

@@ -100,7 +100,7 @@ def call_from_json(method: MethodInfo, arguments: object) -> bytes:
 def values_from_json(method: MethodInfo, arguments: object) -> dict[str, Any]:
     """Convert JSON arguments to the method's annotated types, by name. This is the first half of `call_from_json`."""
     if not isinstance(arguments, dict):
-        raise WrongArguments(f"the arguments must be a JSON object with their names, for {method.signature}")
+        raise WrongArguments(f"the arguments must be a JSON object keyed by parameter name, for {method.signature}")
     values = {}
     for name, value in arguments.items():
         parameter = _parameter(method, name)

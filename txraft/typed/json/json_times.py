@@ -54,7 +54,7 @@ def why_no_time(text: str, kind: Any) -> str:
     except ValueError:
         return "the calendar has no such day"
     if not found or found["minute"][:2] > "23" or found["minute"][3:] > "59" or (found["second"] or "") > "59":
-        return "a day has the times from 00:00:00 to 23:59:59"
+        return "the time must be between 00:00:00 and 23:59:59"
     if text.startswith(("0001-01-01", "9999-12-31")):
         return "on the first and the last day of the calendar, write the time in UTC, with Z"
     return "an offset lies between -23:59 and +23:59"

@@ -59,8 +59,8 @@ def _wrong_names(part: Part) -> Iterator[str]:
             yield why
         elif hasattr(method, "txraft_kind") and method.__name__ not in members:
             yield (
-                f"{part.machine.__name__}.{key} has the name {method.__name__!r} in the log, over HTTP and in raftctl, "
-                f"and a second method with that name could take its calls; {WRAPS}"
+                f"{part.machine.__name__}.{key} has the name {method.__name__!r} in the log, over HTTP and in "
+                f"raftctl, and a second method with that name could receive its calls; {WRAPS}"
             )
 
 

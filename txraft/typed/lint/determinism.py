@@ -137,8 +137,8 @@ def _mistakes(machine: type[Machine], view: View) -> Iterator[ConfigError]:
     queries = [each for each in methods if hasattr(each, "txraft_kind") and not is_command(each)]
     proposers = [each for each in methods if hasattr(each, "txraft_proposes")]
     for functions, why in (
-        (queries, "is a @query, but changes {} on the server that it asks; use @command"),
-        (proposers, "is @on_leader, but changes {} on the leader alone; let its command do so"),
+        (queries, "is a @query, but changes {} only on the server that answers it; use @command"),
+        (proposers, "is @on_leader, but changes {} on the leader alone; make the change in its command"),
     ):
         for function in view(functions):
             for line, changed in (*_changes(function), *_commands_of_parts(function, machine)):
@@ -208,7 +208,9 @@ def _unordered_or_global(function: types.FunctionType, machine: type[Machine]) -
         match node:
             case ast.Global(names):
                 yield mistake_at(
-                    function, above + node.lineno, f"changes {names[0]}, which a restart forgets; use self"
+                    function,
+                    above + node.lineno,
+                    f"changes {names[0]}, which a restart forgets; use an attribute of self",
                 )
             case (
                 ast.For(iter=used)
@@ -226,8 +228,8 @@ def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator
         if name not in declared and not name.isupper() and not name.startswith("_") and isinstance(value, _DATA):
             why = "all objects share it, and a restart forgets it" if value.__hash__ is None else "calls leave it out"
             yield ConfigError(
-                f"{kind.__name__}.{name} has no type, so it is no field: {why}; "
-                f"write `{name}: {type(value).__name__}`, or `{name}: ClassVar` for a constant"
+                f"{kind.__name__}.{name} has no type, so it is not a field: {why}; write `{name}: "
+                f"{type(value).__name__}`, or `{name}: ClassVar` for a constant"
             )
     # Defaults matter only if the machine creates the objects. If clients do, all servers get the same values.
     if any(kind.__name__ in _global_names(function.__code__) for function in functions):

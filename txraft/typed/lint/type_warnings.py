@@ -94,7 +94,7 @@ def _inner(values: list[Any]) -> list[Any]:
 def _advice(old: object) -> str:
     if package_of(type(old)) == "collections":
         return substitute_for(type(old))
-    return "let the value and the annotation have the same type"
+    return "make the value match its annotation"
 
 
 def _inexact_steps(machine: Any) -> Iterator[str]:

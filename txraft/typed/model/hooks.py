@@ -45,7 +45,7 @@ class Hook:
 
     def __attrs_post_init__(self) -> None:
         if not isinstance(self.path, str):
-            raise TypeError(f'@{self.decorator} needs the name of a part as a text, as in @{self.decorator}("mails")')
+            raise TypeError(f'@{self.decorator} needs the name of a part as a string, as in @{self.decorator}("mails")')
 
     def mark(self, method: F) -> F:
         """

@@ -81,7 +81,7 @@ def pass_time(machine: Machine, duration: dt.timedelta = dt.timedelta()) -> None
     :raises TypeError: `duration` isn't a `timedelta`.
     """
     if not isinstance(duration, dt.timedelta):
-        raise TypeError(f"{duration!r} is no timedelta; pass one such as timedelta(seconds=30)")
+        raise TypeError(f"{duration!r} is not a timedelta; pass a value such as timedelta(seconds=30)")
     machine.now += duration
     machine.elapsed += duration
     parts = parts_in(machine)

@@ -64,7 +64,7 @@ def migration(method: Any = None, /, *, drop: str | Iterable[str] = ()) -> Any:
 
     def mark(function: Any) -> Any:
         if not inspect.isfunction(function):
-            raise TypeError(f'{function!r} is no method; write @migration, or @migration(drop=["notes"])')
+            raise TypeError(f'{function!r} is not a method; write @migration, or @migration(drop=["notes"])')
         vars(function)["txraft_drops"] = names
         return function
 
