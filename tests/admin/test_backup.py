@@ -380,7 +380,11 @@ def test_force_replaces_no_terminal_socket_or_directory(tmp_path, monkeypatch):
     ours, theirs = os.openpty()
     with socket.socket(socket.AF_UNIX) as listener, io.FileIO(ours), io.FileIO(theirs):
         listener.bind("socket")
-        for path, why in ((os.ttyname(theirs), "not for a terminal"), ("socket", "neither"), (".", "neither")):
+        for path, why in (
+            (os.ttyname(theirs), "can't write a backup to a terminal"),
+            ("socket", "neither"),
+            (".", "neither"),
+        ):
             with pytest.raises(TxraftError, match=why):
                 open_stream(path, True)
 

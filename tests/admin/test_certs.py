@@ -83,7 +83,7 @@ def test_a_server_keeps_its_certificate_if_the_authority_is_elsewhere(tmp_path, 
     shutil.copytree(tmp_path / "own" / SERVERS[0], server / SERVERS[0])
     before = certificate(server / SERVERS[0] / "server.pem")
     assert certs(server, SERVERS[0]) == 1
-    assert "run this command where its ca.key is" in capsys.readouterr().err
+    assert "run this command in the directory of that CA's ca.key" in capsys.readouterr().err
     assert certificate(server / SERVERS[0] / "server.pem") == before
     assert [path.name for path in server.iterdir()] == [SERVERS[0]]
 

@@ -140,7 +140,7 @@ def test_a_waiting_job_is_cancelled_by_id_or_key_and_a_running_one_is_not(monkey
         assert site.raftctl(monkeypatch, "put", "--queue", "q", "--key", key, key) == (0, f"{'abc'.index(key) + 1}\n")
     site.call(Coordinator.jobs.claim, "ann", queue="q")
     assert site.raftctl(monkeypatch, "running")[1].split()[-9:] == ["jobs", "q", "1", "ann", "1", "of", "10", "a", "a"]
-    assert "continues with --part jobs --after 2" in site.raftctl(monkeypatch, "waiting", "--count", "1")[1]
+    assert "last part, use --part jobs --after 2" in site.raftctl(monkeypatch, "waiting", "--count", "1")[1]
     status, text = site.raftctl(monkeypatch, "cancel", "1", "2")
     assert (status, text.startswith("Cancelled: 1 waiting job.\nSkipped 1: there is no such waiting job")) == (1, True)
     assert site.raftctl(monkeypatch, "cancel", "--key", "c")[0] == 1

@@ -128,7 +128,7 @@ def test_a_copy_in_a_data_directory_is_never_imported(tmp_path, monkeypatch, cap
     kept = Project(tmp_path, monkeypatch, "kept-source")
     kept.write({"bank.py": "raise SystemExit"})
     assert main(["copy-code", "bank:Bank"]) == 2
-    assert "only a server may run its source archives" in capsys.readouterr().err
+    assert "source archive, which only the server may run" in capsys.readouterr().err
 
 
 def test_a_copy_with_another_fingerprint_is_deleted(project, capsys):
@@ -393,7 +393,7 @@ db.close()
     copy = project.load("shop_v1:Bank")
     assert (copy().add(0), whole_code(copy).dependencies) == (17, before.dependencies)
     assert (
-        "permissions can't mark a secret" if is_all_private else "the copy lacks shop/key"
+        "can't be recognized by their permissions" if is_all_private else "the copy lacks shop/key"
     ) in capsys.readouterr().out
     written = repr([path.read_bytes() for path in project.directory.glob("shop_v1/**/*") if path.is_file()])
     secrets = "hunter2", before.dependencies["shop/key"], before.dependencies_of_0_6["shop/key"]
@@ -488,7 +488,7 @@ def test_edited_files_are_copied_with_a_warning_unless_a_server_is_named(project
     shutil.rmtree(project.data_dir)
     assert main(["copy-code", "bank:Bank", "other", "--config", "raft.conf"]) == 2
     assert main(["copy-code", "bank:Bank", "other"]) == 0
-    assert "so these are your files" in capsys.readouterr().out
+    assert "so your current files were copied" in capsys.readouterr().out
 
 
 @pytest.mark.parametrize("fault", ["link", "source", "name"])

@@ -93,7 +93,7 @@ def test_a_later_server_gets_what_was_added_to_all_others_or_changed_there(capsy
     found, output = settings("10.0.0.4"), capsys.readouterr().out
     assert (same | {"metrics_bind_ip": "10.0.0.4", "admin_token_file": "token"}).items() <= found.items()
     assert not {"leader_priority", "log_format", "server_id", "servers"} & {*found}
-    assert "differ in leader_priority, log_format." in output and "one like 10.0.0.1/token" in output
+    assert "differ in leader_priority, log_format." in output and "a file like 10.0.0.1/token" in output
 
 
 def test_a_later_server_on_the_same_host_gets_ports_and_files_of_its_own(capsys):

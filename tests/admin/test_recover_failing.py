@@ -207,7 +207,9 @@ class Alarm(Adder):
 def test_no_entry_is_skipped_for_a_timer_since_the_timer_would_fail_at_the_no_op():
     timed = commands(2, ["1", "2"])
     timed.elapsed_ms = 5
-    with pytest.raises(CannotRecover, match="at entry 2 even without a command, so in a timer: ValueError: rings"):
+    with pytest.raises(
+        CannotRecover, match="at entry 2 even without a command, so a timer must be failing: ValueError: rings"
+    ):
         Stopped(log=(OLD, timed)).failing(machine=Alarm)
 
 
@@ -359,7 +361,7 @@ def test_a_note_of_outcomes_protects_the_entries_of_its_own_log(config, monkeypa
         file.write(slot, msgspec.msgpack.encode(note))
     monkeypatch.setattr("sys.stdin", io.StringIO("blue\n"))
     assert main(["recover", "--config", str(config), "--skip-failing"]) == is_kept
-    assert ("has noted its outcomes" in capsys.readouterr().err) == is_kept
+    assert ("has recorded result checksums" in capsys.readouterr().err) == is_kept
 
 
 @pytest.mark.parametrize("text", ["0", "x", "5-3", "3-", "1.5"])

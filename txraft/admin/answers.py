@@ -116,10 +116,10 @@ class FoundLine(TypedDict):
 class FoundLines(TypedDict):
     lines: Annotated[list[FoundLine], about("the calls of a pack or a transaction have the same index")]
     next_index: Annotated[Index, about("`first` for the next page")]
-    is_done: Annotated[bool, about("false: ask for the next page, also if this one is empty")]
+    is_done: Annotated[bool, about("false: ask for the next page, even if this page is empty")]
     commit_index: Index
     has_leader: bool
-    lacks_before: Annotated[Index, about("if not 0, the page starts at this index; this server lacks earlier ones")]
+    lacks_before: Annotated[Index, about("if not 0, the page starts here, because this server has no earlier entries")]
 
 
 class Showing(TypedDict):
@@ -132,8 +132,8 @@ class Progress(TypedDict):
     catching_up: list[CatchingUp]
     snapshots: list[TransferStatus]  # The snapshots that this server is sending.
     hand_over_to: str | None  # The next leader, during a leadership transfer.
-    unlinked: NotRequired[Annotated[dict[str, str], about("why there is no link to a new server, by its id")]]
-    showing: NotRequired[Annotated[Showing, about("items of the state, while they are written for /v1/state")]]
+    unlinked: NotRequired[Annotated[dict[str, str], about("why each new server isn't connected, by server id")]]
+    showing: NotRequired[Annotated[Showing, about("progress of encoding the state for /v1/state, in items")]]
 
 
 class PlannedServer(TypedDict):
@@ -178,8 +178,14 @@ class Prepared(TypedDict):
     index: NotRequired[Annotated[Index, about("running: the entry that this step has reached")]]
     first_index: NotRequired[Annotated[Index, about("the replay begins after this entry")]]
     last_index: NotRequired[Annotated[Index, about("the replay ends at this entry")]]
-    verified_index: NotRequired[Annotated[Index, about("ready: the entry with an equal digest; 0: not verified")]]
-    proved_index: NotRequired[Annotated[Index, about("ready: the state is proved up to this entry; 0: not at all")]]
+    verified_index: NotRequired[
+        Annotated[
+            Index, about("ready: the entry at which the replay's digest matched the cluster's; 0 if not verified")
+        ]
+    ]
+    proved_index: NotRequired[
+        Annotated[Index, about("ready: the state is proved correct up to this entry; 0 if there is no such proof")]
+    ]
     problem: NotRequired[Annotated[str, about("why it is refused, or not verified")]]
     nearest: NotRequired[Annotated[Moment, about("refused: an index to ask for instead, and the time of that state")]]
     is_unverified: NotRequired[Annotated[bool, about("refused: unverified=true may help")]]
@@ -218,12 +224,12 @@ class Users(TypedDict):
 
 
 class Row(TypedDict):
-    part: Annotated[str, about("the machine's attribute; empty for the machine itself")]
+    part: Annotated[str, about("the part's attribute path; empty for the state machine itself")]
     name: str
 
 
 class Queue(Row):
-    waiting: Annotated[int, about("jobs that wait for a worker, or for their time")]
+    waiting: Annotated[int, about("jobs that are waiting for a worker, or aren't due yet")]
     ready: Annotated[int, about("those of them that are due")]
     is_ready_capped: Annotated[bool, about("more jobs may be due than were counted")]
     running: int
@@ -234,7 +240,7 @@ class Queue(Row):
 class Holder(TypedDict):
     owner: str
     token: int
-    since_s: Annotated[float | None, about("in seconds since 1970; null if taken before all servers had 0.4")]
+    since_s: Annotated[float | None, about("in seconds since 1970; null if acquired before all servers ran txraft 0.4")]
 
 
 class Run(Row):
@@ -244,7 +250,7 @@ class Run(Row):
     ended_s: float | None
     status: Annotated[int | None, about("the exit status; null until the end is recorded")]
     succeeded_s: Annotated[float | None, about("the end of the last run with status 0")]
-    is_running: Annotated[bool, about("it hasn't ended, and its owner holds the lock of this name")]
+    is_running: Annotated[bool, about("the run hasn't ended, and its owner holds the lock with the same name")]
 
 
 class Lock(Row):
@@ -270,7 +276,7 @@ class Jobs(TypedDict):
     parts: dict[str, Literal["jobs", "locks", "schedule"]]
     queues: list[Queue]
     locks: list[Lock]
-    runs: Annotated[list[Run], about("the last run of each name of /v1/locks/once, the newest first")]
+    runs: Annotated[list[Run], about("the last run of each /v1/locks/once task, newest first")]
     schedules: list[Schedule]
     cut: Annotated[list[str], about("the lists that may have more rows")]
 
@@ -314,13 +320,15 @@ class Queued(TypedDict):
 
 class Settled(TypedDict):
     count: int
-    skipped: Annotated[list[int], about("ids with no job in that state, or whose key another job has now")]
+    skipped: Annotated[
+        list[int], about("ids that match no job in the required state, or whose key is used by another job")
+    ]
 
 
 class Grant(TypedDict):
     token: Annotated[int | None, about("the fencing token; null: ask again")]
     owner: str | None
-    pause_ms: Annotated[int, about("wait this long before you ask again; 0 unless very many callers wait")]
+    pause_ms: Annotated[int, about("wait this long before you ask again; 0 unless too many callers are waiting")]
 
 
 class Renewal(TypedDict):
@@ -331,7 +339,7 @@ class Period(TypedDict):
     is_turn: bool
     is_recorded: Annotated[bool, about("the cluster records runs, and accepts /v1/locks/finish")]
     is_pending: NotRequired[Annotated[bool, about("with after_failure: the last run may still fail")]]
-    is_held: NotRequired[Annotated[bool, about("with after_failure: the lock of this name is held")]]
+    is_held: NotRequired[Annotated[bool, about("with after_failure: the lock with the same name is held")]]
 
 
 # The admin port adds these fields to the three responses above. The client port doesn't.
@@ -356,28 +364,28 @@ class Turn(LockAnswer, Period):
 
 
 class MethodCount(TypedDict):
-    name: Annotated[str, about("with the path of its part, such as mails.put")]
+    name: Annotated[str, about("the method's name, including its part's path, such as mails.put")]
     kind: Literal["command", "query"]
-    calls: Annotated[Index, about("runs on this server; every server runs every command, also in a replay")]
+    calls: Annotated[Index, about("number of runs on this server, including replays; every server runs every command")]
     errors: Annotated[Index, about("runs that raised an exception")]
-    seconds: Annotated[float, about("the time of all runs; sampled above 1,000 runs a second")]
+    seconds: Annotated[float, about("total run time; estimated by sampling above 1,000 runs a second")]
 
 
 class Counts(TypedDict):
-    methods: Annotated[list[MethodCount], about("those of the active version; empty without a typed class")]
+    methods: Annotated[list[MethodCount], about("the active version's methods; empty without a typed class")]
 
 
 class Parameter(TypedDict):
     name: str
     type: Annotated[str, about("as in Python")]
     is_keyword: Annotated[bool, about("it can't be positional")]
-    default_json: Annotated[str | None, about("the default as a text of JSON; null if the argument is required")]
+    default_json: Annotated[str | None, about("the default as a JSON-encoded string; null if the argument is required")]
     schema: Annotated[dict[str, Any], about("JSON Schema; it may refer to the $defs of this answer")]
 
 
 class Method(TypedDict):
-    name: Annotated[str, about("with the path of its part, such as mails.put")]
-    part: Annotated[str, about("that path; empty for the class's own methods")]
+    name: Annotated[str, about("the method's name, including its part's path, such as mails.put")]
+    part: Annotated[str, about("the part's path; empty for the class's own methods")]
     kind: Literal["command", "query"]
     doc: str
     signature: str
@@ -399,18 +407,18 @@ Methods = TypedDict(
 
 
 class Called(TypedDict):
-    result_json: Annotated[str, about("the result as a text of JSON, so that no parser rounds its numbers")]
+    result_json: Annotated[str, about("the result as a JSON-encoded string, so that no parser rounds its numbers")]
 
 
 class Watched(TypedDict):
-    result_json: Annotated[str | None, about("as for a call; null if the result is still the same")]
-    digest: Annotated[str, about("send it as seen in the next request")]
-    pause_ms: Annotated[int, about("wait this long before you ask again; 0 unless very many callers wait")]
+    result_json: Annotated[str | None, about("the JSON-encoded result; null if it hasn't changed")]
+    digest: Annotated[str, about("send this value in the `seen` field of the next request")]
+    pause_ms: Annotated[int, about("wait this long before you ask again; 0 unless too many callers are waiting")]
 
 
 class StateValue(TypedDict):
     type: Annotated[str, about("the name of its class")]
-    size: Annotated[int | None, about("the number of its items; null for a value that has none, such as a text")]
+    size: Annotated[int | None, about("the number of its items; null for a scalar, such as a string")]
     preview: Annotated[str, about("its JSON; three dots at the end mean that it is cut off")]
 
 
@@ -435,23 +443,25 @@ class SqlTable(TypedDict):
 class SqlTables(TypedDict):
     part: Annotated[str | None, about("the attribute that is the Database; null if the machine has none")]
     tables: list[SqlTable]
-    max_command_bytes: Annotated[Index, about("this server's limit for a script together with its rows")]
+    max_command_bytes: Annotated[Index, about("this server's size limit for a script plus its rows")]
 
 
 class SqlRows(TypedDict):
     columns: list[str]
-    rows_json: Annotated[str, about("an array for each row, as a text of JSON, so that no parser rounds its numbers")]
+    rows_json: Annotated[
+        str, about("an array for each row, as a JSON-encoded string, so that no parser rounds its numbers")
+    ]
     is_cut: Annotated[bool, about("there are more rows than count, or they are too large for one answer")]
 
 
 class SkippedCascade(TypedDict):
-    line: Annotated[Index, about("where the statement begins; 0 if the script has only one line")]
+    line: Annotated[Index, about("the statement's first line; 0 if the script has only one line")]
     sql: Annotated[str, about("the beginning of the statement")]
     tables: Annotated[list[str], about("the tables whose rows ON DELETE or ON UPDATE would have changed")]
 
 
 class SqlWritten(TypedDict):
-    changed: Annotated[Index, about("the number of rows, without those of triggers, foreign keys and REPLACE")]
+    changed: Annotated[Index, about("rows changed, excluding those changed by triggers, foreign keys and REPLACE")]
     tables: NotRequired[
         Annotated[
             dict[str, dict[str, Index]],
@@ -462,12 +472,14 @@ class SqlWritten(TypedDict):
         ]
     ]
     skipped_cascades: NotRequired[
-        Annotated[list[SkippedCascade], about("skipped as foreign keys were off; absent if counting failed")]
+        Annotated[
+            list[SkippedCascade], about("cascades skipped because foreign keys were off; absent if counting failed")
+        ]
     ]
-    index: Annotated[int | None, about("the entry's index; null for a dry run, or while a member runs 0.5")]
+    index: Annotated[int | None, about("the entry's index; null for a dry run, or while a member runs txraft 0.5")]
     changes_schema: bool
     removed: Annotated[list[str], about("the tables, columns, indexes, views and triggers that are dropped or renamed")]
-    trial_ms: Annotated[Index, about("the processor time of the trial; each server pauses for about as long")]
+    trial_ms: Annotated[Index, about("the CPU time of the trial run; each server pauses for about as long")]
 
 
 # -- errors, see `Problem.as_json`
@@ -485,11 +497,13 @@ class Failure(TypedDict):
     bound: NotRequired[Annotated[str, about("overloaded, command_too_large: the limit's key in raft.conf")]]
     limit: NotRequired[Annotated[int, about("overloaded, command_too_large: the limit")]]
     size: NotRequired[Annotated[int, about("command_too_large: size of the command in bytes")]]
-    argument: NotRequired[Annotated[str, about("bad_argument: its name; empty if no single one is wrong")]]
+    argument: NotRequired[
+        Annotated[str, about("bad_argument: the argument's name; empty if no single argument is at fault")]
+    ]
     exception: NotRequired[Annotated[str, about("raised: the name of the exception's class")]]
     text: NotRequired[Annotated[str, about("raised: the exception's text")]]
-    notes: NotRequired[Annotated[list[str], about("raised: its notes, and the lines that raised it")]]
-    attributes_json: NotRequired[Annotated[str, about("raised: its attributes, as a JSON object in a text")]]
+    notes: NotRequired[Annotated[list[str], about("raised: the exception's notes, and the lines that raised it")]]
+    attributes_json: NotRequired[Annotated[str, about("raised: the exception's attributes, as a JSON-encoded object")]]
     allowed: NotRequired[Annotated[list[str], about("method_not_allowed: the methods that this path supports")]]
 
 

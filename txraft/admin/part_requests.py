@@ -197,7 +197,9 @@ class PartRequests:
 
 def _too_old(path: str) -> BadRequest:
     part = f"the part {path}" if path else "the state machine"
-    return BadRequest(f"{part} still has its old version, which can't do this; install this txraft on all servers")
+    return BadRequest(
+        f"{part} still has its old version, which can't do this; install this release of txraft on all servers"
+    )
 
 
 def _payload(method: MethodInfo, text: str) -> Answer:

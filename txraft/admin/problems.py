@@ -191,7 +191,7 @@ _MAJORITY_MOVED = (
 )
 
 _FROZEN = "Nothing was done. The server accepted the connection, but is busy or frozen."
-_NO_SERVER = "Nothing was done. A load balancer closes connections if it has no server to offer."
+_NO_SERVER = "Nothing was done. A load balancer closes connections if it has no available server."
 _MAY_HAVE_RUN = (
     "The command may have run, or may still run, even if a query doesn't show it yet. Repeat it only if it is safe to "
     "run twice, for example because it has an id; see docs/clients.md#repeat-a-command-safely."
@@ -278,7 +278,7 @@ CLIENT_KINDS: dict[type[BaseException], Kind] = {
         "bad_answer",
         502,
         "ERROR",
-        "Use http_server_port as the port, and if the servers encrypt, a certificate of the cluster.",
+        "Connect to http_server_port. If the servers use TLS, also use one of the cluster's certificates.",
         ("server",),
     ),
     Interrupted: Kind("interrupted", 502, "ERROR", "Nothing was saved. Try again.", ("server", "received", "size")),

@@ -411,7 +411,9 @@ class DevCluster:
         upgrade.
         """
         if names := [process.server.name for process in self._processes if await self._ask(process)]:
-            self._give_up(f"exiting, because its own servers have ended. Still running: {', '.join(names)}")
+            self._give_up(
+                f"exiting, because the servers that it started have exited. Still running: {', '.join(names)}"
+            )
         else:
             self._give_up(_CANNOT_RUN, self._afresh)
 
@@ -458,7 +460,7 @@ class DevCluster:
 
     def _wait(self) -> None:
         self._may_kill = True
-        self._say("raftctl: waiting for the servers' snapshots. Ctrl-C kills them, and their next start takes longer")
+        self._say("raftctl: waiting for the servers' snapshots. Ctrl-C kills the servers, which slows their next start")
 
     def _kill(self) -> None:
         self.exit_status = 1

@@ -194,7 +194,7 @@ class ReloadingCluster(DevCluster):
         )
         await self._until(
             lambda: not self._externally_running() or is_over(),
-            f"the reload waits until you stop the process that has the ports of {self._externally_running()}",
+            f"the reload waits until you stop the process that is using the ports of {self._externally_running()}",
         )
         self._may_prompt = True
         if not is_over():
@@ -364,7 +364,7 @@ class ReloadingCluster(DevCluster):
             super()._server_ended(process)
 
     async def _leave(self) -> None:
-        self._say("raftctl: its servers have ended. The next code change starts them again")
+        self._say("raftctl: the servers have exited. The next code change starts them again")
 
 
 def _requirement_of(loaders: Sequence[ServerProcess]) -> str:

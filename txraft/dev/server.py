@@ -143,7 +143,7 @@ def _load(
     try:
         require_deterministic(plan.plugin.machine)
     except ConfigError as error:
-        raise ConfigError(f"{error}\nCorrect the line, or end it with `{ALLOWED}` if it is right") from None
+        raise ConfigError(f"{error}\nCorrect the line, or end it with `{ALLOWED}` if it is safe") from None
     if copy_to:
         _save_initial_state(plan.plugin.machine, copy_to)
     return identity, version_of(plan.plugin.machine), need

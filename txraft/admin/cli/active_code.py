@@ -111,7 +111,9 @@ def find_active_code(reference: str, named: str) -> ActiveCode:
     """
     for found in active_codes(reference, named):
         return found
-    raise ValueError(f"{named}: this server has no active code of {reference}. Name another raft.conf, or {BY_GIT}")
+    raise ValueError(
+        f"{named}: this server has no active code for {reference}. Specify a different raft.conf, or {BY_GIT}"
+    )
 
 
 def active_codes(reference: str, named: str | None = None) -> Iterator[ActiveCode]:

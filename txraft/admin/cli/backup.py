@@ -238,7 +238,7 @@ async def save(
 def _verified(proved_index: int | None, last_index: int) -> str:
     if proved_index in (None, last_index):
         return "verified"
-    limit = "can't confirm data that was deleted or overwritten in between"
+    limit = "can't confirm data that was deleted or overwritten before that digest was computed"
     if not proved_index:
         return f"verified. But its only proof is a later digest, which {limit}"
     return f"verified. Its state is proved only up to entry {proved_index:,}. The next digest agrees, too, but {limit}"
@@ -396,8 +396,8 @@ def restore_backup(
         restoration.make(reader, server, show)
     return (
         f"Done: {config.data_dir} has the state at entry {saved.last_index} of cluster {saved.cluster_id}. "
-        f"{config.server_id} is a new cluster of one server, {cluster_id}. Start it, then add others with "
-        "`raftctl add`. Start those empty, because each restore creates a separate cluster."
+        f"{config.server_id} is a new cluster of one server, {cluster_id}. Start it, then add others with `raftctl "
+        "add`. Start them with empty data directories, because each restore creates a separate cluster."
     )
 
 

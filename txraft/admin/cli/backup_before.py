@@ -71,7 +71,9 @@ def _refusal(answers: list[Answer], before: RecoveryTarget) -> str:
 
     sentences = [f"there is no backup before {before.text}"]
     if nearest := min((each["nearest"] for each in answers if "nearest" in each), key=distance, default=None):
-        sentences.append(f"The nearest moment is --before {nearest['index']}, at {show_local(nearest['time_ms'])}")
+        sentences.append(
+            f"The nearest available state is --before {nearest['index']}, at {show_local(nearest['time_ms'])}"
+        )
     if any(each.get("is_unverified") for each in answers):
         sentences.append("To keep the result of the replay anyway, add --unverified")
     return ". ".join(sentences)

@@ -47,7 +47,9 @@ def open_stream(path: str, is_forced: bool) -> io.FileIO | None:
         raise NotSaved(f"can't write {path}: {error.strerror}") from None
     if stream.isatty():
         stream.close()
-        raise WrongUsage("a backup is not for a terminal; name a file, or add a pipe: raftctl backup - | gzip > FILE")
+        raise WrongUsage(
+            "can't write a backup to a terminal; name a file, or add a pipe: raftctl backup - | gzip > FILE"
+        )
     if not IS_WINDOWS:
         os.set_blocking(stream.fileno(), True)
     return stream
@@ -60,7 +62,7 @@ def _is_stream(path: str, is_forced: bool) -> bool:
     if IS_WINDOWS or not (stat.S_ISFIFO(found.st_mode) or stat.S_ISCHR(found.st_mode)):
         raise NotSaved(f"{path}: already exists, and is neither a file nor a pipe; name the file to create")
     if found.st_uid not in (0, os.geteuid()) and not is_forced:
-        raise NotSaved(f"{path}: this pipe is another user's; to send all data there, add --force")
+        raise NotSaved(f"{path}: this pipe belongs to another user; to send the backup there anyway, add --force")
     return True
 
 

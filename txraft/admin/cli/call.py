@@ -47,12 +47,15 @@ def add_call_arguments(parser: argparse.ArgumentParser) -> None:
 
 def add_show_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Print the state of the cluster's typed class as JSON. It is the state after one entry of the log, and has "
-        "every write that was acknowledged before."
+        "Print the state of the cluster's typed class as JSON. The state is consistent as of a single log entry, and "
+        "includes every write that was acknowledged before the command started."
     )
     parser.epilog = "Example: raftctl show guests 2 name"
     parser.add_argument(
-        "words", nargs="*", metavar="STEP", help="print only what this path names: attributes, keys, indexes, fields"
+        "words",
+        nargs="*",
+        metavar="STEP",
+        help="print only the value at this path of attributes, keys, indexes and fields",
     )
     connection.add_arguments(parser)
 

@@ -52,9 +52,9 @@ def run(options: argparse.Namespace) -> int:
         made = write_certificates(options.dir, options.servers, options.client, options.days, options.operator)
     if is_new:
         print(
-            f"{authority}: this is a new authority (CA). If your cluster already has one, it refuses these "
-            "certificates. Then delete them, and run the command again with --dir and the directory of the "
-            "cluster's ca.key."
+            f"{authority}: this is a new authority (CA). If your cluster already has a CA, it will refuse these "
+            "certificates. In that case, delete them, and run the command again with --dir set to the directory of "
+            "the cluster's ca.key."
         )
     for directory in made:
         print(f"{directory}: valid for {options.days} days")
@@ -145,8 +145,9 @@ def _check_new(directories: Sequence[str]) -> None:
     for directory in directories:
         if os.path.lexists(os.path.join(directory, "ca.pem")):
             raise ConfigError(
-                f"{directory} has a certificate of an authority (CA) that isn't here; run this command where its "
-                f"ca.key is, or name that place with --dir. For a new cluster, delete {directory} first"
+                f"{directory} has a certificate of an authority (CA) that isn't here; run this command in the "
+                "directory of that CA's ca.key, or specify that directory with --dir. For a new cluster, delete "
+                f"{directory} first"
             )
 
 

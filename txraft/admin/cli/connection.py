@@ -82,7 +82,7 @@ def add_request_arguments(parser: argparse.ArgumentParser, default_token: str) -
     parser.add_argument(
         "--tls-dir",
         metavar="DIR",
-        help="directory with a certificate, which `raftctl certs --operator NAME` has made, if the servers encrypt "
+        help="certificate directory created by `raftctl certs --operator NAME`; needed if the servers use TLS "
         "(default: the tls_dir in --config, else no encryption)",
     )
     parser.add_argument(
@@ -284,8 +284,8 @@ def http_maker(tls_dir: str | None, accept_no_tls: bool = False) -> Callable[[An
         raise ConfigError(f"tls_dir: {error.name} is not installed: pip install 'txraft[tls]'") from None
     if has_only_authority(tls_dir):
         raise ConfigError(
-            f"tls_dir: {tls_dir} has only the authority's certificate; name the directory of an operator, which "
-            "`raftctl init` or `raftctl certs --operator NAME` has made"
+            f"tls_dir: {tls_dir} has only the authority's certificate; use an operator's certificate directory, "
+            "created by `raftctl init` or `raftctl certs --operator NAME`"
         )
     try:
         credentials = Watched(functools.partial(own_files, tls_dir), functools.partial(client_credentials, tls_dir))

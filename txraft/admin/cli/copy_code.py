@@ -94,7 +94,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.add_argument(
         "--keep-migrations",
         action="store_true",
-        help="make the copy require the earlier copies. By default, it works without them, but refuses their old data",
+        help="keep the copied class's own migrations mandatory, so the copies of earlier versions can't be deleted. "
+        "By default, you may delete them, and data of those versions is then refused",
     )
     parser.add_argument(
         "--config",
@@ -122,8 +123,8 @@ def _say_copied(copy: _Copy, modules: list[str]) -> None:
         )
     if files and not mode_of(code.files[0].path) & 0o044:
         print(
-            "note: your source is private, too, so permissions can't mark a secret. Check the copied files before you "
-            "commit."
+            "note: your source is private, too, so secret files can't be recognized by their permissions. Check the "
+            "copied files for secrets before you commit."
         )
 
 
@@ -132,7 +133,8 @@ def _say_origin(active: ActiveCode) -> None:
     if active.follows_edits:
         print(
             f"warning: that is the code of {directory}, which follows your edits under `raftctl dev --reload`. If "
-            f"production runs other code, delete the copy. Then name a server of production with --config, or {BY_GIT}"
+            "production runs different code, delete the copy. Then name a production server with --config, or "
+            f"{BY_GIT}"
         )
     else:
         print(f"That is the active code of {directory}.")
@@ -144,7 +146,7 @@ def _say_archived(active: ActiveCode, modules: dict[str, Module]) -> None:
     copied = {package for name in modules for package in with_packages(name)}
     for name in sorted(imported & (active.manifest.files.keys() - copied)):
         if locate(name):
-            print(f"note: the copy imports {name}, so keep that, too.")
+            print(f"note: the copy imports {name}, so don't delete that module.")
         else:
             print(f"warning: the copy imports {name}, which is missing. Restore it from git or {active.archive_path}")
 
@@ -171,8 +173,8 @@ def _compare_with_nearby(options: argparse.Namespace, code: Code | None) -> None
         _say_origin(found[0])
     elif code:
         print(
-            "note: no data directory says which code the servers run, so these are your files. If you have edited "
-            f"them, delete the copy. Then name a server with --config, or {BY_GIT}"
+            "note: no data directory says which code the servers run, so your current files were copied. If you have "
+            f"edited them since deploying, delete the copy. Then name a server with --config, or {BY_GIT}"
         )
 
 
@@ -201,8 +203,8 @@ def run(options: argparse.Namespace) -> int:
         )
     if earlier := copy.optional_migrations:
         print(
-            f"note: the copy runs {earlier[0].name} as long as {title_of(earlier[0].old)} exists. Without that class, "
-            f"it refuses data of version {version_of(earlier[0].old)}, such as an old backup."
+            f"note: the copy runs {earlier[0].name} as long as {title_of(earlier[0].old)} exists. If you delete that "
+            f"class, the copy refuses data of version {version_of(earlier[0].old)}, such as an old backup."
         )
     if not options.name and "." in name:
         print(_write_alias(f"{home.name.partition('.')[0]}_v{copy.version}", name, attribute, home))
@@ -272,7 +274,10 @@ def _load(reference: str) -> tuple[Any, Code]:
         raise ValueError(f"{reference} is not MODULE:CLASS; write it as in state_machine, such as bank:Bank")
     found = locate(module)
     if "kept-source" in pathlib.Path(getattr(found, "origin", None) or pathlib.Path.cwd()).parts:
-        raise ValueError("only a server may run its source archives; run this in your project's directory")
+        raise ValueError(
+            "this code is in a server's source archive, which only the server may run; run this in your project's "
+            "directory"
+        )
     plugin = find_state_machine(reference)
     machine: Any = plugin.machine if isinstance(plugin, TypedPlugin) else None
     if machine is None or (code := fingerprinted(machine)) is None:
@@ -425,8 +430,8 @@ class _Copy:
         if (fault := self._fault()) == _OTHER_FINGERPRINT:
             _delete(self.path)
             raise TxraftError(
-                f"the copy's fingerprint differs from {self.code.fingerprint}, so it was deleted. A module may "
-                "change `sys.path`, or one statement may import from your code and from a library; make a copy by hand"
+                f"the copy's fingerprint differs from {self.code.fingerprint}, so it was deleted. Possibly a module "
+                "changes `sys.path`, or one statement imports both your code and a library; make a copy by hand"
             )
         if fault:
             raise TxraftError(
@@ -568,7 +573,10 @@ def _hints_on_wheel(name: str, directory: pathlib.Path) -> Iterator[str]:
     for path in _project_files(package, directory):
         text = path.read_text(errors="replace")
         if "setuptools" in text and re.search(r"\bpackages *= *\[", text):
-            yield f"note: {_shown(path)} lists the packages. Let setuptools find them, or the wheel lacks the copy."
+            yield (
+                f"note: {_shown(path)} lists the packages explicitly. Let setuptools find them, or the copy will be "
+                "missing from the wheel."
+            )
         elif not package:
             yield f"note: if you build a wheel, add {name} to it in {_shown(path)}."
 
@@ -590,7 +598,7 @@ def _next_steps(copy: _Copy, home: Module) -> list[str]:
         "",
         '        @migration  # To discard an old attribute or part: @migration(drop=["name"])',
         f"        def from_version_{version}(self, old: {last}.{attribute}) -> None:",
-        "            ...  # Read `old`, and fill `self`. With a Database, make each change of its tables here.",
+        "            ...  # Read `old`, and fill `self`. With a Database, make all schema changes here.",
     ]
 
 

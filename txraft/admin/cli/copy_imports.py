@@ -107,8 +107,8 @@ class ImportRewriter:
         """
         if bound in self._packages and node not in self._optional:
             raise ValueError(
-                f"{self._shown_path}:{node.lineno}: `{ast.unparse(node)}` would give the copy "
-                f"today's {bound}. Import a module of it with `from` or with `as`, and deploy that first"
+                f"{self._shown_path}:{node.lineno}: `{ast.unparse(node)}` would make the copy use the current {bound} "
+                "instead of the old one. Import its submodule with `from` or with `as`, and deploy that change first"
             )
 
 

@@ -91,7 +91,7 @@ def failing_entries(
         index, why = failure
         if index in found or _entry_at(recovered.runs, index)[0] not in (EntryKind.COMMAND, EntryKind.SESSION):
             raise CannotRecover(
-                f"the state machine fails at entry {index} even without a command, so in a timer: {why}. "
+                f"the state machine fails at entry {index} even without a command, so a timer must be failing: {why}. "
                 "Skipping entries won't help; correct the state machine. Nothing was changed"
             )
         if index <= applied_index:
@@ -128,7 +128,7 @@ def _proofs(recovered: Recovered, checkpoints: Sequence[Checkpoints]) -> Iterato
             is_of_term = (checkpoint.cluster_id, checkpoint.term) == (recovered.identity.cluster_id, run.term)
             if is_of_term and checkpoint.index >= run.first_index:
                 index = min(checkpoint.index, run.last_index)
-                yield index, f"a server has noted its outcomes at entry {checkpoint.index}, so it"
+                yield index, f"a server has recorded result checksums at entry {checkpoint.index}, so it"
         for index, data in enumerate(run.commands, run.first_index):
             if run.kind is EntryKind.CHECK and isinstance(report := decode(data), Report) and report.digests:
                 yield report.index, f"{report.server_id} has reported a digest at entry {report.index}, so it"
@@ -138,7 +138,10 @@ def _proofs(recovered: Recovered, checkpoints: Sequence[Checkpoints]) -> Iterato
                         unused_sessions.add((index, entry.nonce))
                     elif isinstance(entry, SessionCommand) and entry.session in unused_sessions:
                         unused_sessions.remove(entry.session)
-                        yield entry.session[0], f"a client has got a session at entry {entry.session[0]}, so a server"
+                        yield (
+                            entry.session[0],
+                            f"a client has used the session opened at entry {entry.session[0]}, so a server",
+                        )
 
 
 def _require_unapplied(recovered: Recovered, named: Sequence[range], applied_index: int, proof: str) -> None:
@@ -192,8 +195,8 @@ class _EntryTimeout:
         self._told.add(index)
         limit = "until it ends" if self._named else f"for {PATIENCE_S:g} s"
         self._tell(
-            f"Entry {index} has run for {NAMED_PATIENCE_S:g} s; waiting {limit}. "
-            f"If it never ends, press Ctrl-C and add {index} after --skip-failing."
+            f"Entry {index} has run for {NAMED_PATIENCE_S:g} s; waiting {limit}. If it never ends, press Ctrl-C and "
+            f"add {index} after --skip-failing."
         )
         return ""
 

@@ -85,7 +85,10 @@ def _require_database(plugin: Any, name: str) -> None:
 
 def _require_new(path: str) -> None:
     if os.path.lexists(path):
-        raise TxraftError(f"{path} exists; remove it, or choose another name. To keep its other state, use --base")
+        raise TxraftError(
+            f"{path} exists; remove it, or choose another name. To reuse its state other than the rows, pass it as "
+            "--base"
+        )
 
 
 def _new(plugin: Any, scratch: str) -> tuple[Any, SnapshotMeta]:
@@ -120,7 +123,7 @@ def _from_base(plugin: Any, base: str, scratch: str) -> tuple[Any, SnapshotMeta]
         raise
     except Exception as error:
         # A migration may raise anything.
-        raise TxraftError(f"the class can't take over {base}: {type(error).__name__}: {error}") from None
+        raise TxraftError(f"the class can't load or migrate {base}: {type(error).__name__}: {error}") from None
     return replica, dataclasses.replace(meta, machine=id_of(plugin), level=Feature.SNAPSHOT_FORMAT_4)
 
 
@@ -146,7 +149,8 @@ def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
     lines = tables.table(("table", "rows"), [*counts.items()])
     if copying.lacking:
         lines.append(
-            f"The file lacks {', '.join(copying.lacking)}. Such tables stay empty; such columns get their default."
+            f"The file lacks {', '.join(copying.lacking)}. Missing tables stay empty; missing columns get their "
+            "default."
         )
     return lines
 

@@ -145,8 +145,8 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
         *(f"Wrote {directories[server]}/, with {DEFAULT_FILE}, tls/ and {_INSTALLER.name}." for server in new),
         *notes,
         f"Copy each directory to its host. Run {_INSTALLER.name} there as root, or just `twistd -n raftcore` in it.",
-        f"There already is a cluster here, so they {joining}. Then list them in servers= on all hosts. To correct the "
-        "initial members of a cluster that has never started, start over in an empty directory."
+        f"There already is a cluster here, so the new servers {joining}. Then list them in servers= on all hosts. To "
+        "correct the initial members of a cluster that has never started, start over in an empty directory."
         if known
         else f"Then look at the cluster: raftctl health --server {format_address(*first)} --tls-dir {operator}",
         *([f"Copy {client}/ to the programs that use the cluster. It is their tls_dir."] if clients else []),

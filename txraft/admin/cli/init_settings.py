@@ -147,7 +147,7 @@ class Others:
         for key, text in self.shared.items():
             is_path = key in _KNOWN and _KNOWN[key].kind is PATH and not _plain(text).startswith("/")
             if is_path and (file := self._paths[0].parent / _plain(text)).is_file():
-                yield f"{key} names a file. Give each new server one like {file}."
+                yield f"{key} names a file. Give each new server a file like {file}."
 
 
 def _read(path: pathlib.Path) -> dict[str, str]:

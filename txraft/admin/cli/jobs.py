@@ -52,17 +52,22 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     add = parser.add_argument
     add("action", nargs="?", choices=[*_TAKES], default="list", help="(default: list)")
-    add("words", nargs="*", metavar="ID | PAYLOAD", help="a payload is JSON or a plain text; - reads standard input")
-    add("--all", action="store_true", help="for retry and drop: all failed jobs. For cancel: all jobs that wait now")
-    add("--force", action="store_true", help="for drop: also jobs that wait or run")
-    add("--part", help="the machine's attribute with the jobs, such as schedule.jobs")
+    add("words", nargs="*", metavar="ID | PAYLOAD", help="a payload is JSON or plain text; - reads standard input")
+    add(
+        "--all", action="store_true", help="for retry and drop: all failed jobs. For cancel: all currently waiting jobs"
+    )
+    add("--force", action="store_true", help="for drop: also delete waiting and running jobs")
+    add("--part", help="the attribute path of the Jobs part, such as schedule.jobs")
     add("--queue", help="the name of the queue; '' is the unnamed queue")
-    add("--key", help="for put: add nothing if a job with this key waits or runs. For cancel: instead of an id")
+    add(
+        "--key",
+        help="for put: do nothing if a job with this key is waiting or running. For cancel: select by key, not id",
+    )
     add(
         "--delay", type=duration(0), metavar="TIME", help="for put: the job waits at least this long, such as 90s or 1h"
     )
     add("--attempts", type=int, metavar="N", help="for put: give up after this many attempts (default: 10)")
-    add("--backoff", type=duration(0), metavar="TIME", help="for put: the first pause between attempts (default: 1s)")
+    add("--backoff", type=duration(0), metavar="TIME", help="for put: the first retry delay (default: 1s)")
     add("--after", type=int, metavar="ID", help="list only jobs with a higher id")
     add("--count", type=int, metavar="N", help="rows to show in each table, up to 1000 (default: 50)")
     client_port.add_arguments(parser, "for put: ")
@@ -247,7 +252,9 @@ def _listing(state: str, answer: Answer) -> Iterator[str]:
     if answer["is_cut"]:
         queue = ["--queue", jobs[-1]["queue"]] if state == "failed" else []
         more = shlex.join(["--part", jobs[-1]["part"], *queue, "--after", str(jobs[-1]["id"])])
-        yield tables.printable(f"There are more. The last {'queue' if queue else 'part'} continues with {more}")
+        yield tables.printable(
+            f"There are more. To list the rest of the last {'queue' if queue else 'part'}, use {more}"
+        )
 
 
 def _job(state: str, job: Answer) -> tuple[object, ...]:

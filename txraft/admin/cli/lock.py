@@ -67,7 +67,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
     parser.add_argument("name", metavar="NAME", help="name of the lock")
     _add_times(parser)
-    parser.add_argument("--part", help="the machine's attribute with the locks, if it has several")
+    parser.add_argument("--part", help="the attribute path of the Locks part, if the state machine has several")
     client_port.add_arguments(parser)
     connection.add_arguments(parser, has_json=False)
     parser.set_defaults(refuse=parser.error)
@@ -181,7 +181,7 @@ def _as_shell(status: int) -> int:
 
 def _not_started(screen: Screen, program: str, number: int) -> int:
     if number == errno.ENOENT and shutil.which(program) is None:
-        advice = "; for a line of the shell, write -- sh -c 'LINE'" if " " in program else ""
+        advice = "; to run a shell command line, write -- sh -c 'LINE'" if " " in program else ""
         screen.say(f"{program}: command not found{advice}")
         return NOT_FOUND
     is_script = number in (errno.ENOENT, errno.ENOEXEC)
@@ -401,7 +401,9 @@ class _LockedRun:
         if self._turn.get("is_recorded"):
             await self._ask("finish", patience_s, claim=self._claim, status=_as_shell(status), give_back=give_back)
         elif self._turn and give_back:
-            self._screen.say("the failed run counts for this period; --give-back needs this txraft on all servers")
+            self._screen.say(
+                "the failed run counts for this period; --give-back needs this release of txraft on all servers"
+            )
 
     def _ask(self, what: str, patience_s: float, **fields: Any) -> Deferred[Answer]:
         options = self._options

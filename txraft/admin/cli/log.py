@@ -50,7 +50,12 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         "alternatives",
     )
     add("-n", "--tail", type=_count, metavar="LINES", help="only the last lines")
-    add("-f", "--follow", action="store_true", help="keep printing new entries; without a start, implies --tail 10")
+    add(
+        "-f",
+        "--follow",
+        action="store_true",
+        help="keep printing new entries; without a starting point, implies --tail 10",
+    )
     add("--full", action="store_true", help="don't shorten long calls")
     add("--all", action="store_true", help="also show txraft's routine entries: sessions, timers and comparisons")
     connection.add_server_argument(parser)
@@ -85,8 +90,8 @@ def _is_offline(options: argparse.Namespace) -> bool:
     if any(getattr(options, name) is not None for name in _OFFLINE_OPTIONS):
         if given:
             raise WrongUsage(
-                f"--{given[0].replace('_', '-')} is for a running cluster; leave out the paths of the data. For a "
-                "stopped server, use --from, --to and `| grep`"
+                f"--{given[0].replace('_', '-')} is for a running cluster; leave out the data paths. For a stopped "
+                "server, use --from, --to and `| grep`"
             )
         return True
     if given or IS_WINDOWS:
@@ -113,7 +118,7 @@ def request_of(options: argparse.Namespace) -> Answer:
     if (until := options.until) is not None:
         request |= {"last": min(until.index, request["last"])} if until.index else {"until_ms": until.time_ms}
     if options.follow and (until or options.last):
-        raise WrongUsage("--follow has no end; leave out --until and --to")
+        raise WrongUsage("--follow can't be combined with --until or --to")
     if request["first"] > request["last"] or request["since_ms"] > request["until_ms"]:
         raise WrongUsage(" ".join(["the range ends before it begins.", *_readings(options)]))
     return request | {"grep": options.grep or [], "full": options.full or options.json, "all": options.all}
@@ -191,7 +196,7 @@ class Search:
             self._has_leader, first = page["has_leader"], page["next_index"]
             if page["lacks_before"]:
                 start = f"from {request['first']} " if request["first"] > 1 else "up "
-                on_gap(f"No server that answers still has the entries {start}to {page['lacks_before'] - 1}.")
+                on_gap(f"No reachable server still has the entries {start}to {page['lacks_before'] - 1}.")
             for line in page["lines"]:
                 take(line)
             # After a failover, the server that we now ask may not have committed the last entries yet.

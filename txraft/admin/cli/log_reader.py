@@ -93,8 +93,8 @@ class Reader:
             )
         if not identity.machine:
             raise StorageError(
-                "nothing was appended: this data is of an earlier release, and doesn't say which state machine it is "
-                "for. Start and stop the server first"
+                "nothing was appended: this data was written by an earlier release, and doesn't record which state "
+                "machine it is for. Start and stop the server first"
             )
         command = command_from_text(find_state_machine(machine_name(identity.machine)), {}, text)
         last = found.log.runs[-1] if found.log.runs else None

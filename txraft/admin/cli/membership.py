@@ -26,9 +26,9 @@ _SERVER_HELP = "host[:rpc_port], the address for other servers (default port: th
 
 def add_bootstrap_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
-        "Begin a new, empty cluster without waiting for all servers that the key `servers` lists. The missing servers "
-        "are left out; add them later. Use this on one server only, and never for a cluster that has had data: a "
-        "missing server may still have it."
+        "Start a new, empty cluster without waiting for all the servers listed under `servers` in raft.conf. The "
+        "missing servers are left out; add them later. Use this on one server only, and never for a cluster that has "
+        "had data: a missing server may still have it."
     )
     parser.epilog = "Example: raftctl bootstrap --config raft.conf"
     connection.add_arguments(parser)

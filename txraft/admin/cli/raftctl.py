@@ -48,7 +48,7 @@ COMMANDS = {
     "remove": ("txraft.admin.cli.membership", "remove servers from the cluster", Group.MEMBERS),
     "replace": ("txraft.admin.cli.membership", "replace servers by new ones", Group.MEMBERS),
     "move": ("txraft.admin.cli.membership", "tell the cluster a server's new address", Group.MEMBERS),
-    "cancel": ("txraft.admin.cli.membership", "give up adding servers that are catching up", Group.MEMBERS),
+    "cancel": ("txraft.admin.cli.membership", "cancel adding servers that are catching up", Group.MEMBERS),
     "transfer": ("txraft.admin.cli.membership", "make another server the leader", Group.MEMBERS),
     "check": ("txraft.admin.cli.replicas", "compare the states of all servers now", Group.REPAIR),
     "rebuild": ("txraft.admin.cli.replicas", "replace a server's state that differs", Group.REPAIR),

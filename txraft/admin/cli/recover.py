@@ -79,8 +79,8 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         type=_entry_range,
         metavar="ENTRY",
         help="find the entries at which the state machine raises an exception, hangs or crashes, and replace them by "
-        "no-ops. If the servers' log names an entry that hangs, add its number. That entry is then skipped if it runs "
-        f"for {NAMED_PATIENCE_S:g} s, and all others may take any time",
+        "no-ops. If the servers' log names an entry that hangs, add its number. That entry is then skipped if it "
+        f"runs for {NAMED_PATIENCE_S:g} s, and the other entries have no time limit",
     )
 
 

@@ -32,7 +32,9 @@ def add_rebuild_arguments(parser: argparse.ArgumentParser) -> None:
     parser.epilog = _EXIT_HELP
     parser.add_argument("target", type=server_id, metavar="SERVER", help="the server whose state is replaced")
     parser.add_argument(
-        "--keep", action="store_true", help="if no majority agrees: keep the state of SERVER, and rebuild all others"
+        "--keep",
+        action="store_true",
+        help="if no majority agrees: keep the state of SERVER, and rebuild all other servers",
     )
     parser.add_argument("--force", action="store_true", help="with --keep: even if SERVER is quarantined")
     connection.add_arguments(parser)

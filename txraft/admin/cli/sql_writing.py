@@ -286,5 +286,8 @@ def _resume_advice(done: int, unsure: int, total: int, entries: str) -> Iterator
     if done or unsure:
         skip = f"`LIMIT -1 OFFSET {done + unsure}` once you see them"
         either = f" if they are safe to write twice, as with unique ids, or with {skip}" if unsure else ""
-        yield f"To resume, end --select with `LIMIT -1 OFFSET {done}`{either}. If it has an OFFSET, add to that."
+        yield (
+            f"To resume, end --select with `LIMIT -1 OFFSET {done}`{either}. If --select already has an OFFSET, add "
+            "the two numbers."
+        )
         yield "The last batch ended with this error:"

@@ -42,10 +42,10 @@ def add_status_arguments(parser: argparse.ArgumentParser) -> None:
 def add_members_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "List the members of the cluster, as the leader knows them. Voters other than the leader are its followers; "
-        "learners have no vote. 'match index' is the last entry that a member has on disk, 'lag' the number of entries "
-        "that it lacks, and 'silent s' the seconds since it last answered the leader. 'rtt ms' is the round trip "
-        "from the leader, without load. 'version' is its release of txraft. The last columns have its version of the "
-        "state machine, and whether it runs the active code."
+        "learners have no vote. 'match index' is the last entry that a member has on disk, 'lag' the number of "
+        "entries that it lacks, and 'silent s' the seconds since it last answered the leader. 'rtt ms' is the round "
+        "trip from the leader, without load. 'version' is its release of txraft. The last columns show its version "
+        "of the state machine, and whether it runs the active code."
     )
     connection.add_arguments(parser)
 
@@ -72,7 +72,9 @@ class _MonitorScreen(Screen):
     def failed(self, error: TxraftError) -> None:
         self.say(str(error))
         if has_timed_out(error):
-            self.say("The server accepted the connection, so it may be busy with a long command, which its log names.")
+            self.say(
+                "The server accepted the connection, so it may be busy with a long command; its log names that command."
+            )
         # Omit the standard advice for `NoAnswer`, which is about changes to the cluster.
         elif not isinstance(error, NoAnswer):
             self.say(problem_in(error).kind.advice)

@@ -60,7 +60,7 @@ def _add_action(actions: Any, name: str, summary: str, description: str) -> argp
         help="allow Lua scripts (default for add), or deny them",
     )
     parser.add_argument(
-        "--keys", dest="prefix", metavar="PREFIX", help="allow only keys that begin like this; '' allows all keys"
+        "--keys", dest="prefix", metavar="PREFIX", help="allow only keys with this prefix; '' allows all keys"
     )
     parser.add_argument(
         "--no-password",
@@ -100,7 +100,7 @@ def _body(options: argparse.Namespace) -> Answer:
     if options.action == "remove":
         return {"name": options.name, "last": options.last}
     if (options.prefix or "").endswith("*"):
-        raise ValueError(f"--keys takes the beginning of the keys, not a pattern; use --keys '{options.prefix[:-1]}'")
+        raise ValueError(f"--keys takes a key prefix, not a pattern; use --keys '{options.prefix[:-1]}'")
     given = {"may_write": options.may_write, "prefix": options.prefix, "may_run_scripts": options.may_run_scripts}
     if options.no_password:
         given["password"] = ""

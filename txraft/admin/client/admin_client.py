@@ -160,7 +160,10 @@ class AdminClient:
             )
         except ErrorResponse as error:
             if is_old(error):
-                raise BadRequest("a running server shows its log from txraft 0.6 on; upgrade one, or stop it") from None
+                raise BadRequest(
+                    "reading the log of a running server needs txraft 0.6 or later; upgrade a server, or stop it and "
+                    "read its files"
+                ) from None
             raise
         chosen = self.last_asked
         for member, asked in self._ports.listed:
@@ -253,7 +256,9 @@ class AdminClient:
             if awaited := ", ".join(each for each in rebuilding if each in up):
                 give_up_at = clock.seconds() + RETURN_S
                 if awaited != said:
-                    self._note(f"Waiting for the rebuild of {awaited}. If this takes long, ask `raftctl why` there.")
+                    self._note(
+                        f"Waiting for the rebuild of {awaited}. If this takes long, run `raftctl why` on that server."
+                    )
                 said = awaited
             await deferLater(clock, PAUSE_S)
         self._note("A server doesn't answer. The rebuild continues automatically when that server is back.")

@@ -198,7 +198,7 @@ ROUTES = (
     Route(
         "/v1/members/cancel",
         "cancel",
-        "Give up the change whose new servers are still catching up. Only the leader can do this.",
+        "Cancel the membership change whose new servers are still catching up. Only the leader can do this.",
         answers.Changed,
         lambda ops, _: ops.cancel(),
         schema.Fields,
@@ -214,7 +214,8 @@ ROUTES = (
     Route(
         "/v1/bootstrap",
         "bootstrap",
-        "Begin a new, empty cluster without the servers of `servers` that are missing. Refused if one has data.",
+        "Start a new, empty cluster without waiting for all the servers listed under `servers` in raft.conf. Refused "
+        "if this server or a responding peer has data.",
         answers.Changed,
         lambda ops, _: ops.bootstrap(),
         schema.Fields,
@@ -238,7 +239,7 @@ ROUTES = (
     Route(
         "/v1/check",
         "check",
-        "Compare the states of all members now. The response comes when those that are up have reported. Only the "
+        "Compare the states of all members now. The response comes when all running members have reported. Only the "
         "leader can do this.",
         answers.Compared,
         lambda ops, _: ops.check(),
@@ -285,8 +286,8 @@ ROUTES = (
     Route(
         "/v1/backup/prepare",
         "prepare_backup",
-        "Make a backup of an earlier state from this server's history. Repeat the request each second while its state "
-        "is running. When it is ready, send the id to /v1/backup as prepared.",
+        "Make a backup of an earlier state from this server's history. Repeat the request each second while the "
+        "response's `state` is `running`. When it is `ready`, send the id to /v1/backup in the `prepared` field.",
         answers.Prepared,
         lambda ops, body: ops.prepare_backup(**body),
         schema.PrepareBackup,
@@ -317,7 +318,8 @@ ROUTES = (
     Route(
         "/v1/users/remove",
         "remove_user",
-        "Remove a user. Without users, all clients can do everything, so the last one needs last=true." + _CHANGE,
+        "Remove a user. Removing the last user requires last=true, because all clients can then do everything."
+        + _CHANGE,
         answers.Users,
         lambda ops, body: ops.remove_user(**body),
         schema.RemoveUser,
@@ -350,8 +352,8 @@ ROUTES = (
     Route(
         "/v1/state",
         "state",
-        "Return a typed class's state, or the value at a path, as a file of JSON. It is the state after one entry, and "
-        "has every write acknowledged before this request." + _ANYWHERE,
+        "Return a typed class's state, or the value at a path, as a JSON file. The state is consistent as of a "
+        "single log entry, and includes every write acknowledged before this request." + _ANYWHERE,
         None,
         lambda ops, body: ops.application.state(**body),
         schema.StatePath,
@@ -417,7 +419,7 @@ ROUTES = (
     Route(
         "/v1/jobs/waiting",
         "waiting_jobs",
-        "List the jobs that wait for a worker, or for their time.",
+        "List the jobs that are waiting for a worker, or aren't due yet.",
         answers.ListedJobs,
         lambda ops, query: ops.coordination.listing("waiting", **query),
         parameters=schema.FailedPage,
@@ -450,7 +452,7 @@ ROUTES = (
     Route(
         "/v1/jobs/retry",
         "retry_jobs",
-        "Queue failed jobs again, with all their attempts." + _ANYWHERE,
+        "Queue failed jobs again, and reset their attempt counts." + _ANYWHERE,
         answers.Settled,
         lambda ops, body: ops.coordination.settle("retry", **body),
         schema.Settle,
@@ -458,7 +460,7 @@ ROUTES = (
     Route(
         "/v1/jobs/drop",
         "drop_jobs",
-        "Delete failed jobs, or with force any jobs." + _ANYWHERE,
+        "Delete failed jobs. With force=true, waiting and running jobs can be deleted, too." + _ANYWHERE,
         answers.Settled,
         lambda ops, body: ops.coordination.settle("drop", **body),
         schema.Drop,

@@ -23,13 +23,14 @@ Server = Annotated[
 Servers = Annotated[list[Server], Meta(max_length=100)]
 SomeServers = Annotated[list[Server], Meta(min_length=1, max_length=100)]
 Replaced = Annotated[
-    dict[str, Server], about("new server by old server; each new server becomes a voter or learner like the old one")
+    dict[str, Server],
+    about("maps each old server to its replacement; each new server becomes a voter or learner like the old one"),
 ]
 Moved = Annotated[dict[str, Server], about("new address, host:port, by server id")]
 Password = Annotated[str, about("the hash of the password, scrypt$N$r$p$salt$key; see txraft.sessions.passwords")]
 Name = Annotated[str, Meta(min_length=1, max_length=256)]
 Claim = Annotated[Name, about("a random text that identifies the caller")]
-Part = Annotated[str, about("the machine's attribute, such as schedule.jobs; only needed if several could be meant")]
+Part = Annotated[str, about("the part's attribute path, such as schedule.jobs; only needed if several parts match")]
 Rows = Annotated[int, Meta(ge=1, le=MAX_ROWS)]
 Number = Annotated[int, Meta(ge=0, le=2**63 - 1)]
 Milliseconds = Annotated[int, Meta(ge=100, le=366 * 86_400_000)]
@@ -51,7 +52,7 @@ class LogSearch(Fields):
     last: Number | UnsetType = UNSET
     since_ms: Annotated[Number, about("the earliest time, in ms since 1970")] = 0
     until_ms: Number | UnsetType = UNSET
-    grep: Annotated[list[str], about("texts or regular expressions, of which one must match")] | UnsetType = UNSET
+    grep: Annotated[list[str], about("strings or regular expressions; at least one must match")] | UnsetType = UNSET
     full: Annotated[bool, about("don't shorten long calls")] = False
     all: Annotated[bool, about("also return txraft's routine entries")] = False
 
@@ -88,7 +89,7 @@ class Transfer(Fields):
 class Rebuild(Fields):
     server: Server
     keep: Annotated[bool, about("keep the state of this server, and rebuild all others")] = False
-    force: Annotated[bool, about("keep it even if the server is quarantined")] = False
+    force: Annotated[bool, about("with keep: keep this server's state even if it is quarantined")] = False
 
 
 class Backup(Fields):
@@ -99,8 +100,10 @@ class Backup(Fields):
 class PrepareBackup(Fields):
     id: Claim
     index: Annotated[Number, about("the first entry to leave out")] | UnsetType = UNSET
-    time_ms: Annotated[Number, about("instead: the first entry at or after this time")] | UnsetType = UNSET
-    unverified: Annotated[bool, about("keep the backup even if the replay differs from a digest")] = False
+    time_ms: Annotated[Number, about("instead of index: leave out the entries from this time onwards")] | UnsetType = (
+        UNSET
+    )
+    unverified: Annotated[bool, about("keep the backup even if the replay's digests differ from the cluster's")] = False
 
 
 class TakeSnapshot(Fields):
@@ -111,7 +114,7 @@ class ChangeUser(Fields, kw_only=True):
     name: str
     password: Password | UnsetType = UNSET
     may_write: Annotated[bool, about("false: the user may only read")] | UnsetType = UNSET
-    prefix: Annotated[str, about("the user may only use keys that begin like this")] | UnsetType = UNSET
+    prefix: Annotated[str, about("the user may only use keys with this prefix")] | UnsetType = UNSET
     may_run_scripts: Annotated[bool, about("false: the user may not use Lua scripts")] | UnsetType = UNSET
 
 
@@ -127,9 +130,9 @@ class RemoveUser(Fields):
 class _Call(Fields):
     method: Annotated[str, about("a command or query, such as deposit or mails.put")]
     arguments: Annotated[dict[str, Any], about("values by name")] | UnsetType = UNSET
-    positional: Annotated[list[str], about("the first arguments, as a person types them")] | UnsetType = UNSET
-    texts: Annotated[dict[str, str], about("by name, as a person types them")] | UnsetType = UNSET
-    json_texts: Annotated[dict[str, str], about("by name, each as a text of JSON")] | UnsetType = UNSET
+    positional: Annotated[list[str], about("positional arguments, in command-line form")] | UnsetType = UNSET
+    texts: Annotated[dict[str, str], about("arguments by name, in command-line form")] | UnsetType = UNSET
+    json_texts: Annotated[dict[str, str], about("arguments by name, each as a JSON-encoded string")] | UnsetType = UNSET
 
 
 class Call(_Call):
@@ -158,7 +161,12 @@ class SqlScript(Fields):
     sql: Annotated[str, Meta(min_length=1, max_length=64 << 10), about("statements, with semicolons between them")]
     dry_run: Annotated[bool, about("only try them")] = False
     time_limit_ms: Annotated[int, Meta(ge=1, le=86_400_000), about("CPU time limit for the trial run")] = TIME_LIMIT_MS
-    rows: Annotated[str, about("arrays of parameters, as msgpack in Base64; the only statement runs for each")] = ""
+    rows: Annotated[
+        str,
+        about(
+            "parameter arrays, as Base64-encoded msgpack; `sql` must be a single statement, which runs once per array"
+        ),
+    ] = ""
     first_row: Annotated[int, Meta(ge=1, le=2**62), about("the first row's number in error messages")] = 1
 
 
@@ -187,7 +195,7 @@ class Settle(Fields):
 
 
 class Drop(Settle):
-    force: Annotated[bool, about("with ids: also jobs that wait or run")] = False
+    force: Annotated[bool, about("with ids: also delete waiting and running jobs")] = False
 
 
 class Cancel(Fields):
@@ -198,10 +206,10 @@ class Cancel(Fields):
 
 
 class Put(Fields):
-    payload: Annotated[str, about("JSON in a text, or a plain text; the part's type of payloads decides")]
+    payload: Annotated[str, about("a JSON-encoded string or plain text, depending on the part's payload type")]
     part: Part | UnsetType = UNSET
     queue: str | UnsetType = UNSET
-    key: Annotated[Name, about("add nothing if a job with this key waits or runs")] | UnsetType = UNSET
+    key: Annotated[Name, about("do nothing if a job with this key is waiting or running")] | UnsetType = UNSET
     delay_ms: Number | UnsetType = UNSET
     attempts: Number | UnsetType = UNSET
     backoff_ms: Number | UnsetType = UNSET
@@ -236,4 +244,4 @@ class Once(Release, kw_only=True):
 
 class Finish(Release, kw_only=True):
     status: Annotated[int, Meta(ge=-(2**31), le=2**31 - 1), about("the exit status; 0 means success")]
-    give_back: Annotated[bool, about("the next caller of this period may run the task")] = False
+    give_back: Annotated[bool, about("let the next caller run the task again in this period")] = False

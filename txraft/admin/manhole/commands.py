@@ -304,7 +304,7 @@ class Commands:
     def _move(self, server: str, address: str) -> Deferred[Lines]:
         return self.at_leader("/v1/members/move", servers={server: address}).addCallback(_show_members)
 
-    @_command("cancel()", "give up a change whose new servers are still catching up", "The members stay as they were.")
+    @_command("cancel()", "cancel a change whose new servers are still catching up", "The members stay as they were.")
     def _cancel(self) -> Deferred[Lines]:
         return self.at_leader("/v1/members/cancel").addCallback(_show_members)
 

@@ -199,7 +199,9 @@ class Coordination:
             return answers.Settled(count=sum(counts), skipped=[])
         paths = [*dict.fromkeys(path for path, _, _ in failing)] if part is None else [part]
         if len(paths) > 1:
-            raise BadRequest(f"{' and '.join(paths)} have failed jobs, and ids of their own; choose one with --part")
+            raise BadRequest(
+                f"{' and '.join(paths)} have failed jobs, and each part has its own job ids; choose one with --part"
+            )
         if not paths:
             return answers.Settled(count=0, skipped=[*dict.fromkeys(ids)])
         return await self._each(paths[0], action, ids)

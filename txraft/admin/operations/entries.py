@@ -112,7 +112,7 @@ def describe(kind: EntryKind, data: bytes, spell: Spell, with_routine: bool = Tr
     except Exception:
         # A client may have sent any bytes, and one entry must not hide the others.
         return [f"an entry of {len(data):,} bytes that can't be read"]
-    return ["no command: a new leader, or the time for the timers"] * with_routine
+    return ["no command: a new leader, or a clock tick for timers"] * with_routine
 
 
 _ROLES = ("voters", "old voters", "learners", "next voters", "next learners")

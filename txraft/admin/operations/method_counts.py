@@ -12,7 +12,7 @@ if TYPE_CHECKING:
     from prometheus_client.core import Metric
 
 _METRICS: dict[Literal["calls", "errors", "seconds"], str] = {
-    "calls": "Runs of a method on this server. Every server runs every command, also in a replay.",
+    "calls": "Runs of a method on this server. Every server runs every command, and replays count, too.",
     "errors": "Runs of a method that raised an exception.",
     "seconds": "The time of a method's runs. It is sampled above 1,000 runs a second.",
 }

@@ -393,7 +393,7 @@ class Operations:
 
         def done(first: Membership) -> Answer:
             missing = ", ".join(sorted({*self.node.settings.bootstrap} - {*first.members}))
-            left_out = [f"Left out: {missing}. Use `raftctl add` for that later."] if missing else []
+            left_out = [f"Left out: {missing}. Use `raftctl add` to add them later."] if missing else []
             return self._changed([f"Bootstrapped the new, empty cluster {first.cluster_id}.", *left_out])
 
         return self.node.bootstrap().addCallback(done)
@@ -463,7 +463,7 @@ class Operations:
 
     def _earlier(self) -> EarlierStates:
         if self.earlier is None:
-            raise SnapshotRefused("this server has a log store of its own, which keeps no history")
+            raise SnapshotRefused("this server uses a custom log store, which keeps no history")
         return self.earlier
 
     def backup(self, at_least: int | None = None, prepared: str | None = None) -> Deferred[HeldSnapshot]:
@@ -549,7 +549,7 @@ class Operations:
         except ValueError as error:
             raise BadRequest(str(error)) from None
         if change.password == "" and change.name != DEFAULT:
-            raise BadRequest(f"the user {change.name} needs a password; only the user {DEFAULT} can do without")
+            raise BadRequest(f"the user {change.name} needs a password; only the user {DEFAULT} may have none")
         changed: Deferred[Any] = self.node.logins.change(change)
         return changed.addCallback(lambda _: self._users())
 

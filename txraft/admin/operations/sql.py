@@ -181,8 +181,8 @@ class Sql:
             tried = msgspec.msgpack.decode(answer, type=type(tried))
         if tried.is_late:
             raise BadRequest(
-                f"the script needs more than {limit_s:g} s, and would block all servers for that long. Allow that with "
-                "--time-limit SECONDS, or use a narrower WHERE on an index"
+                f"the script needs more than {limit_s:g} s, and would block all servers for that long. Allow that "
+                "with --time-limit SECONDS, or use a narrower WHERE clause on an indexed column"
             )
         if tried.problem:
             raise BadRequest(tried.problem)

@@ -105,7 +105,8 @@ class CarryOver:
             notes.append("the dropped data wasn't restored, since the new code has already served calls")
         if state.may_repeat_migration:
             notes.append(
-                "warning: lowering the version doesn't undo a migration. If it runs again, it converts the data twice"
+                "warning: lowering the version doesn't undo a migration. If the migration runs again, it converts "
+                "the data twice"
             )
         return Carried(state.losses, end.meta.last_index + 1, backup, notes)
 
