@@ -60,8 +60,8 @@ class Connections(WrappingFactory):
         """
         Return whether another connection can be accepted, evicting an idle connection if necessary.
 
-        The victim is the oldest idle connection of the host that has the most, so a flood from one host doesn't affect
-        others.
+        The evicted connection is the oldest idle one from the host with the most idle connections, so a flood from one
+        host doesn't affect others.
         """
         if len(self.protocols) - len(self._replaced) < self._max_connections:
             return True

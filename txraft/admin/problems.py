@@ -60,7 +60,10 @@ class CallUnknown(errors.OutcomeUnknown):
 
 
 class NoLeaderToMove(errors.NotLeader):
-    """A move can't be committed because there is no leader. If a majority has moved, that won't resolve by itself."""
+    """
+    An address change (`raftctl move`) can't be committed because there is no leader. If a majority of the voters have
+    new addresses, waiting won't help.
+    """
 
 
 class Reported(TxraftError):

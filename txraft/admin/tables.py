@@ -311,7 +311,9 @@ def plan(found: Answer) -> list[str]:
 
 
 def progress(found: Answer) -> str:
-    """Return the progress of a pending change in one line. Empty if no server is catching up or taking over."""
+    """
+    Return the progress of a pending change in one line. Empty if no server is catching up or taking over leadership.
+    """
     snapshots = {transfer["server_id"]: transfer for transfer in found["snapshots"]}
     unlinked = found.get("unlinked", {})
     linked = [server for server in found["catching_up"] if server["server_id"] not in unlinked]

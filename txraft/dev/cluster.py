@@ -33,10 +33,14 @@ SLOW_START_S = 10.0
 """If startup takes longer than this, tell the user what it is waiting for."""
 REFUSAL_S = 2.0
 """
-How long all servers must keep refusing changed code before we give up. At first, they haven't heard from each other.
+How long all servers must keep refusing changed code before `raftctl dev` gives up. An early refusal may be transient,
+because the servers haven't heard from each other yet.
 """
 SLOW_STOP_S = 5.0
-"""A second Ctrl-C kills the servers only after shutdown has taken this long. An earlier one is probably just habit."""
+"""
+A second Ctrl-C kills the servers only after shutdown has taken this long. Before that, a second Ctrl-C is probably
+pressed out of habit.
+"""
 STOP_TIMEOUT_S = 300.0
 KILL_S = 1.0
 """How long a process that has only loaded code gets to exit before it is killed. It hasn't opened any data."""
@@ -473,7 +477,8 @@ def _serves(status: Answer, goal_index: int) -> bool:
     """
     Return whether a server is ready to serve, according to its `status`.
 
-    It must have applied `goal_index`, have no problem with unconfirmed code, and know of no member that is a standby.
+    It must have applied `goal_index`, not be unconfirmed (waiting for its state to be verified), and report no member
+    as a standby.
     """
     is_active = all(member["has_active_code"] is not False for member in status["members"])
     return (

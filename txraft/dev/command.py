@@ -138,7 +138,8 @@ def run(options: argparse.Namespace) -> int:
 
 def _port_advice(plugin: IStateMachinePlugin) -> str:
     """
-    Return advice for port conflicts, naming the key from which a user's plugin must read its port; "" if built in.
+    Return advice for port conflicts, naming the raft.conf key from which a user's plugin must read its port. Return ""
+    for a built-in state machine.
 
     :raises ConfigError: the plugin declares its keys, but not that one.
     """
@@ -351,8 +352,8 @@ def _defining_lines(text: str) -> list[str]:
     """
     Return the lines of a raft.conf that identify its cluster.
 
-    Comments are skipped because they differ between releases, and `max_replay_time` because a comment invites setting
-    it.
+    Comments are skipped because they differ between releases, and `max_replay_time` because a comment in the generated
+    file suggests that the user set it.
     """
     lines = filter(None, map(str.strip, text.splitlines()[1:]))
     return [line for line in lines if not line.startswith(("#", "max_replay_time"))]

@@ -1,7 +1,7 @@
 """
 The pdb that a breakpoint in a server opens, in the terminal of `raftctl dev`.
 
-A command is in the log before it runs, and a replay would run all of it. So nothing at the prompt may abort it.
+The debugger must never abort a command: the command is already in the log, and a replay would run it to completion.
 """
 
 from __future__ import annotations

@@ -34,7 +34,10 @@ from txraft.errors import TxraftError
 from txraft.util.development import COPIES_DIR
 
 PATIENCE_S = 5.0
-"""A new save can interrupt the servers' startup only after this long, since stopping midway may cost a replay."""
+"""
+How long the servers' startup is protected from being interrupted by another file save, since stopping midway may force
+a log replay.
+"""
 
 
 class _Declined(NotServing):
@@ -348,7 +351,8 @@ class ReloadingCluster(DevCluster):
 
     async def _undo_carry_over(self, loaders: Sequence[ServerProcess]) -> bool:
         """
-        Undo a failed class's data conversion, if any. Return whether `loaders` have the old code, and it fits the data.
+        Undo the data conversion, if any, that was done for an edited class that then failed. Return whether the new
+        processes in `loaders` have loaded the old code, and that code is compatible with the data.
         """
         if not self._serving_code:
             return not _requirement_of(loaders)

@@ -151,7 +151,8 @@ def _load(
 
 def _deployment_requirement(plan: Plan, built: IStateMachine) -> str:
     """
-    Return a phrase for what production would need to deploy this code, such as a migration; empty if it fits the data.
+    Return a phrase that names what a production deployment of this code would require, such as a migration. Return ""
+    if the code is compatible with the stored data.
     """
     try:
         check_fit(plan, built)

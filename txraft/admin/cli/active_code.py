@@ -65,7 +65,7 @@ class ActiveCode:
 
     def unpack(self) -> tuple[Code, Dependencies]:
         """
-        Return the archived code and its dependencies, as importing it would find them, but without importing it.
+        Read the code and its dependencies from the source archive, without importing or executing anything.
 
         :raises ValueError: the archive is incomplete or has been modified.
         """

@@ -331,7 +331,10 @@ def restore(options: argparse.Namespace) -> int:
 
 
 def _is_configured(options: argparse.Namespace) -> bool:
-    """Return whether the new server has a configuration, from `--config` or a container's environment variables."""
+    """
+    Return whether the server being restored has a configuration, from `--config` or a container's environment
+    variables.
+    """
     in_container = options.data_dir is None and any(map(os.environ.get, (FILE_VARIABLE, "TXRAFT_DATA_DIR")))
     return options.config is not None or in_container
 

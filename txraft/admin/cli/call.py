@@ -188,7 +188,9 @@ async def _watch(client: AdminClient, screen: Screen, method: Answer, request: A
 
 
 def _overview(about: Answer) -> Iterator[str]:
-    """Yield the lines that list a class's methods. Parts get only method names, so they don't flood the screen."""
+    """
+    Yield the lines that list a class's methods. For a part, only the method names are listed, to keep the output short.
+    """
     yield from _listing(about, [each for each in about["methods"] if not each["part"]], "")
     for path, kind in about["parts"].items():
         if names := [each["name"].rpartition(".")[2] for each in about["methods"] if each["part"] == path]:
@@ -249,7 +251,8 @@ def show(options: argparse.Namespace) -> int:
 
 class _Download:
     """
-    Buffers the state in memory, with a progress bar first for the server's encoding and then for a large download.
+    Buffers the downloaded state in memory. It shows a progress bar while the server encodes the state, and a second one
+    if the download is large.
     """
 
     def __init__(self, screen: Screen) -> None:

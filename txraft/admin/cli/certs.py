@@ -167,13 +167,19 @@ def _write(directory: str, name: str, pair: Pair) -> None:
 
 
 def write_file(path: str, content: str, mode: int) -> None:
-    """Create or replace a file. Even as root, an existing file keeps its owner, and a new one gets its directory's."""
+    """
+    Create or replace a file. Even when run as root, an existing file keeps its owner, and a new file is owned by the
+    directory's owner.
+    """
     with creating(path):
         write_private(path, content, replace=True, mode=mode)
 
 
 def make_directory(path: str) -> None:
-    """Create a directory and its parents if they are missing. Even as root, they get the owner of their parent."""
+    """
+    Create a directory and its parents if they are missing. Even when run as root, each new directory is owned by its
+    parent's owner.
+    """
     with creating(path):
         os.makedirs(path, exist_ok=True)
 

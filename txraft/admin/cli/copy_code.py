@@ -242,7 +242,8 @@ def _from_files(options: argparse.Namespace, active: ActiveCode | None) -> _Plan
 
 def _from_archive(options: argparse.Namespace, active: ActiveCode | None) -> _Plan:
     """
-    Plan a copy of the code in a source archive. Its location depends on the project's module, never on the archive.
+    Plan a copy of the code in a source archive. The copy's destination is derived from the project's module, never from
+    a path in the untrusted archive.
     """
     assert active is not None
     (code, dependencies), manifest = active.unpack(), active.manifest
@@ -541,7 +542,10 @@ class _Copy:
 
 
 def _is_original(path: str) -> bool:
-    """Return whether a file exists, and isn't one of the copies that `raftctl dev --reload` runs after a failure."""
+    """
+    Return whether a file exists, and isn't in a rollback copy of the code, which `raftctl dev --reload` runs after a
+    failed reload.
+    """
     return bool(mode_of(path)) and COPIES_DIR not in pathlib.Path(path).parts
 
 

@@ -101,7 +101,8 @@ class ImportRewriter:
 
     def _require_uncopied(self, node: ast.stmt, bound: str) -> None:
         """
-        Raise `ValueError` if an import that can't be rewritten binds the name of a copied package, `bound`.
+        Reject an import that can't be rewritten: raise `ValueError` if the name that it binds, `bound`, is a copied
+        package.
 
         The copy would then use the project's current package instead of the old one. Optional imports are exempt.
         """

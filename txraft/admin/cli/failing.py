@@ -299,7 +299,7 @@ def _command_at(runs: Sequence[EntryRun], index: int) -> str:
 
 
 def without(runs: Sequence[EntryRun], skipped: Collection[int]) -> list[EntryRun]:
-    """Return the runs from the first skipped entry onwards, with each skipped entry replaced by a no-op."""
+    """Return the log's entry runs from the first skipped entry onwards, with each skipped entry replaced by a no-op."""
     result = []
     for run in runs:
         rest = run.starting_at(min(skipped))

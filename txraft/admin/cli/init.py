@@ -170,7 +170,8 @@ def _certificates_of(options: argparse.Namespace) -> tuple[pathlib.Path, pathlib
     """
     Return the certificate directories of the operator and the client.
 
-    If one default name collides with the name given for the other role, a different default is used.
+    The default names are "operator" and "client". If the user has given that name to the other role, the default
+    becomes "admin" or "program" instead.
     """
     operator = options.operator or ("operator" if options.client != "operator" else "admin")
     client = options.client or ("client" if operator != "client" else "program")

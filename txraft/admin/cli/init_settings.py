@@ -22,12 +22,15 @@ _KEYS_WITH_OPTIONS = ("state_machine", "data_dir", "cluster_name")
 """The keys that have their own `raftctl init` option. `init` determines their defaults separately."""
 _ONE_TIME = ("accept_changed_code",)
 _COUNTED_DOWN = ("http_server_port", "client_port")
-"""To avoid a port conflict on a shared host, these ports are decremented. All other ports are incremented."""
+"""The port keys for which a free port is found by counting down when servers share a host. All other ports count up."""
 _LISTENING = ("rpc_bind_ip", "http_bind_ip", "metrics_bind_ip", "manhole_ssh_bind_ip", "kv_interface")
 _IN_DATA_DIR = ("log_file", "core_map_file", "snapshot_dir")
 
 _OWN_ADDRESS = "\0"
-"""A placeholder for a server's default bind address, so that these addresses don't count as differing settings."""
+"""
+A placeholder that replaces each server's default bind address when settings are compared, so that those addresses don't
+count as a difference.
+"""
 
 _wildcard_for = functools.cache(wildcard_for)
 
@@ -73,8 +76,8 @@ class Others:
 
     def _values(self, key: str) -> set[str | None]:
         """
-        Return the distinct values of `key` across the files, ignoring differences that are necessary, such as ports on
-        one host.
+        Return the distinct values of `key` across the files, ignoring unavoidable differences, such as the ports of
+        servers that share a host.
 
         None represents a file without the key.
         """

@@ -44,7 +44,10 @@ They are measured from when the lease was requested. The remaining tenth is a ma
 """
 
 ATTEMPT_S = 3.0
-"""The timeout for one server's response, and the longest single wait for the lock. A waiter stays queued for 10 s."""
+"""
+The timeout for one server's response, and the longest that one request waits for the lock. The cluster keeps a waiter
+in the lock's queue for 10 s.
+"""
 
 LOOK_S = 1.0
 """With --give-back: the polling interval for checking whether another host's run has ended."""
@@ -319,8 +322,8 @@ class _LockedRun:
         response.
 
         Cron starts all hosts at the same time, so without waiting, no host would be left to retry a failed run. Only
-        the host that runs the command can give the period back. If that host hasn't held the lock for `--timeout`, it
-        is presumed dead.
+        the host that runs the command can release its claim on the period. If that host hasn't held the lock for
+        `--timeout`, it is presumed dead.
         """
         options, held_at, is_told = self._options, now(), False
         give_up_at, patience_s = now() + min(options.wait, options.once_per), max(options.timeout, self._lease_s)

@@ -35,7 +35,8 @@ class User:
 
 def owner_of(path: str) -> User | None:
     """
-    Return the user to write as at `path`: the owner of `path`, or of its nearest existing parent.
+    Return the user whose identity to assume when writing to `path`: the owner of `path`, or of its nearest existing
+    parent.
 
     Return None if the user shouldn't be switched: this process isn't root, the owner is root, or acting as the owner
     fails.

@@ -312,8 +312,8 @@ class RecoveryPlan:
     @property
     def is_done(self) -> bool:
         """
-        Whether nothing needs to be written, because this server is already the only voter and is adding the wanted
-        voters.
+        Whether the recovery is already complete, so nothing needs to be written: this server is the only voter, and its
+        membership already lists the requested voters to be added.
         """
         old, me = self.remains.membership, self.remains.identity
         is_alone = old.halves == ((me.server_id,),)

@@ -1,4 +1,7 @@
-"""`raftctl check`, `rebuild` and `migrate`: compare the states of the servers, replace one, or migrate all."""
+"""
+`raftctl check`, `rebuild` and `migrate`: compare the servers' states, replace a state that differs, or retry a failed
+migration.
+"""
 
 from __future__ import annotations
 

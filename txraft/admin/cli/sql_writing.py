@@ -153,7 +153,9 @@ def _by_table(answer: Answer, is_dry: bool) -> Iterator[str]:
 
 
 def _skipped(answer: Answer, is_dry: bool) -> Iterator[str]:
-    """Yield a warning for each group of statements that skip the foreign key cascades to the same tables."""
+    """
+    Yield warnings about cascades that are skipped because foreign keys are off, one for each set of affected tables.
+    """
     if answer.get("changes_schema") and "skipped_cascades" not in answer:
         yield "The server hasn't checked whether the script skips a cascade while foreign keys are off."
     groups = defaultdict[str, list[Answer]](list)

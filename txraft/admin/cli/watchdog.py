@@ -52,11 +52,15 @@ The interval between checks for a process that is waiting for the terminal. Each
 """
 
 WITNESS_S = 1.0
-"""The timeout for the witness process's reply. After it, a signal is forwarded anyway: twice is better than never."""
+"""
+How long to wait for `_Witness`, the helper process that reports whether a signal went to the whole process group. After
+this timeout, the signal is forwarded anyway, because delivering it twice is better than losing it.
+"""
 
 _WITNESS = 'for n; do trap "echo $n; got=1" $n; done; while got=; read line && echo 0 || [ "$got" ]; do :; done'
 """
-The witness process's program: it prints the number of each signal that it receives, and 0 for each line that it reads.
+The program of `_Witness`, the helper process that detects signals sent to the whole process group. It prints the number
+of each signal that it receives, and 0 for each line that it reads.
 
 It is a shell script, so that `pkill python` and `pkill -f txraft` don't match it.
 """
@@ -193,7 +197,7 @@ class _Witness:
 
     @property
     def is_awaited(self) -> bool:
-        """Whether the answer to `ask` is still expected."""
+        """Whether the witness process's reply to the last ping (see `ask`) is still pending."""
         return self._answers_due > 0 and now() < self._asked_at + WITNESS_S
 
     def signals(self) -> list[int]:
@@ -222,8 +226,8 @@ class _Witness:
 
 class _Relay:
     """
-    Delivers each signal to the command exactly once, and gives it the terminal, as if it were running in raftctl's
-    place.
+    Delivers each signal to the user's command exactly once, and gives the command access to the terminal, as if it had
+    been started directly instead of through raftctl.
 
     | a signal is sent to | the command is in raftctl's group | it has created its own group, as `timeout` does |
     |---|---|---|
@@ -258,7 +262,10 @@ class _Relay:
         self._pending_signals.append((number, False, now()))
 
     def step(self) -> None:
-        """Forward the pending signals for which it is now known who else received them. Call this frequently."""
+        """
+        Forward each pending signal if necessary, once it is known whether the command has received it directly. Call
+        this frequently.
+        """
         for number in self._witness.signals():
             self._at_group[number] = now()
             self._pending_signals.append((number, True, now()))

@@ -84,7 +84,7 @@ class AdminClient:
 
     @property
     def asked(self) -> str:
-        """The name of `last_asked` in release 0.1."""
+        """An alias for `last_asked`, which had this name in release 0.1."""
         return self.last_asked
 
     # -- inspect the cluster
@@ -220,7 +220,7 @@ class AdminClient:
         return Deferred.fromCoroutine(self._ports.post_long_running(self._ports.given[0], "/v1/bootstrap", {}))
 
     def transfer(self, server_id: str) -> Deferred[Answer]:
-        """Make another voter the leader. Fires with the members once it leads."""
+        """Make another voter the leader. Fires with the members once that voter is the leader."""
         return Deferred.fromCoroutine(self._ports.at_leader("/v1/transfer", {"server": server_id}))
 
     # -- replicas
@@ -235,7 +235,8 @@ class AdminClient:
 
     def rebuild(self, server_id: str, keep: bool = False, force: bool = False) -> Deferred[None]:
         """
-        Rebuild replicas; see `Replicas.rebuild`. Fires when all of them are rebuilt, except for servers that stay down.
+        Replace the state of `server_id` with the majority's, or with `keep`, rebuild all other replicas from it; see
+        `Replicas.rebuild`. Fires when all affected replicas are rebuilt, except for servers that stay down.
         """
         return Deferred.fromCoroutine(self._rebuild({"server": server_id, "keep": keep, "force": force}))
 
@@ -455,8 +456,8 @@ class AdminClient:
         A member that can't verify the backup because of a gap in its history is used only if no other member can verify
         it.
 
-        Fires with the last response of each member that was asked; that of the member that supplied the backup comes
-        last. `show` is called with every response, with a `server_id` added.
+        Fires with a list of each queried member's last response, ending with the member that supplied the backup.
+        `show` is called with every response, with a `server_id` added.
         """
         return Deferred.fromCoroutine(self._backup_before(download, wanted | {"id": secrets.token_hex()}, server, show))
 

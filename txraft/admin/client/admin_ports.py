@@ -208,11 +208,11 @@ class AdminPorts:
 
     async def _prefer_gateway(self, failover: AnyServer | TheLeader, roll_call: RollCall, may_return: bool) -> bool:
         """
-        Avoid sending a request to a member's advertised port that has never responded, if a gateway has responded.
+        Prefer a working gateway (a load balancer or tunnel) to a member's advertised port that has never responded.
 
-        A gateway is a load balancer or a tunnel, behind which the members' own addresses may be unreachable. So they
-        are probed only for `PAUSE_S`. `failover` then moves to a member that responded and has a leader, or else back
-        to a gateway. Return False if this rule doesn't apply, in which case `failover` is unchanged.
+        Behind a gateway, the members' own addresses may be unreachable, so they are probed only for `PAUSE_S`.
+        `failover` then moves to a member that responded and has a leader, or else back to a gateway. Return False if
+        this rule doesn't apply, in which case `failover` is unchanged.
 
         :param may_return: if False, raise `Unreachable` instead of going back to a gateway, so that `failover` can give
             up.
@@ -246,9 +246,10 @@ class AdminPorts:
 
     def _recipient(self, server: str | Recipient) -> Recipient:
         """
-        Return the `Recipient` for an address, bound to our cluster id if a member advertised the address.
+        Return the `Recipient` for an address. If a member advertised the address, requests to it include the expected
+        cluster id.
 
-        A configured address isn't bound, since it may lead to a new cluster, as after a restore.
+        Requests to a configured address don't include the id, since it may lead to a new cluster, as after a restore.
         """
         return server if isinstance(server, Recipient) else Recipient(server, self._cluster_ids.get(server, ""))
 
@@ -336,7 +337,8 @@ class AdminPorts:
 
     async def _should_watch_elsewhere(self, holder: Recipient) -> bool:
         """
-        Return whether a watch should move to a different server, because `holder` is unresponsive.
+        Return whether a watch request should move to a different server, because its current server, `holder`, is
+        unresponsive.
 
         Unless `holder` is behind a balancer, this also requires that another member responds.
         """
@@ -419,7 +421,8 @@ class AdminPorts:
 
     def _probe_s(self, asked: str) -> float:
         """
-        Return the timeout for probing a port that `asked` has named. It is shorter if `asked` is a gateway.
+        Return the timeout for probing a member's address that was learned from the admin port `asked`. The timeout is
+        shorter if `asked` is a gateway (a load balancer or tunnel).
 
         The addresses behind a gateway are probably unreachable.
         """

@@ -31,13 +31,16 @@ from txraft.admin.client.race import Race
 from txraft.admin.problems import BadAnswer, NoAnswer, NotSent, Unreachable, has_timed_out
 
 NEXT_CONNECTION_S = 0.5
-"""The delay before opening another connection, multiplied by the number of connections still awaiting a response."""
+"""
+The base delay before opening another connection in search of the intended server. It is multiplied by the number of
+connections still awaiting a response.
+"""
 
 TRIES = 15
 """
 The maximum number of connections to open per distinct server seen behind an address.
 
-With this many, a random balancer misses a given server about once in 100,000 searches.
+With this limit, a load balancer that chooses randomly misses a given server about once in 100,000 searches.
 """
 
 BROKEN_TRIES = 3

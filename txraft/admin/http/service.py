@@ -356,8 +356,8 @@ class _Request(SiteRequest):
 
     def handleContentChunk(self, data: bytes) -> None:
         """
-        Buffer up to one byte over the limit, so that the endpoint detects the excess. Disconnect if the body is far too
-        long.
+        Buffer up to one byte over the limit, so that the endpoint detects the excess. Disconnect if the body exceeds
+        the limit by more than `MAX_DISCARDED_BYTES`.
         """
         room = max(0, self._max_bytes + 1 - self._body_bytes)
         self._body_bytes += len(data)

@@ -395,7 +395,8 @@ class ChangeQueue:
 
     def run_or_join(self, change: QueuedChange, run: Callable[[], Deferred[Lines]]) -> Deferred[Lines]:
         """
-        Queue a change like `run`, but let a duplicate share a pending change's result, so that one `cancel` ends both.
+        Queue a change with `ChangeQueue.run`, unless it duplicates a pending change. A duplicate shares the pending
+        change's result instead, so that one `cancel` ends both.
         """
         latest = next(filter(change.overlaps, reversed(self._pending)), None)
         if latest is not None and latest == change and not latest.is_cancelled:
@@ -412,7 +413,10 @@ class ChangeQueue:
         return change.callers[0]
 
     def note_cancel(self) -> None:
-        """Mark the running change as cancelled before the leader confirms it, so that a repeat starts a new change."""
+        """
+        Mark the running change as cancelled before the leader confirms it, so that repeating the command starts a new
+        change instead of joining the cancelled one.
+        """
         if self._pending:
             self._pending[0].is_cancelled = True
 

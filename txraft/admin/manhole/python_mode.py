@@ -77,7 +77,8 @@ class Interpreter(ManholeInterpreter):
 
 def _copy_of(waiting: Deferred[Any]) -> Deferred[Any]:
     """
-    Return a new Deferred that fires with the same result as `waiting`. A failure is moved to it, rather than copied.
+    Return a new Deferred that fires with the same result as `waiting`. A failure goes only to the new Deferred, and
+    counts as handled in `waiting`.
     """
     other: Deferred[Any] = Deferred()
 

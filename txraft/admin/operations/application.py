@@ -47,7 +47,8 @@ A forked child that reports no progress for this long is killed. Some steps, suc
 
 MAX_WATCHES = 50
 """
-The maximum number of watch requests waiting on this server. Additional callers poll, which keeps connections free.
+The maximum number of watch requests waiting on this server. Beyond this limit, callers are told to poll instead, so
+that they don't use up the admin port's connections.
 """
 
 KEPT_IDS = 1000
@@ -83,7 +84,8 @@ class Application:
 
     async def _replica(self) -> Any:
         """
-        Wait until the machine has applied every acknowledged write, and return it. Use it before the next `await`.
+        Wait until the machine has applied every acknowledged write, and return the machine. Use the result before the
+        next `await`, since the state may change after that.
         """
         if not IMachineWithParts.providedBy(self._machine):
             name = self._host.status().machine.name
@@ -289,8 +291,8 @@ class Application:
 
     async def _tree(self, path: Sequence[str]) -> Mapping[str, Any]:
         """
-        Return the state as a tree, with the database's tables only if `path` needs them. Use it before the next
-        `await`.
+        Return the state as a tree, with the database's tables only if `path` needs them. Use the tree before the next
+        `await`, since the state may change after that.
         """
         replica = await self._replica()
         from txraft.typed.json.json_state import state_tree

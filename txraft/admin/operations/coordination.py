@@ -1,5 +1,5 @@
 """
-Operations on the `Locks`, `Jobs` and `Schedule` parts of a server's state machine, whichever machine that is.
+Operations on the `Locks`, `Jobs` and `Schedule` parts of any state machine that has such parts.
 
 Any server can handle them, not only the leader. The requests don't use sessions. All but `put` and `cancel` are
 idempotent.
@@ -319,7 +319,9 @@ def _builtin_method(part: Any, name: str) -> Any:
 
 
 def _rows_to_ask_for(count: int, rows: Sequence[object]) -> int:
-    """Return how many more rows to fetch, given `rows` so far: one more than `count` in total, to detect truncation."""
+    """
+    Return how many rows to fetch in addition to `rows`. The total is `count + 1`, so that truncation can be detected.
+    """
     return min(count + 1 - len(rows), MAX_ROWS)
 
 

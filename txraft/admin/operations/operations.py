@@ -255,7 +255,8 @@ class Operations:
 
     def notes(self) -> list[str]:
         """
-        Return advice that may apply indefinitely. It is separate from `why`, which programs use as a health check.
+        Return informational notes that may persist indefinitely. They are kept out of `why`, because programs use `why`
+        as a health check.
         """
         node = self.node
         return [*node.inspector.notes(self._is_public), *bootstrap_list_warnings(node.raft, node.settings.bootstrap)]
@@ -385,7 +386,10 @@ class Operations:
         return self.node.cancel_catch_up().addCallback(lambda _: self._changed(["The change was cancelled."]))
 
     def transfer(self, server_id: str) -> Deferred[Answer]:
-        """Make another voter the leader. Fires like `change` once it leads. Fails like `transfer_leadership`."""
+        """
+        Make another voter the leader. Fires like `change` once that voter is the leader. Fails like
+        `transfer_leadership`.
+        """
         return maybeDeferred(self.server_id, server_id).addCallback(self._transfer)
 
     def bootstrap(self) -> Deferred[Answer]:

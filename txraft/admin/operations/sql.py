@@ -208,7 +208,8 @@ class Sql:
 
     async def _current_machine(self) -> object:
         """
-        Wait until the machine has applied every acknowledged write, and return it. Use it before the next `await`.
+        Wait until the machine has applied every acknowledged write, and return the machine. Use the result before the
+        next `await`, since the state may change after that.
         """
         if not IMachineWithParts.providedBy(self._machine):
             raise BadRequest("this cluster's state machine has no Database; see docs/database.md")

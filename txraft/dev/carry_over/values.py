@@ -121,8 +121,8 @@ class Conversion:
 
     def _container(self, value: Any, choices: list[Any], must_fit: bool) -> Any:
         """
-        Convert a container once per target type. Different target types share one result only if its items are the
-        same.
+        Convert a stored container, caching the result per target type so that shared references stay shared.
+        Conversions to different target types return the same object only if they produce the same items.
         """
         deciding: Any = (_CLASSES, *_COLLECTIONS, kinds.DictType, kinds.TypedDictType) if must_fit else _CLASSES
         memo_key = id(value), *(getattr(it, "cls", None) or repr(it) for it in choices if isinstance(it, deciding))
