@@ -309,7 +309,9 @@ def test_a_member_that_has_no_snapshot_yet_still_needs_the_old_file():
     late = next(name for name in world.ids if world.cluster.servers[name].machine.version_in_force == 1)
     world.network.crash(late)
     world.run(10)
-    assert f"no snapshot after the migration is known yet on {late}." in world.reasons()["old_class_needed"]
+    assert (
+        f"no snapshot taken after the migration has been reported yet by {late}." in world.reasons()["old_class_needed"]
+    )
     world.cluster.start(late)
     world.wait(lambda: "old_class_unused" in world.reasons())
 

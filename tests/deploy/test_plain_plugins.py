@@ -107,7 +107,7 @@ def test_without_an_archive_a_short_partition_of_the_last_old_server_loses_nothi
     world.sell(5000)
     world.cluster.network.partition(["s3"], ["s1", "s2"])
     world.run(5)
-    assert "start s3 as it was" in world.reasons("s1")["confirming"].sentence
+    assert "start s3 with its code and environment unchanged" in world.reasons("s1")["confirming"].sentence
     world.cluster.network.heal()
     assert (world.sell(1), world.alarms()) == (5021, [])
 

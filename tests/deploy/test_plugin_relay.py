@@ -196,7 +196,7 @@ def test_the_standby_gives_its_own_result_if_it_must_and_warns_once():
         assert repr(get(node.read_many([b"", b"unknown"]))) == "[5, KeyError(b'unknown')]"
         assert get(node.read(b"unknown").addErrback(lambda failure: failure.type)) is KeyError
         assert get(node.read_many([b"", b"new"])) == [5000, "new"]
-    lazy, raised = (text for text in map(formatEvent, events) if "its own result" in text)
+    lazy, raised = (text for text in map(formatEvent, events) if "a locally computed result" in text)
     assert ("list_iterator" in lazy, "raised KeyError" in raised) == (True, True)
 
 

@@ -502,7 +502,7 @@ def test_a_server_that_replays_says_how_long_that_will_last(is_gaining):
         assert world.sentences(late, "replaying")[0].endswith("It isn't catching up with the leader.")
         return
     world.run(6)
-    told_s = int(re.search(r"The rest takes about (\d+) s\.", world.sentences(late, "replaying")[0])[1])
+    told_s = int(re.search(r"Catching up will take about (\d+) s\.", world.sentences(late, "replaying")[0])[1])
     began = world.cluster.clock.seconds()
     world.wait(lambda: world.serves(late))
     assert world.cluster.clock.seconds() - began == pytest.approx(told_s, abs=2.5)

@@ -387,7 +387,7 @@ def test_mistakes_of_the_operator_change_nothing():
     assert "no state is known to differ" in str(rebuild(cluster, odd))
     quarantine(cluster, odd)
     assert "s9 is not a member" in str(rebuild(cluster, "s9"))
-    assert f"that of {odd} is" in str(rebuild(cluster, good))
+    assert f"the difference was found on {odd}" in str(rebuild(cluster, good))
     assert "--force" in str(rebuild(cluster, odd, keep=True))
     cluster.crash(good)
     cluster.run(2)

@@ -289,7 +289,9 @@ def test_only_one_class_of_the_plugins_own_modules_can_replace_a_missing_one(mon
     assert type(decode_result(data, code_with("first", "unloaded"))) is first
     for path in ("shop/second.py", "shop/second/__init__.py"):
         assert type(decode_result(data, code_with(files=[path, "rates.json"]))) is second
-    with pytest.raises(CannotTravel, match=r"deployed:R is gone, and may be first:R or shop\.second:R"):
+    with pytest.raises(
+        CannotTravel, match=r"deployed:R no longer exists, and its new name is ambiguous: first:R or shop\.second:R"
+    ):
         decode_result(data, code_with("first", "shop.second"))
     load(monkeypatch, "user", "from first import R")
     with pytest.raises(CannotTravel, match="deployed:R is not a class"):

@@ -26,7 +26,7 @@ def gaps(times):
 
 def errors_about_sums(logged):
     errors = [formatEvent(event) for event in logged if event["log_level"] is LogLevel.error]
-    return sum("table sales don't fit their running checksum" in each for each in errors)
+    return sum("table sales don't match their running checksum" in each for each in errors)
 
 
 def with_s3_quarantined(**options):
@@ -255,7 +255,7 @@ def test_a_server_that_differs_again_after_its_rebuild_is_scanned_at_once():
     world.wait(lambda: world.quarantined == ["s3"], 3 + SCAN_S)
 
 
-# -- sums that don't fit their rows
+# -- sums that don't match their rows
 
 
 @pytest.mark.parametrize("names", [["s3"], ["s2", "s3"]], ids=["one", "two"])

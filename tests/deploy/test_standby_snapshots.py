@@ -111,4 +111,4 @@ def test_a_leader_that_takes_no_snapshot_ends_the_wait(monkeypatch):
     for name in ("s2", "s3"):
         world.cluster.servers[name].snapshot_seconds = lambda: 60.0
     refusal = outcome(world, world.node("s1").snapshots.hold(last_index(world)))
-    assert refusal.check(SnapshotRefused) and "hasn't got the leader's snapshot" in refusal.getErrorMessage()
+    assert refusal.check(SnapshotRefused) and "hasn't received the leader's snapshot" in refusal.getErrorMessage()

@@ -338,7 +338,7 @@ def test_a_server_starts_with_a_warning_if_the_log_cannot_stand_in_for_an_ignore
     world.wait(lambda: world.serves("s1"))
     assert (world.snapshots_of("s1"), world.node("s1")._state.origin) == (before, before[0])
     [line] = [line for line in map(formatEvent, logged) if "has read no chunk" in line]
-    assert "may lack all commands" in line
+    assert "may be missing all commands" in line
 
 
 def test_the_log_stands_in_however_few_entries_a_start_would_keep():

@@ -188,7 +188,7 @@ def test_a_leader_takes_no_command_until_it_has_heard_a_slow_peer():
     world.run(3)
     assert number not in world.told and world.cluster.elect().raft.server_id in followers
     for name in followers:
-        with pytest.raises(SnapshotRefused, match="yet to compare"):
+        with pytest.raises(SnapshotRefused, match="hasn't yet compared"):
             world.node(name).snapshots.require_savable()
     del slow.deployments.tick
     world.wait(world.all_refuse, 10)
@@ -331,5 +331,5 @@ def test_new_hosts_with_a_harmless_release_go_on_when_the_last_old_one_dies(monk
     world.run(0.05)
     world.kill("s3")
     assert not world.cluster.run_until(lambda: world.serves("s1") or world.refusal("s1"), 3)
-    assert "start s3 as it was" in world.reasons("s1")["confirming"].sentence
+    assert "start s3 with its code and environment unchanged" in world.reasons("s1")["confirming"].sentence
     assert world.sell(0) == 21 and "results were the same" in world.alarms()[0]

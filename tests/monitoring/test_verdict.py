@@ -203,7 +203,7 @@ def test_the_full_disk_of_a_follower_shows_on_all_servers_and_counts_as_a_failur
         cluster.write(count=50)
     cluster.run(1)
     verdict = cluster.agreed()
-    assert verdict.summary.startswith(f"Degraded: On {full}: The disk takes no more data")
+    assert verdict.summary.startswith(f"Degraded: On {full}: The disk accepts no more data")
     assert verdict.failures_survived == 0 and "Free some space on this disk" in verdict.summary
     assert cluster.why_not_ready(full) and not cluster.why_not_ready(other)
     assert {each.server_id: each.state for each in cluster.operations[other].health.look().servers}[full] == "out"

@@ -51,7 +51,7 @@ def test_full_disks_end_no_server_and_it_goes_on_when_there_is_room(cluster: Clu
     refusal = write(cluster)
     assert isinstance(refusal, DiskFull)
     assert "No space left on device. Free some space on this disk" in str(refusal)
-    assert "The disk takes no more data" in " ".join(leader.status().waiting_for)
+    assert "The disk accepts no more data" in " ".join(leader.status().waiting_for)
     assert isinstance(answer(cluster, leader.read(b"")), int)
     term = raft(leader).term
     cluster.run(20)

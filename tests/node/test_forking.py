@@ -223,7 +223,7 @@ class ForkerTests(TestCase):
         with capturedLogs() as events:
             self.assertEqual(await self.forker.run(Bounded(work, 1 << 30)), b"done")
         self.assertTrue(printed.getvalue() == line * 3)
-        self.assertEqual(sum("the rest is left out" in formatEvent(each) for each in events), 1)
+        self.assertEqual(sum("its further output is discarded" in formatEvent(each) for each in events), 1)
 
     async def test_an_endless_loop_that_prints_is_killed(self) -> None:
         def job(alive: Callable[[], None]) -> None:

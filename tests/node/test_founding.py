@@ -101,7 +101,7 @@ def test_a_server_with_another_list_is_named_and_may_be_corrected(other):
     cluster.start()
     cluster.run(3)
     assert are_empty(cluster, *cluster.ids)
-    assert "s3 has another `servers` or `cluster_name`" in why(cluster, "s1")
+    assert "s3 has a different `servers` or `cluster_name`" in why(cluster, "s1")
     cluster.crash("s3")
     cluster.servers["s3"] = right
     cluster.start("s3")

@@ -197,7 +197,7 @@ def test_a_server_must_answer_at_its_id():
     cluster.network.addresses["s4"] = "elsewhere"
     cluster.start("s4")
     assert stays(cluster)
-    assert "doesn't reach it at s4" in says(cluster, "s4")
+    assert "can't reach it at s4" in says(cluster, "s4")
 
 
 def test_a_server_that_loses_its_disk_again_and_again_is_not_added():

@@ -134,4 +134,4 @@ def test_a_moved_leader_advises_a_transfer_only_for_a_server_of_an_earlier_relea
     cluster.network.cut("s4", "s1")
     error = change(cluster, voters=("s4",)).value
     assert isinstance(error, ChangeFailed)
-    assert ("let a server lead that hasn't moved" in str(error)) == has_advice
+    assert ("transfer leadership to a server that hasn't moved" in str(error)) == has_advice

@@ -383,7 +383,7 @@ class SendingTests(SynchronousTestCase):
             [text for text in logged if "no snapshot can be received" in text],
             [f"no snapshot can be received: {problem}"],
         )
-        attempts = [text for text in logged if f"is sent to {away}" in text or f"did not reach {away}" in text]
+        attempts = [text for text in logged if f"is being sent to {away}" in text or f"did not reach {away}" in text]
         self.assertEqual(len(attempts), 2, "later attempts are not logged")
         cluster.run(LOG_INTERVAL_S)
         self.assertEqual(len([text for text in logged if f"did not reach {away}" in text]), 2)

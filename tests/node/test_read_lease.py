@@ -283,7 +283,7 @@ def test_the_leaders_value_counts_and_a_server_with_another_says_so():
 
 def test_a_lease_that_ends_between_two_heartbeats_is_reported():
     _, leader = leasing(80)
-    assert "read_lease=80ms ends between two heartbeats" in remarks(leader)[0]
+    assert "read_lease=80ms expires between two heartbeats" in remarks(leader)[0]
     assert remarks(started(1, read_lease=80)[1]) == []
 
 

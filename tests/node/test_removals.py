@@ -151,7 +151,7 @@ def test_a_wiped_founder_that_restarts_while_it_catches_up_is_not_elected():
     cluster.crash(wiped, "none")
     cluster.network.partition([wiped, behind], [leader.settings.server_id, "s4"])
     cluster.start(wiped, behind)
-    assert "names another data directory" in "".join(cluster.node(wiped).status().waiting_for)
+    assert "records a different data directory" in "".join(cluster.node(wiped).status().waiting_for)
     cluster.run(10)
     assert leaders(cluster) == [leader]
 

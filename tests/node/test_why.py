@@ -147,7 +147,10 @@ def test_a_removed_server_that_cannot_learn_of_its_removal_says_how_to_find_out(
         (Refusal(RefusalReason.VOTED, "s9"), "REFUSER (it has voted for s9)."),
         (Refusal(RefusalReason.NO_VOTE), "REFUSER (it is new or has lost its data, and has no vote yet)."),
         (Refusal(RefusalReason.STALLED_DISK), "REFUSER (its disk is stalled, so it can't store a vote)."),
-        (Refusal(RefusalReason.STRANGER), "REFUSER (this server isn't a member in its log, so members may try first)."),
+        (
+            Refusal(RefusalReason.STRANGER),
+            "REFUSER (this server isn't a member in its log, so members get to campaign first).",
+        ),
         (Refusal(RefusalReason.UNKNOWN), "REFUSER."),
         (None, "REFUSER."),
     ],

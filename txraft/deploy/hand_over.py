@@ -332,7 +332,9 @@ class HandOver:
                 _deployment_log.info(texts.LAST_OLD_SERVER)
                 self._deployments.evaluate(raft)
             case State.APPLYING:
-                _log.info("this server sends its snapshot to the standbys; commands wait until one has restored it")
+                _log.info(
+                    "this server is sending its snapshot to the standbys; commands wait until a standby has restored it"
+                )
                 self._server.has_final_state = True
             case State.SAVING:
                 self._replicas.own.end_digest()

@@ -265,7 +265,9 @@ class Migrations:
             entry = switching.end(index, problem=_differing(digests))
         elif left or self._work is None:
             names = ", ".join(left or [leader.raft.server_id])
-            _log.warn("the {title} is postponed: {names} stopped or has other code", title=switching.title, names=names)
+            _log.warn(
+                "the {title} is postponed: {names} stopped or has different code", title=switching.title, names=names
+            )
             self._begin_at = self._clock.seconds() + self._pause_s
             self._pause_s = min(2 * self._pause_s, MAX_PAUSE_S)
             entry = switching.end(index)
@@ -298,7 +300,9 @@ class Migrations:
         leader = self._server.leadership()
         switching = self.switching
         if switching is None or not switching.problem:
-            raise ChangeRefused("no migration has failed; one begins by itself when all members have the new class")
+            raise ChangeRefused(
+                "no migration has failed; a migration starts automatically when all members have the new class"
+            )
         if not self._may_migrate(leader):
             raise ChangeUnderWay("the leader is busy with another change; try again in a moment")
         self._append(leader, switching.end(0))
@@ -323,7 +327,9 @@ class Migrations:
             yield Reason(reason_codes.OLD_CLASS_UNUSED, _old_class_unused(switching), grace_s=math.inf)
         elif switching.old_files and switching.switched_index and not switching.is_old:
             names = ", ".join(self._members_needing_old_class(raft, switching))
-            sentence = f"Keep {switching.old_files}: no snapshot after the migration is known yet on {names}."
+            sentence = (
+                f"Keep {switching.old_files}: no snapshot taken after the migration has been reported yet by {names}."
+            )
             yield Reason(reason_codes.OLD_CLASS_NEEDED, sentence, grace_s=math.inf)
 
     def _why_not_begun(self, raft: Raft, switching: Switching) -> Reason:
@@ -344,8 +350,8 @@ class Migrations:
 
 def _failed(switching: Switching) -> str:
     return (
-        f"The {switching.title} failed {switching.problem}. The old version goes on, and its state is unchanged. "
-        "Deploy a corrected method or the old file. Or remove the cause, and run `raftctl migrate`."
+        f"The {switching.title} failed {switching.problem}. The old version keeps running, and its state is "
+        "unchanged. Deploy a corrected method or the old file. Or remove the cause, and run `raftctl migrate`."
     )
 
 
@@ -360,8 +366,8 @@ def _differing(digests: dict[str, str]) -> str:
     first = min(digests)
     other = min(name for name in digests if digests[name] != digests[first])
     return (
-        f"because {first} and {other} have different results. The method may use no clock, no random numbers and no "
-        "order of a set, except self.now, self.random and sorted"
+        f"because {first} and {other} have different results. The method must not depend on the clock, random numbers "
+        "or the order of a set; use self.now, self.random and sorted instead"
     )
 
 
@@ -407,7 +413,9 @@ class _Work:
         if self._forks < MAX_FORKS and self._server.clock.seconds() < self._began + REFORK_S:
             self._fork()
             return
-        needs = "It needs memory for the new state, and the method must end within snapshot_child_timeout"
+        needs = (
+            "The child needs enough memory for the new state, and the method must finish within snapshot_child_timeout"
+        )
         self.result = "", f"its child process failed ({failure.getErrorMessage()}). {needs}"
 
     def _take(self, steps: Iterator[None]) -> None:

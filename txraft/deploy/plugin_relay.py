@@ -463,8 +463,8 @@ class PluginRelay:
         if why not in self._warned:
             self._warned.add(why)
             _log.warn(
-                "this standby gives a client its own result, which the active code may contradict, since the leader's "
-                "{why}; see docs/plugin-deployments.md#calls-on-a-standby",
+                "this standby answers a client with a locally computed result, which may differ from the active "
+                "code's, since the leader's {why}; see docs/plugin-deployments.md#calls-on-a-standby",
                 why=why,
             )
 

@@ -113,7 +113,7 @@ def _new(base: Any, kind: type, *arguments: Any) -> Any:
 
 def _new_empty(base: Any, kind: type, items: list[Any]) -> Any:
     if items:
-        raise CannotTravel(f"{kind.__qualname__} has another base class at the sender")
+        raise CannotTravel(f"{kind.__qualname__} has a different base class at the sender")
     return _new(base, kind)
 
 
@@ -208,7 +208,7 @@ def _present_name(name: str, code: Code | None) -> str:
         if issubclass(type(kind := _find(f"{module}:{title}")), type) and kind.__module__ in modules
     }
     if len(found) > 1:
-        raise CannotTravel(f"{name} is gone, and may be {' or '.join(found.values())}")
+        raise CannotTravel(f"{name} no longer exists, and its new name is ambiguous: {' or '.join(found.values())}")
     return next(iter(found.values()), name)
 
 
@@ -315,7 +315,7 @@ class _Class:
         elif self.base is tuple and self.fields:
             made = tuple.__new__(self.kind, map(attributes.pop, self.fields))
         elif self.base in _OF_NUMBERS and not {*map(type, content)} <= {*_PLAIN, timezone, zoneinfo.ZoneInfo}:
-            raise CannotTravel(f"{self.name} has a part of a custom class")
+            raise CannotTravel(f"{self.name} contains an instance of a custom class")
         else:
             made = _BASES[self.base][1](self.base, self.kind, content)
         for name, value in attributes.items():
@@ -427,7 +427,9 @@ class _Codec:
                 return message_factory.GetMessageClass(descriptor).FromString(message)
         of = self._class(data[1])
         if is_key and not of.may_be_key:
-            raise CannotTravel(f"{of.name} is in a set or a key, and has its own __hash__ or __eq__")
+            raise CannotTravel(
+                f"{of.name} is used as a set member or a dict key, but defines its own __hash__ or __eq__"
+            )
         match data:
             case ["object", _, list(content), dict(attributes)]:
                 attributes = {name: self.decode(item, depth + 1, is_key) for name, item in attributes.items()}

@@ -46,7 +46,8 @@ LAST_CONFIRMED_STATE = (
 )
 
 OTHER_LIBRARIES = (
-    "No server had the active versions of the libraries and of Python, so this one has replayed commands with its own."
+    "No server had the active versions of the libraries and of Python, so this server has replayed commands with its "
+    "own versions."
 )
 OTHER_FILES = "No server could replay the commands with the old files and keys."
 OTHER_REPLAY = "A command may read the environment, a file or a clock. No other server is known to have the old state."
@@ -223,7 +224,7 @@ def _key_advice(facts: Facts) -> str:
         return ""
     return (
         f" Check {_abbreviated(keys)} for a typo. If no command depends on a key, list it in the plugin's "
-        f"`service_keys`, and it may differ between the hosts. {_KEYS_PAGE}"
+        f"`service_keys`, which allows it to differ between the hosts. {_KEYS_PAGE}"
     )
 
 
@@ -241,14 +242,14 @@ def _confirming(facts: Facts, found: Found) -> str:
         )
     if facts.replay is Replay.RUNNING and not peer_codes.is_served(facts):
         return (
-            f"The code has changed{found.changes}, and no running server has a confirmed state. So this server replays "
-            "its log with the source archive of the old code. Commands wait until then."
+            f"The code has changed{found.changes}, and no running server has a confirmed state. So this server "
+            "replays its log with the source archive of the old code. Commands wait until the replay has finished."
         )
     if recovery.after_replay(facts) and found.replay_error and _down(facts) and not peer_codes.is_served(facts):
         return (
-            f"The code has changed{found.changes}, and the old code can't replay the last commands here. To keep their "
-            f"results, start {', '.join(_down(facts))} as it was. After {recovery.RESULTS_WAIT_S:g} s, the cluster "
-            "continues with a warning."
+            f"The code has changed{found.changes}, and the old code can't replay the last commands here. To keep "
+            f"their results, start {', '.join(_down(facts))} with its code and environment unchanged. After "
+            f"{recovery.RESULTS_WAIT_S:g} s, the cluster continues with a warning."
         )
     awaited = "its code is active" if not facts.unconfirmed else "another server has confirmed its state"
     return f"The code has changed{found.changes}. This server gives clients no results until {awaited}."
@@ -323,9 +324,9 @@ def _refusal(facts: Facts, found: Found) -> Reason:
 def _peers_continued(dispute: Mismatch, flag: str) -> str:
     return (
         f"In a replay of the log, {dispute}. The other servers continued without verifying these entries, so check "
-        "their data. If it is wrong, `kill -9` all servers (a clean stop would save it), restart them with the "
-        "environment and files from before the crash, and accept that replay as their messages say. If it is correct, "
-        f"restart this server with {flag}. See docs/deploy-reference.md#what-a-replay-can-hide."
+        "their data. If it is wrong, `kill -9` all servers (a clean stop would save the wrong data), restart them "
+        "with the environment and files from before the crash, and accept that replay as their messages say. If it is "
+        f"correct, restart this server with {flag}. See docs/deploy-reference.md#what-a-replay-can-hide."
     )
 
 
@@ -335,7 +336,9 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     if found.removable_snapshot and not cause:
         # A snapshot doesn't preserve the order of a set, but a replay from the previous snapshot may reproduce it.
         cause = f"If nothing has changed, move the timed snapshot {found.removable_snapshot} away, and restart. "
-        start = "If it refuses again, put that file back. Then, or if something has changed, start"
+        start = (
+            "If the server still refuses to serve, put that file back. In that case, or if something has changed, start"
+        )
     return (
         f"In a replay of the log, {facts.dispute or found.difference}. This server serves nothing. No data is "
         f"lost. {others}{cause}{start} each server with the environment, working directory, files and libraries from "
@@ -358,10 +361,10 @@ def _other_code(facts: Facts, found: Found, others: str, flag: str) -> str:
             "when it serves. See docs/troubleshoot.md#the-state-machine-stops-every-server."
         )
     return (
-        f"The code has changed{found.changes}, and has replayed the old code's commands. {result}, so this server "
-        f"serves nothing. No data is lost. {replay}{others}Start the old code once, with its old {old} and "
-        "environment, and stop it cleanly when it serves. Then start the new code. As a last resort, which can change "
-        f"acknowledged results, restart with {flag}. {_REFUSAL_PAGE}"
+        f"The code has changed{found.changes}, and the new code has replayed the old code's commands. {result}, so "
+        f"this server serves nothing. No data is lost. {replay}{others}Start the old code once, with its old {old} "
+        "and environment, and stop it cleanly when it serves. Then start the new code. As a last resort, which can "
+        f"change acknowledged results, restart with {flag}. {_REFUSAL_PAGE}"
     )
 
 
@@ -407,8 +410,9 @@ def uncounted(active: Activate | None) -> str:
     if active is None or not active.uncounted:
         return ""
     return (
-        f"The servers differ in {_abbreviated(active.uncounted)}, so a change there doesn't count as a deployment. If "
-        f"commands depend on these files, make them equal on all servers, and restart the servers. {_PAGE}"
+        f"The servers differ in {_abbreviated(active.uncounted)}, so a change to these files doesn't count as a "
+        "deployment. If commands depend on these files, make them equal on all servers, and restart the servers. "
+        f"{_PAGE}"
     )
 
 
@@ -445,6 +449,6 @@ def libraries_never_matched(facts: Facts) -> str:
 def tables_differ(differences: str) -> str:
     """Return the message for operators that the SQL schema declared by the user's class differs from the database's."""
     return (
-        f"The tables aren't as this server's class declares them: {differences}. Deploy a class that declares them as "
-        "they are, or change them with a script; see docs/database.md#change-the-schema."
+        f"The tables aren't as this server's class declares them: {differences}. Deploy a class that matches the "
+        "existing tables, or change the tables with a script; see docs/database.md#change-the-schema."
     )

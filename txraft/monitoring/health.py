@@ -302,7 +302,10 @@ class Health:
             server_id, why = member.server_id, absence.detail.rstrip(".") or absence.why
             private = why if absence.private else ""
             if member.role in VOTING:
-                sentence = f"{status.server_id} has no link to {server_id} ({why}), although the leader hears both."
+                sentence = (
+                    f"{status.server_id} has no link to {server_id} ({why}), although the leader is in contact with "
+                    "both."
+                )
                 yield Reason(reason_codes.LINK_DOWN, sentence, server_id, grace_s=USUAL_WAIT_S, private=private)
             elif member.role == "learner" and status.role == "leader":
                 sentence = f"The learner {server_id} is down ({why})."

@@ -60,13 +60,22 @@ class Metrics:
         yield from self._of_verdict(status)
         yield from _of_raft(status, node.meters)
         yield from _of_requests(status, node.meters)
-        yield _counter("busy_seconds_total", "The time for commands and queries.", node.inspector.busy_s())
-        yield _gauge("requests_queued", "Requests of this server's clients that wait before the log.", status.queued)
+        yield _counter("busy_seconds_total", "Time spent on commands and queries.", node.inspector.busy_s())
+        yield _gauge(
+            "requests_queued",
+            "Requests from this server's clients that are queued and not yet in the log.",
+            status.queued,
+        )
         given_up = node.inspector.requests_given_up()
-        yield _counter("requests_given_up_total", "Requests that callers gave up after a wait in the queue.", given_up)
+        yield _counter(
+            "requests_given_up_total", "Requests that callers abandoned after waiting in the queue.", given_up
+        )
         by_lease = node.raft.lease_reads if node.raft else 0
         kinds = {"lease": by_lease, "majority": node.meters.reads_confirmed - by_lease}
-        text = "How this server has confirmed reads as the leader. Reads that arrive together count once."
+        text = (
+            "Reads that this server has confirmed as the leader, by lease or by majority. Reads that arrive together "
+            "count once."
+        )
         yield _labelled(CounterMetricFamily, "read_confirmations_total", text, "by", kinds)
         keys, size = node.inspector.idempotency_usage()
         yield _gauge("idempotency_keys", "The most idempotency keys that one user has.", keys)
@@ -77,7 +86,7 @@ class Metrics:
         if self._certificate_end_s is not None:
             end_s = self._certificate_end_s()
             yield _gauge("certificate_expiry_timestamp_seconds", "When this server's certificate expires.", end_s)
-        text = "1 for each method of a timer that fails. Only on the leader."
+        text = "1 for each timer method that is failing. Only on the leader."
         yield _labelled(GaugeMetricFamily, "timer_failed", text, "method", dict.fromkeys(failing_timers(node), 1))
         yield from self._of_machine(node.machine, node.meters.of_plugin)
 
@@ -87,7 +96,13 @@ class Metrics:
         info.add_metric([status.server_id, status.cluster_id, __version__], 1)
         yield info
         verdict = self._health.look().verdict
-        yield _one_of("verdict", "1 for the cluster's state, as this server sees it.", "state", STATES, verdict.state)
+        yield _one_of(
+            "verdict",
+            "1 for the cluster's current state as this server sees it, 0 for the other states.",
+            "state",
+            STATES,
+            verdict.state,
+        )
         survived = verdict.failures_survived
         yield _gauge("failures_survived", "How many more voters may fail. Negative without a majority.", survived)
         about = {(each.code, server_id): 1 for each in verdict.problems for server_id in each.server_ids}
@@ -115,7 +130,7 @@ class Metrics:
                 self._log.failure("the state machine's metrics are left out")
         self._has_logged = has_failed
         yield from found
-        yield _gauge("metrics_of_machine_failed", "1 if the state machine's metrics are left out.", has_failed)
+        yield _gauge("metrics_of_machine_failed", "1 if the state machine's metrics couldn't be collected.", has_failed)
 
 
 def _named(owner: str, values: Mapping[str, float]) -> Iterator[Metric]:
@@ -127,7 +142,9 @@ def _named(owner: str, values: Mapping[str, float]) -> Iterator[Metric]:
     families = Counter(name.removesuffix("_total") for name in values)
     for name, value in values.items():
         if not _NAME.fullmatch(name) or families[name.removesuffix("_total")] > 1:
-            raise ValueError(f"{name!r} can't name a metric; use letters, digits and _, and not both x and x_total")
+            raise ValueError(
+                f"{name!r} can't name a metric; use letters, digits and _, and don't define both x and x_total"
+            )
         if not isinstance(value, int | float):
             raise ValueError(f"the metric {name} is {type(value).__name__}; use int or float")
         make = _counter if name.endswith("_total") else _gauge
@@ -186,9 +203,19 @@ def _of_peers(status: NodeStatus) -> Iterator[Metric]:
 
 def _of_comparison(status: NodeStatus) -> Iterator[Metric]:
     found, results = status.comparison, (EQUAL, DIFFERS, NOT_CHECKED)
-    yield _one_of("comparison", "1 for the result of the last comparison of replicas.", "result", results, found.result)
+    yield _one_of(
+        "comparison",
+        "1 for the result of the last comparison of replicas, 0 for the other results.",
+        "result",
+        results,
+        found.result,
+    )
     yield _gauge("comparison_index", "The entry at which the replicas were last compared; 0: never.", found.index)
-    yield _gauge("comparison_age_seconds", "Time since then. An idle cluster isn't compared again.", found.age_s)
+    yield _gauge(
+        "comparison_age_seconds",
+        "Time since the replicas were last compared. An idle cluster isn't compared again.",
+        found.age_s,
+    )
 
 
 def _gauge(name: str, text: str, value: float | None) -> Metric:

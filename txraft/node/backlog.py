@@ -101,7 +101,7 @@ class Backlog:
         ended_at, lag = self._lags[-1]
         if lag >= first_lag:
             return " It isn't catching up with the leader."
-        return f" The rest takes about {math.ceil(lag * (ended_at - began_at) / (first_lag - lag))} s."
+        return f" Catching up will take about {math.ceil(lag * (ended_at - began_at) / (first_lag - lag))} s."
 
     def reasons(self, raft: Raft) -> Iterator[Reason]:
         """

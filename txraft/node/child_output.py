@@ -55,7 +55,10 @@ class Capture:
         if not is_limited or self._count <= MAX_MESSAGES:
             self._send(json.dumps([kind, content], default=str, skipkeys=True).encode())
         elif self._count == MAX_MESSAGES + 1:
-            _log.warn("a child process has printed or logged {count} times; the rest is left out", count=MAX_MESSAGES)
+            _log.warn(
+                "a child process has printed or logged {count} times; its further output is discarded",
+                count=MAX_MESSAGES,
+            )
 
     def _pass_record(self, record: logging.LogRecord) -> None:
         try:

@@ -231,8 +231,8 @@ class Succession:
         if why := extension.why_not_preferred(raft, server_id):
             raise errors.ChangeRefused(f"{problem} {why}")
         raise errors.ChangeUnderWay(
-            f"{problem} it isn't known to have the state or the code that the cluster needs, as {best[0]} has. If this "
-            "lasts, `raftctl health` says what to do"
+            f"{problem} it isn't known to have the state or the code that the cluster needs, unlike {best[0]}. If "
+            "this persists, `raftctl health` says what to do"
         )
 
     def notes_on_transfer(self, server_id: str) -> list[str]:
@@ -242,7 +242,9 @@ class Succession:
             return []
         peer = leader.progress.get(server_id)
         if peer is not None and (peer.lacks_space or peer.readiness not in (Readiness.READY, Readiness.UNKNOWN)):
-            return [f"Warning: {server_id} was not ready to lead, and may transfer again. See `raftctl health`."]
+            return [
+                f"Warning: {server_id} was not ready to lead, and may transfer leadership again. See `raftctl health`."
+            ]
         ranks = {each: other.priority for each, other in leader.progress.items() if other.readiness}
         ranks[raft.server_id] = self._server.settings.leader_priority
         # A server of an earlier release doesn't support priorities, so it stays the leader.

@@ -192,7 +192,7 @@ class SlowLeader:
         if self._slow_machine_periods < SLOW_PERIODS:
             return None
         apply_s, peer = able[0]
-        why = f"its state machine needs {_ms(own_s)} for a command, and that of {peer} {_ms(apply_s)}"
+        why = f"its state machine needs {_ms(own_s)} for a command, while that of {peer} needs {_ms(apply_s)}"
         return PlannedTransfer(peer, why, now, command_s=own_s)
 
     def _extend_cooldown_if_slow(self, command_s: float, now: float) -> None:

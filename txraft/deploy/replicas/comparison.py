@@ -332,7 +332,9 @@ class Replicas:
             raise CheckRefused(_UNCONFIRMED_LEADER)
         if findings is not None and server_id in findings.changed:
             if keep:
-                raise CheckRefused(f"changed code has made the state of {server_id}; `raftctl health` says what to do")
+                raise CheckRefused(
+                    f"the state of {server_id} was computed by changed code; `raftctl health` says what to do"
+                )
             return Rebuild({server_id: members[server_id]})
         alarms = findings.alarms_of(members) if findings is not None else {}
         if findings is not None and self.digester.machine is None:
@@ -349,17 +351,22 @@ class Replicas:
         quarantined = self.quarantined()
         if not keep:
             if server_id not in alarms:
-                raise CheckRefused(f"the state of {server_id} isn't known to differ; that of {', '.join(alarms)} is")
+                raise CheckRefused(
+                    f"the state of {server_id} isn't known to differ; the difference was found on {', '.join(alarms)}"
+                )
             if server_id not in quarantined:
                 raise CheckRefused(
                     f"no majority has outvoted {server_id}; choose the state to keep: `raftctl rebuild --keep SERVER`"
                 )
             return Rebuild({server_id: members[server_id]})
         if not raft.membership.is_voter(server_id):
-            raise CheckRefused(f"{server_id} has to lead to send its state, and is no voter; make it one first")
+            raise CheckRefused(
+                f"{server_id} must become the leader to send its state, but is not a voter; make it a voter first"
+            )
         if server_id in quarantined and not force:
             raise CheckRefused(
-                f"{server_id} is quarantined, because another state was chosen. To give up that state, add --force"
+                f"{server_id} is quarantined, because another state was chosen. To discard the chosen state and keep "
+                f"that of {server_id} instead, add --force"
             )
         if server_id != raft.server_id and self._server.is_down(raft.leader(), server_id):
             raise CheckRefused(f"{server_id} is down, and no other server would serve until it is back; start it first")

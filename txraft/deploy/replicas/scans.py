@@ -183,7 +183,7 @@ def _scan_s(findings: Findings | None) -> float:
 
 def _damage_in(tables: list[str]) -> str:
     return (
-        f"The rows of the table {', '.join(tables)} don't fit their running checksum, so a row may be damaged. Unless "
-        "other servers confirm the rows, compare them with a backup, and check this host's memory; see "
+        f"The rows of the table {', '.join(tables)} don't match their running checksum, so a row may be damaged. "
+        "Unless other servers confirm the rows, compare them with a backup, and check this host's memory; see "
         "docs/replicas.md#a-database."
     )

@@ -106,7 +106,7 @@ def _cannot_tell(reports: list[Report], shown: Round) -> str:
     if len({each.exact for each in reports if each.exact}) < 2:
         old = ", ".join(each.server_id for each in reports if not each.exact)
         cause = f"{old} ran txraft 0.8 at the last check, whose hash ignores the order of a snapshot's bytes"
-    return f"{_CANNOT_TELL}: {cause}. With a `digest` it could; see {DOCS}"
+    return f"{_CANNOT_TELL}: {cause}. Define a `digest` method to make them comparable; see {DOCS}"
 
 
 def _snapshots_differ(reports: list[Report], shown: Round) -> str:
@@ -117,7 +117,7 @@ def _snapshots_differ(reports: list[Report], shown: Round) -> str:
         return ""
     return (
         f"{SNAPSHOTS_DIFFER} at entry {shown.at.index}. Either the replicas have diverged, or `snapshot` writes a set "
-        f"or a map in no fixed order. A digest tells which; see {DOCS}"
+        f"or a map in no fixed order. Define a `digest` method to find out which; see {DOCS}"
     )
 
 
@@ -127,9 +127,9 @@ def _cause(server_id: str, shown: Round, model: Report | None) -> str:
     if report is None:
         return "it hasn't reported"
     if not report.problem and model is not None and report.method != model.method:
-        return f"it has another version of txraft or of the state machine than {model.server_id}"
+        return f"it has a different version of txraft or of the state machine than {model.server_id}"
     if not (shown.is_scan or report.problem or model is None or report.agrees_with(model)):
-        return "its checksums differ, and a comparison of all rows has yet to show why"
+        return "its checksums differ, and no comparison of all rows has shown the cause yet"
     return "" if report.digests else report.problem
 
 

@@ -270,9 +270,15 @@ class TimedChecks:
         lasting = [each for each in last.reports.values() if each.method == METHOD or each.problem in _LASTING]
         causes = sorted(f"{each.server_id} says that {each.problem}" for each in lasting if not each.digests)
         if hashed.majority() is None and any(not each.agrees_with(hashed.compared[0]) for each in hashed.compared):
-            causes.append("their snapshots differ, and no majority agrees. They may have a time stamp, or be diverged")
+            causes.append(
+                "their snapshots differ, and no majority agrees. The snapshots may contain a timestamp, or the "
+                "replicas may have diverged"
+            )
         if causes:
-            sentence = f"The replicas can't be compared: {causes[0]}. With a `digest` they could; see {DOCS}."
+            sentence = (
+                f"The replicas can't be compared: {causes[0]}. Define a `digest` method to make them comparable; see "
+                f"{DOCS}."
+            )
             yield Reason(reason_codes.NOT_COMPARABLE, sentence, grace_s=math.inf)
 
 

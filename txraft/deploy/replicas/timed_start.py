@@ -92,9 +92,9 @@ class TimedStart:
         self._keeper.become(restore)
         _log.warn(
             "the state machine's `restore` has read no chunk of the snapshot at entry {index}, and the log can't "
-            "replace that snapshot. So the state may lack all commands up to there. To get them back, stop this server "
-            "before the next command, and correct `restore`; "
-            "see docs/plugin-snapshots.md#if-snapshot-or-restore-is-a-stub",
+            "replace that snapshot. So the state may be missing all commands up to that entry. To get them back, stop "
+            "this server before the next command, and correct `restore`; see "
+            "docs/plugin-snapshots.md#if-snapshot-or-restore-is-a-stub",
             index=newest.meta.last_index,
         )
 

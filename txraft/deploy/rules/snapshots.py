@@ -17,9 +17,9 @@ from txraft.node.snapshots.policy import Cause, Kind, Obstacle, OnFailure
 
 _HINT = "ask a server with the active code, or finish the deployment"
 
-REBUILDING = Obstacle("this server is being rebuilt, and takes no snapshot until then")
+REBUILDING = Obstacle("this server is being rebuilt, and takes no snapshot until the rebuild has finished")
 """A snapshot of the server's diverged state would be mistaken for the leader's snapshot, which is to replace it."""
-UNCONFIRMED = Obstacle(f"changed code has made this server's state, and nothing has confirmed it yet; {_HINT}")
+UNCONFIRMED = Obstacle(f"this server's state was computed by changed code, and nothing has confirmed it yet; {_HINT}")
 AWAITS_OTHER_CODE = Obstacle(UNCONFIRMED.why)
 """An `Activate` entry that isn't applied yet will retroactively make the state unconfirmed."""
 OTHER_FORMAT = Obstacle(f"this server is on standby, and the active code may be unable to read its snapshots; {_HINT}")
@@ -34,7 +34,7 @@ that snapshot, so it may not know the membership at earlier entries.
 """
 KEEPS_WRITES = Obstacle("the new version is about to become active; try again in a moment")
 """Writes to newly added attributes are buffered until the new `version` is active, and a snapshot would lose them."""
-UNVERIFIED_REPLAY = Obstacle("this server has yet to compare its replay with what was computed before")
+UNVERIFIED_REPLAY = Obstacle("this server hasn't yet compared its replay with what was computed before the restart")
 
 UNSAVABLE = REBUILDING, UNCONFIRMED, AWAITS_OTHER_CODE, OTHER_FORMAT, BEFORE_SKIPPED, KEEPS_WRITES, UNVERIFIED_REPLAY
 """
@@ -51,19 +51,23 @@ QUARANTINED = Obstacle("this server's state differs from the majority's")
 """A quarantined server still takes regular snapshots while it runs, to keep its log short, but never sends them."""
 STOPPING = Obstacle("this server is stopping")
 """After SIGTERM, running timed snapshots are aborted too, because they would delay the final snapshot of the stop."""
-CANNOT_RESTORE = Obstacle("`restore` has failed at the start, so the log is worth more than a snapshot")
-UNVERIFIED_REBUILD = Obstacle("no timed check has agreed since the rebuild, and `restore` may have kept wrong data")
+CANNOT_RESTORE = Obstacle("`restore` failed at startup, so the log is safer to rely on than a snapshot")
+UNVERIFIED_REBUILD = Obstacle(
+    "no timed check has found the replicas equal since the rebuild, and `restore` may have kept wrong data"
+)
 UNCOMPARED_REBUILD = Obstacle("the rebuild is unverified, and snapshots aren't compared during a rollout")
 PEER_NOT_SERVING = Obstacle("a peer has the active code, but can't answer clients yet")
 NO_CHECKS = Obstacle("check_percent is 0")
 """
 With checks turned off, nothing would verify the state that the user's code has computed. Built-in machines are exempt.
 """
-LACKS_DIGESTS = Obstacle("check_percent limits those of a plugin without digests")
+LACKS_DIGESTS = Obstacle("check_percent limits the timed snapshots of a plugin without digests")
 """A plugin without digests takes timed snapshots only for the cause `TIMED_CHECK`."""
 NEEDS_NO_TIMED_CHECKS = Obstacle("the active code has digests, or isn't protected")
-PROBATION = Obstacle("nothing has verified the last replay, so this server takes none in its first ten minutes")
-CHECK_IS_FAR = Obstacle("the snapshot would only age while it waits for the next check")
+PROBATION = Obstacle(
+    "nothing has verified the last replay, so this server takes no timed snapshot in its first ten minutes"
+)
+CHECK_IS_FAR = Obstacle("the snapshot would become outdated while it waits for the next check")
 
 # -- causes
 

@@ -166,15 +166,15 @@ class _Child:
         if not any(code.has_fingerprint(fingerprint) for code in codes_of(plugin, machine)):
             engines = " and ".join(" ".join(each) for each in manifest.codes[manifest.key_of(fingerprint)].engines)
             raise ChildFailed(
-                f"it has another fingerprint on this host now; it ran with {engines}, so install that again"
+                f"it has a different fingerprint on this host now; it ran with {engines}, so install that again"
                 if engines
-                else "it has another fingerprint on this host now, because its imports lead to other modules"
+                else "it has a different fingerprint on this host now, because its imports resolve to different modules"
             )
         return machine
 
     def _replay(self, machine: Any, request: ReplayRequest) -> None:
         if not request.is_control and (names := ", ".join(sorted({*self._lacked} - {*request.harmless}))):
-            raise ChildFailed(f"the service or the program had set up {names}, but a child only calls `build`")
+            raise ChildFailed(f"the service or the program had set up {names}, but a child process only calls `build`")
         state = first_state(machine, request, self._pieces(), self._pieces(), self._alive)
         replay(state, request, self._runs(self._pieces()), self._alive)
         if not request.is_control and (request.expected is None or request.expected.index < state.changed_index):

@@ -46,9 +46,11 @@ class DiskSpace:
         if not problem and not self.problem:
             return
         if problem and not self.problem:
-            self._log.error("the disk takes no more data, so this server refuses commands: {problem}", problem=problem)
+            self._log.error(
+                "the disk accepts no more data, so this server refuses commands: {problem}", problem=problem
+            )
         elif not problem:
-            self._log.info("the disk takes data again, and this server takes commands")
+            self._log.info("the disk accepts data again, and this server accepts commands")
         self.problem = problem
         if problem and self._clock.seconds() >= self._retry_at:
             self._retry_at = self._clock.seconds() + RETRY_S

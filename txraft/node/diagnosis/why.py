@@ -50,7 +50,7 @@ def storage_problems(raft: Raft, storage: StorageStatus, snapshots: SnapshotsSta
         is_stalled = storage.write_seconds >= STALLED_S or raft.server_id in silent_voters(raft)
         yield Reason(reason_codes.SLOW_DISK, sentence, is_out=is_stalled, grace_s=0 if is_stalled else USUAL_WAIT_S)
     if storage.full:
-        sentence = f"The disk takes no more data, so this server refuses commands: {storage.full}."
+        sentence = f"The disk accepts no more data, so this server refuses commands: {storage.full}."
         yield Reason(reason_codes.DISK_FULL, sentence, is_out=True)
     yield from _snapshot_problems(raft, snapshots, private)
 
@@ -62,8 +62,8 @@ def cluster_problems(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Ite
         yield Reason(reason_codes.NOT_A_MEMBER, _not_a_member(server, raft, transport), is_out=True)
     elif raft.membership.incarnation(raft.server_id) not in (0, raft.incarnation):
         sentence = (
-            f"Entry {raft.memberships.current_index} names another data directory for {raft.server_id}. This server "
-            "has no vote until you remove it from the cluster and add it again."
+            f"Entry {raft.memberships.current_index} records a different data directory for {raft.server_id}. This "
+            "server has no vote until you remove it from the cluster and add it again."
         )
         yield Reason(reason_codes.OTHER_DATA_DIRECTORY, sentence, is_out=True)
     elif raft.leader_id is None:
@@ -108,8 +108,9 @@ def read_lease(server: LocalServer, raft: Raft, upgrades: Upgrades) -> Iterator[
         )
     elif 0 < own_ms <= needed_ms and len(raft.membership.voters) > 1:
         sentence = (
-            f"read_lease={own_ms}ms ends between two heartbeats, so a query after a pause still asks a majority. It "
-            f"must be above {needed_ms} ms: heartbeat_rate plus a round trip. Raise it, or lower heartbeat_rate."
+            f"read_lease={own_ms}ms expires between two heartbeats, so a query after an idle period still has to ask "
+            f"a majority. The lease must be above {needed_ms} ms: heartbeat_rate plus a round trip. Raise it, or "
+            "lower heartbeat_rate."
         )
     if sentence:
         yield Reason(reason_codes.READ_LEASE, sentence, grace_s=math.inf)
@@ -318,7 +319,7 @@ def _refusal(voter: str, refusal: Refusal | None, raft: Raft) -> str:
         case RefusalReason.STALLED_DISK:
             return " (its disk is stalled, so it can't store a vote)"
         case RefusalReason.STRANGER:
-            return " (this server isn't a member in its log, so members may try first)"
+            return " (this server isn't a member in its log, so members get to campaign first)"
     return ""
 
 

@@ -107,8 +107,8 @@ def restored_alone(us: Identity, raft: Raft | None, listed: Iterable[str], resto
     if others := sorted({*listed} - {us.server_id}):
         sentence = (
             f"This server is a cluster of its own, although `servers` lists {', '.join(others)}. Start the listed "
-            "servers with empty data directories, and run `raftctl add`. If you have restored the backup there, too, "
-            "they are separate clusters that take writes."
+            "servers with empty data directories, and run `raftctl add`. If you have also restored the backup on "
+            "those servers, they are separate clusters that each accept writes."
         )
         yield Reason(reason_codes.RESTORED_ALONE, sentence)
 
@@ -130,9 +130,9 @@ class _Answer(Enum):
 
     READY = "is ready"
     SILENT = "doesn't answer"
-    OTHER_LIST = "has another `servers` or `cluster_name`"
+    OTHER_LIST = "has a different `servers` or `cluster_name`"
     HAS_DATA = "has data"
-    OLD_RELEASE = "has begun a cluster with a release before 0.3, and needs an upgrade"
+    OLD_RELEASE = "has bootstrapped a cluster with a release before 0.3, and needs an upgrade"
     REFUSES = "refuses this server"
 
 
@@ -245,7 +245,7 @@ class ClusterIdentity:
         elif not self._requests:
             return
         elif obstacles := self._describe(answers, *_MAY_HAVE_DATA):
-            self.end(ChangeRefused(f"{obstacles}. A new cluster would be a second one; see `raftctl why`"))
+            self.end(ChangeRefused(f"{obstacles}. Bootstrapping would create a second cluster; see `raftctl why`"))
         elif has_waited and CONNECTING not in map(self._transport.link_status, self.others):
             _log.warn("`raftctl bootstrap` leaves servers out: {missing}", missing=self._describe(answers))
             self._bootstrap(ready)
@@ -319,10 +319,10 @@ class ClusterIdentity:
         is_alone = self._has_bootstrapped_alone and self._raft.membership.members == (us,)
         if is_alone and self._server.live is not None:
             error = OutdatedData(
-                f"{claimant} belongs to a cluster in which {us} has another data directory. So {us} has lost its data, "
-                "and has bootstrapped a second cluster alone. Its files are kept. `raftctl log` shows what clients "
-                "have written here. Move the data directory away, list all members in `servers`, and start this "
-                f"server. Then run `raftctl remove {us}` and `raftctl add {us}` on {claimant}"
+                f"{claimant} belongs to a cluster in which {us} has a different data directory. So {us} has lost its "
+                "data, and has bootstrapped a second cluster alone. Its files are kept. `raftctl log` shows what "
+                "clients have written here. Move the data directory away, list all members in `servers`, and start "
+                f"this server. Then run `raftctl remove {us}` and `raftctl add {us}` on {claimant}"
             )
             # Block later starts, too. Otherwise a supervisor would restart the server, and it would serve until the
             # next claim.
@@ -345,7 +345,7 @@ class ClusterIdentity:
         if missing := self._describe(answers):
             sentence = (
                 f"This server is empty, and waits for all of `servers` to bootstrap a new cluster: {missing}. If this "
-                "cluster has never had data, `raftctl bootstrap` begins without the missing servers."
+                "cluster has never had data, `raftctl bootstrap` starts it without the missing servers."
             )
         return Reason(reason_codes.MISSING_FOUNDERS, sentence, is_out=True)
 

@@ -166,7 +166,10 @@ def why_refused(raft: Raft, settings: NodeSettings, machine: str, server_id: str
     if server_id in membership.learners or membership.address(server_id) != server_id:
         return f"{server_id} is a learner or has moved; run `raftctl remove` and `raftctl add`"
     if membership.address(raft.server_id) != raft.server_id and not request.knows_moves:
-        return "the leader has moved, and a server before 0.12 would answer at its old address; transfer the leadership"
+        return (
+            "the leader has moved, and a server older than txraft 0.12 would answer at its old address; transfer the "
+            "leadership"
+        )
     return ""
 
 

@@ -123,7 +123,9 @@ class Joining:
                 sentence = f"This server can't join a cluster: {self._obstacle}."
                 return [Reason(reason_codes.CANNOT_JOIN, sentence, is_out=True), *others]
             if others != reasons:
-                sentence = f"This server asks to join a cluster. That takes {rules.STEADY_S:g} s, plus its catch-up."
+                sentence = (
+                    f"This server asks to join a cluster. That takes {rules.STEADY_S:g} s, plus the time to catch up."
+                )
                 return [Reason(reason_codes.NOT_A_MEMBER, sentence, is_out=True), *others]
         now_ms = self._wall_ms()
         has_replaced = self._mark.replaces and raft.membership.incarnation(raft.server_id) == raft.incarnation
@@ -270,7 +272,7 @@ class Joining:
             else:
                 why = (isinstance(said, Answer) and said.obstacle) or "another server answers there"
                 applicant.met_at = -inf
-                applicant.probe_failure = f"the leader doesn't reach it at {server_id}: {why}"
+                applicant.probe_failure = f"the leader can't reach it at {server_id}: {why}"
 
     def _silent_s(self, raft: Raft) -> dict[str, float]:
         return {name: each.silence.ticks * self._settings.tick_s for name, each in raft.leader().progress.items()}

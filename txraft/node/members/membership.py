@@ -126,7 +126,10 @@ class PendingChanges:
             # Something accepted the connection but sent nothing, such as one of a server's other ports.
             link = "no txraft server answers there; is this its rpc_port?"
         elif link == "connected" and leader.raft.membership.address(own_id) != own_id and not knows_moves:
-            link = f"a new server answers at the leader's old address, {own_id}; let a server lead that hasn't moved"
+            link = (
+                f"a new server answers at the leader's old address, {own_id}; transfer leadership to a server that "
+                "hasn't moved"
+            )
         return failure if link == "connected" else f"{failure} ({link})"
 
     def transfer(
@@ -151,7 +154,11 @@ class PendingChanges:
                 return None if is_going_on else ChangeFailed(_why_not_taken_over(leader, server_id))
             if raft.leader_id is not None:
                 return HandOverFailed(f"{raft.leader_id} leads now, not {server_id}")
-            return HandOverFailed(f"no leader is known, so {server_id} may or may not lead") if is_over() else None
+            return (
+                HandOverFailed(f"no leader is known, so {server_id} may or may not be the leader")
+                if is_over()
+                else None
+            )
 
         return self._wait(
             outcome, if_stopped=lambda why, _: HandOverFailed(f"{why}, and has not heard that {server_id} leads")

@@ -410,7 +410,7 @@ class Forwarder:
         if not isinstance(raft.role, Leader):
             self._proposals.expire(now)
         for batch in sent:
-            batch.fail(OutcomeUnknown(0, "the leader did not say whether it has appended it"))
+            batch.fail(OutcomeUnknown(0, "the leader did not say whether it has appended the command"))
         for batch in waiting:
             batch.fail(self._server.not_leader(raft))
 

@@ -193,12 +193,12 @@ class SlowQueries:
     def _expire(self, run: Run) -> None:
         limit = f"{run.limit_s:g} s ({'more than ' * (run.limit_s > self._limit_s)}query_timeout)"
         waited_s = run.limit_s - (self._clock.seconds() - run.began)
-        busy = f"while other slow queries had all {MAX_CHILDREN} child processes"
+        busy = f"while other slow queries occupied all {MAX_CHILDREN} child processes"
         if run.child is None:
             why = f"is slow, and has waited for {limit} {busy}; try again later, or add an index"
         else:
             waiting = f", of which it waited for {waited_s:.0f} s {busy}" if waited_s >= 1 else ""
-            why = f"was interrupted after {limit}{waiting}; raise that key, or add an index or a LIMIT"
+            why = f"was interrupted after {limit}{waiting}; raise query_timeout, or add an index or a LIMIT"
         self._end(run, _error(why, run.statement))
 
     def _drop_absent(self) -> None:
@@ -262,6 +262,6 @@ def _problem_of(error: BaseException | None, statement: str) -> Exception:
         # This server is about to stop, so the client should try another one.
         return Stopped(str(error))
     if raised == MemoryError.__name__:
-        why = f"needs more than {MAX_BYTES >> 20} MiB of memory, or than this host has left"
+        why = f"needs more than {MAX_BYTES >> 20} MiB of memory, or more than this host has available"
         return _error(f"{why}; sort and return fewer rows, or add an index", statement)
     return DatabaseError(f"the child process of a slow query has failed ({error}), for `{statement}`")

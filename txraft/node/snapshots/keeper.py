@@ -429,8 +429,8 @@ class SnapshotKeeper:
                 give_up_at = self._clock.seconds() + FETCH_TIMEOUT_S
             elif self._clock.seconds() >= give_up_at:
                 raise SnapshotRefused(
-                    f"this server is on standby, and hasn't got the leader's snapshot within {FETCH_TIMEOUT_S:.0f} s; "
-                    "see `raftctl health`"
+                    "this server is on standby, and hasn't received the leader's snapshot within "
+                    f"{FETCH_TIMEOUT_S:.0f} s; see `raftctl health`"
                 )
             server.extension.ask_for_snapshot(server.live, at_least)
             await deferLater(self._clock, server.settings.tick_s)

@@ -75,13 +75,13 @@ class Purger:
 
     async def _purge(self) -> Purged:
         if self._store is None:
-            raise SnapshotRefused("this server has a log store of its own, which can't be purged")
+            raise SnapshotRefused("this server uses a custom log store, which can't be purged")
         self._trusted_raft()
         try:
             await self._catch_up()
         except NotLeader:
             raise SnapshotRefused(
-                "this server can't learn from a leader whether it has all writes; see `raftctl health`"
+                "this server can't reach a leader to confirm that it has all writes; see `raftctl health`"
             ) from None
         old_index = await self._store.cut()
         await self._keeper.when_applied(old_index)

@@ -69,7 +69,9 @@ class ReplayLimit:
         if self._failure:
             return f"the last one has failed: {self._failure}"
         if self._taker.replay_s <= self._taker.due_s():
-            return f"a state of this size is saved only after {self._taker.due_s():.0f} s of work"
+            return (
+                f"a state of this size is saved only after {self._taker.due_s():.0f} s of replay time have accumulated"
+            )
         if is_sending(raft):
             return "this server is sending the last one to a peer"
         return "it must wait for a check at which the replicas agree"

@@ -162,7 +162,7 @@ class SnapshotSender:
             return
         if outgoing.server_id not in self._failing:
             _log.info(
-                "the snapshot at entry {index}, {size} bytes, is sent to {server_id}",
+                "the snapshot at entry {index}, {size} bytes, is being sent to {server_id}",
                 index=outgoing.snapshot.meta.last_index,
                 size=outgoing.snapshot.size,
                 server_id=outgoing.server_id,
@@ -331,7 +331,7 @@ class SnapshotReceiver:
         self.failure = ""
         if not self._has_logged_failure:
             _log.info(
-                "{sender} sends the snapshot at entry {index}: {size} bytes, of which {offset} are here",
+                "{sender} sends the snapshot at entry {index}: {size} bytes, of which {offset} have already arrived",
                 sender=sender,
                 index=offer.meta.last_index,
                 size=offer.size,
