@@ -215,7 +215,8 @@ def may_be_secret(name: str, service_keys: Container[str]) -> bool:
 
 is_for_machine = ContextVar("is_for_machine", default=False)
 """
-True while plugin code is called without its `service_keys`, as in `build`. `Plugin.parse` then omits those keys.
+True during a call into the plugin, such as `build`, from whose options the `service_keys` are withheld. `Plugin.parse`
+then omits those keys.
 
 This is a context variable instead of a marker on the options dict, because a plugin that copies the dict would lose the
 marker.

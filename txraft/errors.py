@@ -69,7 +69,7 @@ class NotLeader(Refusal):
     :ivar client_address: where the leader serves clients, as host:port; empty if unknown.
     :ivar admin_address: the leader's admin port, as host:port; empty if unknown.
     :param why: why no leader is known.
-    :param is_removed: the message says that this server was removed from its cluster.
+    :param is_removed: whether the message should say that this server was removed from its cluster.
     """
 
     def __init__(
@@ -405,7 +405,9 @@ class HistoryDiffers(FatalError):
 
 
 class WrongVersion(FatalError):
-    """This server's version of the state machine can't take over the cluster's data. The message says what differs."""
+    """
+    This server's version of the state machine is incompatible with the cluster's data. The message says what differs.
+    """
 
 
 class MachineError(FatalError):

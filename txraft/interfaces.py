@@ -52,8 +52,9 @@ class IStateMachine(Interface):
         :param first_index: the index of `commands[0]` in the log. The following commands have the following indexes.
         :param commands: at least one command, as it was proposed. Don't change the sequence.
         :param time_ms: when the leader appended the commands, in ms since 1970. It never decreases.
-        :raises Exception: stops every server, because all of them run the same command. If a command is wrong, return a
-            result that says so. Clients see the exception's type, and the log also its text, so put no secrets into it.
+        :raises Exception: stops every server, because all of them run the same command. For an invalid command, return
+            an error result instead. Clients see the exception's type, and the server logs its message too, so keep
+            secrets out of it.
         """
 
     def query(request: bytes) -> object:
@@ -146,7 +147,7 @@ class IComparedMachine(Interface):
         :param progress: call it with the number of values that you are about to visit. If the number is large, it
             raises an exception, and the server calls `digest` again in a forked child. In the child, calling it signals
             that the child is still alive.
-        :raises Exception: this server's state counts as not checked.
+        :raises Exception: this server's state is treated as unchecked.
         """
 
 
@@ -211,14 +212,15 @@ class IRestoring(Interface):
 
     def add(chunk: bytes) -> None:
         """
-        Add the next chunk. Chunks are the same as those that the snapshot was made of. Must return soon.
+        Add the snapshot's next chunk, exactly as the state machine produced it. This must return quickly.
 
         :raises ValueError: the chunk isn't part of a snapshot.
         """
 
     def finish() -> None:
         """
-        Replace the state machine's whole state by the new one. All chunks were added. Must return soon.
+        Replace the state machine's whole state with the new one. This is called after the last `add`, and must return
+        quickly.
 
         :raises ValueError: the chunks aren't a complete snapshot. The current state stays unchanged.
         """
@@ -232,19 +234,21 @@ class IStateMachinePlugin(IPlugin):
     machine for each server. This interface extends Twisted's `IPlugin`, so you don't need to declare that one.
 
     A plugin may also have a `version`, such as `2`. Raise it when you change what commands do or what snapshots look
-    like. The data directory and each snapshot have the name and the version. A server refuses data of a machine with
-    another name.
+    like. The data directory and each snapshot record the plugin's name and version. A server refuses data that was
+    written under a different name.
 
-    The optional attribute `protected` says whether the old code applies all commands until each server has the new
-    code. That is the default in a cluster that began with txraft 0.7 or later, and True asks for it in any cluster.
-    With False, a rollout can leave the replicas different for good. See docs/deploy.md#plugins.
+    The optional attribute `protected` controls whether, during a deployment, the old code keeps applying all commands
+    until every server has the new code. That is the default in a cluster created with txraft 0.7 or later, and True
+    enables it in any cluster. With False, a rollout can leave the replicas permanently different. See
+    docs/deploy.md#plugins.
 
     The optional attribute `service_keys` is the set of keys that only `service` needs, such as `{"seats_token"}`.
-    `build` doesn't get them, so changing them is no deployment, and the server doesn't store their values. The service
-    must not hand such a value to the machine. See docs/plugin-keys.md#keys-of-the-service.
+    `build` doesn't get them, so changing them doesn't count as a deployment, and the server doesn't store their values.
+    The service must not hand such a value to the machine. See docs/plugin-keys.md#keys-of-the-service.
 
-    The optional method `command_to_text(command: bytes) -> str` returns what `raftctl log` shows and searches for a
-    command. It must be quick, and may run in a forked child. If it raises an exception, the log shows the bytes.
+    The optional method `command_to_text(command: bytes) -> str` returns the text form of a command, which `raftctl log`
+    displays and searches. It must be quick, and may run in a forked child. If it raises an exception, the log shows the
+    bytes.
     """
 
     name = Attribute("The value of `state_machine` in raft.conf. Use lower-case letters, digits and underscores.")
@@ -271,12 +275,13 @@ class IStateMachinePlugin(IPlugin):
         :param options: the same as for `build`, and also the keys in `service_keys`.
         :raises txraft.errors.ConfigError: an option is unknown or has a wrong value.
 
-        The service may have an attribute `listens_on`: the IP address and the port for clients. Then an error names the
-        keys in raft.conf if another port of this server is the same.
+        The service may have an attribute `listens_on`: the IP address and the port for clients. If that conflicts with
+        another port of this server, the error can then name the raft.conf keys involved.
 
         With `tls_dir`, all TCP ports that the service opens when it starts are encrypted. Without it, the server
-        refuses to start with a port that other hosts can reach, unless raft.conf has accept_no_tls=yes. Ports that the
-        service opens later are its own business. `txraft.frontend.set_tls` lets clients in without a certificate.
+        refuses to start with a port that other hosts can reach, unless raft.conf has accept_no_tls=yes. The service
+        itself must secure any ports that it opens later. `txraft.frontend.set_tls` lets clients in without a
+        certificate.
         """
 
 

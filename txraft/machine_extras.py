@@ -17,8 +17,8 @@ Front = Callable[[KeysView[str]], tuple[set[str], Sequence[str]]]
 A function that finds the clients at the front of one job queue or lock queue.
 
 It takes the names of the waiting clients. It returns the set of clients whose turn it is, which may include names that
-weren't passed in, and the order in which other clients substitute for them. While it is no client's turn, each client's
-query must return a constant result.
+weren't passed in, and the order in which other clients take their place. As long as no client is at the front, each
+client's query must return a constant result.
 """
 
 
@@ -72,7 +72,7 @@ class MachineExtras:
 
     @property
     def has_counters(self) -> bool:
-        """Whether the machine issues tokens or ids, which a restore must not repeat. See `floor_entry`."""
+        """Whether the machine issues tokens or ids, which must not be reused after a restore. See `floor_entry`."""
         return False
 
     @property
@@ -128,7 +128,8 @@ class MachineExtras:
 
     def versions_entry(self, level: int) -> bytes:
         """
-        Return the entry that activates `class_versions`. This is only called if `class_versions` isn't empty.
+        Return the log entry that activates `class_versions`, the versions of the user's class and its parts. This is
+        only called if `class_versions` isn't empty.
 
         :param level: the level that all members support. It limits the revision of txraft's built-in parts that the
             entry activates.
@@ -310,13 +311,13 @@ class Switching(Protocol):
     @property
     def is_old(self) -> bool:
         """
-        Whether an old class is applying the entries, or still might because the log hasn't named the active version
-        yet.
+        Whether a pre-migration class is applying the log entries, or still might because the log hasn't named the
+        active version yet.
         """
 
     @property
     def may_begin(self) -> bool:
-        """Whether the machine's formats allow a migration."""
+        """Whether the data formats that the machine currently uses allow a migration to start."""
 
     @property
     def pending_index(self) -> int:

@@ -113,7 +113,7 @@ class Recovered:
         entries are kept for slow followers. Without a snapshot, it is 0.
     :ivar base_term: the term of the entry at `base_index`; 0 without a snapshot.
     :ivar commit_index: entries up to this index are committed. Later entries may be committed, too.
-    :ivar served_index: see `ILogStore.note_served`; None if the last run of this server didn't end with that.
+    :ivar served_index: see `ILogStore.note_served`; None if that wasn't called when this server last stopped.
     """
 
     identity: Identity
@@ -228,8 +228,8 @@ class ILogStore(Interface):
         """
         Delete entries before `first_index`.
 
-        Only whole files are deleted, and no entry after the oldest snapshot that is kept. So a server can still start
-        from any of its snapshots.
+        Only whole files are deleted. Entries after the oldest retained snapshot are always kept, so that a server can
+        still start from any of its snapshots.
         """
 
     def reset(meta: SnapshotMeta) -> Deferred[None]:
@@ -241,7 +241,7 @@ class ILogStore(Interface):
         """
 
     def join(cluster_id: str) -> Deferred[None]:
-        """Store that this server belongs to a cluster from now on."""
+        """Durably record that this server now belongs to the cluster `cluster_id`."""
 
     def status() -> StorageStatus:
         """Return the current state of the store."""
@@ -378,7 +378,7 @@ class ISnapshotReader(Interface):
         """
         Return a Deferred of the next chunk of the session table, or None after the last one.
 
-        Call `next_chunk` once before. The session table comes first in the file, so that call has read it.
+        Call `next_chunk` once first. The session table comes first in the file, so that call has read it.
         """
 
     def read(offset: int, length: int) -> Deferred[bytes]:
@@ -477,8 +477,8 @@ class ITransport(Interface):
     """
     Sends messages to the other servers, and receives theirs.
 
-    Messages can get lost, because Raft repeats them. Messages from one sender arrive in the order in which they were
-    sent.
+    Messages may be lost, which is acceptable because Raft resends them. Messages from one sender arrive in the order in
+    which they were sent.
     """
 
     refusal = Attribute("Which server refused this one last, and why; empty after a successful connection.")
@@ -538,8 +538,8 @@ class ITransport(Interface):
 
     def watch_claims(claimed: Callable[[str], None]) -> None:
         """
-        Call `claimed` whenever a server of another cluster connects and expects this server to have a different data
-        directory.
+        Call `claimed` whenever a server connects whose cluster isn't ours, but lists this server as a member with a
+        different data directory.
 
         The argument of `claimed` describes the connecting server, for operators.
         """
@@ -548,7 +548,10 @@ class ITransport(Interface):
         """Send these timing settings to other servers in every handshake. Call this before `start`."""
 
     def require_level(level: Level) -> None:
-        """From now on, refuse servers with a lower level. The log has entries that they would misread."""
+        """
+        From now on, refuse servers whose format level (txraft release) is below `level`, because they would misread
+        entries in the log.
+        """
 
     def advertise(addresses: Addresses) -> None:
         """Tell other servers these addresses in every handshake from now on."""

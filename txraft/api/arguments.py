@@ -162,7 +162,7 @@ def _too_many(what: str, **members: Any) -> Problem:
 
 def key_of(exchange: BaseExchange) -> bytes | None:
     """
-    Return the request's idempotency key, or None. Enclosing quotes, as in a structured header, are removed.
+    Return the request's idempotency key, or None. Enclosing quotes, as in an HTTP structured field, are removed.
 
     :raises Problem: the key is malformed.
     """

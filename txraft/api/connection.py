@@ -38,13 +38,14 @@ ANSWER_S = 30
 
 GAVE_UP_S = 1.0
 """
-A client that half-closes the connection within this time after its request isn't considered to have given up.
+The grace period after a request during which a half-close doesn't mean that the client has given up on the request.
 
-It may still be reading, or it may not need the response.
+Such a client may still be reading, or may not need the response.
 """
 BUSY_GAVE_UP_S = 0.1
 """
-Replaces `GAVE_UP_S` while the admitted requests amount to at least `GAVE_UP_S` of work.
+The shorter half-close grace period that replaces `GAVE_UP_S` while the server has a backlog of at least `GAVE_UP_S` of
+admitted work.
 
 Otherwise, clients with a short timeout would flood the Raft log with commands that they no longer wait for.
 """
@@ -67,7 +68,10 @@ A client that is disconnected while it is still sending may never see the error 
 """
 
 MAX_LINGERING = 16
-"""How many connections over the port's limit may stay open after their 503, for up to `TICK_S`, so that they see it."""
+"""
+How many connections beyond the port's limit may stay open for up to `TICK_S`, so that their clients can read the 503
+response.
+"""
 
 _MAY_HAVE_RUN_STATUSES = frozenset([200, 409, 410, 500, 504])
 """The statuses after which a command may have been executed. Any other status means that nothing was done."""
@@ -417,7 +421,10 @@ class HttpConnection(Connection):
     # -- errors, shutdown and timeouts
 
     def end_with(self, problem: Problem) -> None:
-        """Send an error response when there is no complete request, and close the connection unless it is lingering."""
+        """
+        Send an error response when there is no complete request, and close the connection, unless it is kept open so
+        that the client can read a 503 (see `MAX_LINGERING`).
+        """
         self.is_last, body = True, problem.encode() + b"\n"
         head = self.head(problem.kind.status, MEDIA_TYPE, problem.headers)
         self.send(b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body), body))

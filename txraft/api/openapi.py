@@ -16,7 +16,7 @@ _PROBLEM = "txraft-Problem"
 """
 The name of the error schema. It can't collide with a user's class.
 
-Code generators convert it to `TxraftProblem`, as they did the old name.
+Code generators convert it to `TxraftProblem`, just as they converted its previous name.
 """
 
 _COMMAND_ONLY_PROBLEMS = {

@@ -179,9 +179,9 @@ class StandbyForwarder:
         """
         Return how long to pause before retrying a request, or None if the request has waited too long.
 
-        A switch may include a snapshot transfer, so a request may wait for nearly the full `ANSWER_S`. Without a
-        leader, it waits only for `forward_timeout`, as at a follower. A stopping server waits for half of
-        `stop_timeout`, because it must respond before it drops its connections.
+        The switch to new code in a deployment may include a snapshot transfer, so a request may wait for nearly the
+        full `ANSWER_S`. Without a leader, it waits only for `forward_timeout`, as at a follower. A stopping server
+        waits for half of `stop_timeout`, because it must respond before it drops its connections.
         """
         settings, now = self._host.settings, float(self._host.reactor.seconds())
         since, hopeful_at = exchange.waiting or (exchange.queued_in[1] if exchange.queued_in else now, now)

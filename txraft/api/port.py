@@ -1,10 +1,10 @@
 """
 The HTTP API's port: authentication, authorization and routing of requests.
 
-A request has the rights of a client, regardless of its certificate. The checks run in a fixed order: the origin, this
-server's state, the user, the method, and finally the arguments. So an unauthenticated client can't learn method names,
-and a standby doesn't validate a request against code that isn't active. It forwards the request instead
-(`txraft.api.passing`).
+A request only ever gets a client's permissions, even if it presents an operator's or a server's certificate. The checks
+run in a fixed order: the origin, this server's state, the user, the method, and finally the arguments. So an
+unauthenticated client can't learn method names, and a standby doesn't validate a request against code that isn't
+active. It forwards the request instead (`txraft.api.passing`).
 """
 
 from __future__ import annotations
@@ -35,7 +35,10 @@ from txraft.typed.model.parts import layout_of
 from txraft.typed.state_machine import TypedStateMachine
 
 SMALL_BYTES = 2048
-"""A request larger than this may take milliseconds to convert, so it is queued in `Turns`."""
+"""
+A request larger than this may take milliseconds to convert, so it is queued in `Turns`, which spreads such work over
+several reactor turns.
+"""
 
 _BROWSER_HEADERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
 _READING = (b"GET", b"HEAD")
@@ -297,8 +300,8 @@ class Api:
         Raise `ANSWER_NOT_KEPT` if a request that doesn't match the class is a retry of a command that already ran.
 
         A migration may have changed the method since the command ran. The ordinary error (`misfit`) would tell the
-        client to correct its request, which would run the command twice. This server has applied the switch, so it
-        knows every idempotency key used with the earlier class.
+        client to correct its request, which would run the command twice. This server has applied the entry that
+        switched to the new class, so it knows every idempotency key used with the earlier class.
         """
         if exchange.method == b"POST" and user.may_write and self._machine.switching.switched_index:
             key = key_of(exchange)

@@ -367,7 +367,9 @@ class BlockingConnection:
             pass
 
     def _dial(self, ready: Ready) -> None:
-        """Start the connection attempts and scout requests that the protocol object asks for."""
+        """
+        Start the connection attempts, and the probes of other servers (see `Scout`), that the protocol object asks for.
+        """
         scouting = self._scouting
         if ready.connect is not None:
             is_scouted = scouting and scouting.scout and scouting.scout.has_reached(ready.connect)
@@ -500,7 +502,10 @@ class _Dialling:
         self.start()
 
     def start(self) -> None:
-        """Start a thread that connects if necessary, and sends the scout's `hello` if there is a scout."""
+        """
+        Start a thread that connects if necessary. If this connection probes a server for a `Scout`, the thread also
+        sends the scout's `hello`.
+        """
         thread = threading.Thread(target=self._run, name="txraft connecting", daemon=True)
         try:
             if sys.is_finalizing() or is_partly_gevent() or is_partly_eventlet():
@@ -546,7 +551,7 @@ class _Dialling:
 
 
 def _ask(connection: socket.socket, scout: Scout) -> None:
-    """Send a scout's `hello`, and wait for the answer."""
+    """Probe a server on behalf of a `Scout`: send the scout's `hello` message, and wait for the answer."""
     scout.is_made = True
     connection.settimeout(SILENCE_S)
     connection.sendall(scout.hello)
@@ -597,5 +602,8 @@ class Limit:
 
     @property
     def due_at(self) -> float:
-        """The time, shortly before the deadline, at which a command is withdrawn from the server's queue."""
+        """
+        The time, shortly before the deadline, at which the client asks the server to drop a command that is still
+        queued.
+        """
         return self.deadline - margin_s(self.timeout_s)

@@ -114,7 +114,10 @@ class InFlight:
         return not (self.pending and is_full)
 
     def withdraw(self, call: Call) -> None:
-        """Queue a `Forget` for a call or pack, if it is in flight and hasn't been withdrawn already."""
+        """
+        Withdraw a call or pack: queue a `Forget` message, which asks the server to drop it. Do nothing if it isn't in
+        flight, or is already withdrawn.
+        """
         if not call.is_withdrawn and (call.id in self.pending or call.id in self.watches):
             call.is_withdrawn = True
             self.forgotten.append(call)
@@ -238,7 +241,8 @@ class CallTable:
 
     def note_due(self, call_id: int) -> None:
         """
-        Handle a call whose timeout is near: withdraw it if it is a command, so that its caller learns whether it ran.
+        Handle a call that is about to time out. If it is a command, ask the server to drop it from its queue, so that
+        the reply tells the caller whether it ran.
         """
         call = self.by_id.get(call_id)
         if call is None or call.kind is not COMMAND or call.is_due or call.is_goodbye:
@@ -457,7 +461,7 @@ class CallTable:
 
     def _send_narrowed(self, call: Call, refusal: Result, now: float) -> bool:
         """
-        Adapt a call that the active version of the class has refused to that version, and queue it again.
+        Re-encode a call for the active version of the class, which has rejected its original form, and queue it again.
 
         Return False if the call can't be expressed in that version.
         """
@@ -537,7 +541,8 @@ class CallTable:
 
     def abandon(self, address: str) -> None:
         """
-        Prepare for a move: the client's own decision to leave this server, because it is silent or another is better.
+        Prepare for a *move*, in which the client chooses to leave this server because it is silent or another server is
+        better.
 
         The server may be running a slow query, which would stall every server that it is resent to. The client can't
         tell which query is responsible, so moves resend each query only once. While a server has such a resent query:
@@ -574,7 +579,8 @@ class CallTable:
     @property
     def forbids_early_move(self) -> bool:
         """
-        Whether the client must not move early, because a query or watch in flight was already resent after a move.
+        Whether the client must stay with this server until the connection times out, because a query or watch in flight
+        was already resent after the client left another server. See `abandon`.
         """
         in_flight, repeats = self.in_flight, self._repeats
         return not (in_flight.pending.keys().isdisjoint(repeats) and in_flight.watches.keys().isdisjoint(repeats))
@@ -582,7 +588,8 @@ class CallTable:
     @property
     def forbids_timeout(self) -> bool:
         """
-        Whether the connection must not time out, because all remaining calls are queries already resent after a move.
+        Whether the connection must not time out, because all remaining calls are queries that were already resent after
+        the client left another server. See `abandon`.
         """
         calls = self.by_id.values()
         return self.forbids_early_move and all(call.kind is QUERY and call.id in self._repeats for call in calls)
@@ -631,7 +638,10 @@ class CallTable:
         return call.deadline
 
     def _unconfirm(self, call: Call, now: float) -> None:
-        """Note that the server is no longer watching this call. If its deadline was suspended, restart it from now."""
+        """
+        Note that the server is no longer monitoring this watch for changes. If the watch's timeout was suspended,
+        restart it from now.
+        """
         if call.is_unchanged and not call.is_over:
             call.deadline = now + call.timeout_s
         call.is_unchanged = False

@@ -21,14 +21,20 @@ It returns the adapted call, or empty bytes if the call can't be adapted.
 """
 
 MARGIN, MAX_MARGIN_S = 0.1, 0.4
-"""A command is withdrawn before its timeout by the fraction `MARGIN` of that timeout, but by at most `MAX_MARGIN_S`."""
+"""
+How long before a command's timeout the client asks the server to drop it: the fraction `MARGIN` of the timeout, but at
+most `MAX_MARGIN_S`.
+"""
 WIDENING = 4
 WIDE_S = 10.0
-"""If the withdrawal margin proves too short, it is multiplied by `WIDENING` for this long."""
+"""How long the withdrawal margin (see `Margin`) stays multiplied by `WIDENING` after it has proved too short."""
 
 
 def margin_s(timeout_s: float) -> float:
-    """Return how long before its timeout a command is withdrawn, so that the server can confirm that in time."""
+    """
+    Return how long before its timeout a command is withdrawn from the server's queue, so that the server's reply still
+    arrives in time.
+    """
     return min(MARGIN * timeout_s, MAX_MARGIN_S)
 
 
@@ -78,7 +84,7 @@ class Call(msgspec.Struct, eq=False):
     members.
 
     :ivar seen: for a watch, the digest of the outcome that the caller already has.
-    :ivar mark: the numbering mark in `body`; see `txraft.typed.model.numbering`.
+    :ivar mark: the version of the enum numbering that `body` is tagged with; see `txraft.typed.model.numbering`.
     :ivar max_age_ms: for a stale query, the maximum age of its result; else 0.
     :ivar timeout_s: the client's timeout, or the one set by `within`.
     :ivar is_unchanged: for a watch, whether the server has confirmed that the outcome is unchanged, and will report the
@@ -86,7 +92,8 @@ class Call(msgspec.Struct, eq=False):
     :ivar refusals: how often a server has refused the call transiently.
     :ivar may_have_run: whether an unanswered attempt may have been applied.
     :ivar is_due: whether a command's timeout is so near that no attempt may wait in a server's queue any more.
-    :ivar is_withdrawn: whether a `Forget` has been queued for the current attempt, or none may be sent.
+    :ivar is_withdrawn: whether a `Forget` has been queued for the current attempt, or the client is closing, so that
+        none may be sent.
     :ivar is_goodbye: whether its timeout was a `Goodbye`.
     :ivar is_alone: whether it must not be put into a pack.
     :ivar pack: the pack that contains this call.

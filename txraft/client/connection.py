@@ -40,7 +40,10 @@ CONNECT_S = 2.0
 SILENCE_S = 4.0
 """How long a server may stay silent while a `Hello` is unanswered, before the client moves to another server."""
 LATE_S = 0.02
-"""A client that notices one of these timeouts this late is overloaded itself, so it waits longer. See `Patience`."""
+"""
+If the client notices a connection timeout at least this long after it expired, the client itself is overloaded, so it
+extends the timeout. See `Patience`.
+"""
 
 MIN_CHECK_S, CHECK_S = 0.1, 2.0
 """
@@ -279,7 +282,8 @@ class ServerConnection:
 
     def begin_silence(self, now: float) -> None:
         """
-        Start tracking a silence, because an answer is overdue. Send `Hello` now, unless one is already unanswered.
+        Start checking whether the server is still alive, because an answer is overdue (see `Silence`). Send `Hello`
+        now, unless one is already unanswered.
         """
         self.overdue_at = inf
         # With only gateways, ignore `crowded_until`: a load balancer may have chosen a frozen server, and the members'
@@ -342,13 +346,17 @@ class ServerConnection:
 
     def _is_gateway(self, witness: str) -> bool:
         """
-        Return whether this address may lead to a different server on each connection, including the silent server.
+        Return whether the address `witness` may lead to a different server on each connection, as a load balancer does.
+        It could then lead back to the current, unresponsive server.
         """
         return witness == self.address or witness in self._choice.gateways
 
     def _hear_witness(self, silence: Silence, scout: Scout, welcome: Welcome, now: float) -> float:
         """
-        Act on a witness's answer: set `leave_at`, or ask again. Return the time at which to call `_ask_witness` again.
+        Handle the answer of the server (the witness) that was asked about the unresponsive one: set `leave_at` to move
+        there, or ask again.
+
+        Return the time at which to call `_ask_witness` again.
         """
         if welcome is silence.heard:
             scout.ask_again(now + SILENCE_S)
@@ -365,8 +373,8 @@ class ServerConnection:
 
     def has_timed_out(self, now: float) -> bool:
         """
-        Decide what to do once `dead_at` has passed: return True to give up on the server, or postpone it and return
-        False.
+        Handle an expired connection deadline (`dead_at`): return True to give up on the server, or extend the deadline
+        and return False.
         """
         late_s = now - self.dead_at
         if self._calls.forbids_timeout:

@@ -41,7 +41,10 @@ The servers can then work on them while the client prepares the rest.
 """
 
 LAST_WORDS_S = 0.01
-"""How long a connection stays open after `Ready.last_words`, since a transport may only send them in a later turn."""
+"""
+How long a connection stays open after its final bytes (`Ready.last_words`) are written, since the transport may not
+send them until a later event loop turn.
+"""
 
 
 class Timer(Protocol):
@@ -258,8 +261,8 @@ class Driver:
 
     def _answer(self, on_outcome: OnOutcome, outcome: bytes, is_later: bool) -> int:
         """
-        Deliver a locally computed outcome, now or (if `is_later`) after this turn. Return an id that the protocol never
-        uses.
+        Deliver a locally computed outcome, now or (if `is_later`) after this event loop turn. Return a call id that
+        can't collide with those of the protocol object.
         """
         call_id = next(self._own_ids)
         if is_later:
@@ -288,7 +291,10 @@ class Driver:
             self._run_soon()
 
     def _limit(self, call_id: int, timeout_s: float) -> None:
-        """Limit a call's time, as `Remote.within` does. Unlike the timeout, this also ends a healthy watch."""
+        """
+        Limit a call's time, as `Remote.within` does. Unlike the client's timeout, this also ends a watch that is merely
+        waiting for a change.
+        """
         if isinstance(timeout_s, Goodbye):
             self.protocol.calls.make_goodbye(call_id)
         due = partial(self._note_due, call_id, timeout_s, self.seconds() + timeout_s)
@@ -439,7 +445,8 @@ def begin(
     """
     Begin a call of a command or a query, and return its id.
 
-    :param seen: None: an ordinary call. Else the call watches a query. See `ClientProtocol.watch`.
+    :param seen: None for an ordinary call. For a watch, the digest of the outcome that the caller already has. See
+        `ClientProtocol.watch`.
     :raises TypeError: the method can't be called like this.
     """
     kind, narrowing, bound_ms = _call_traits(method, seen is not None)

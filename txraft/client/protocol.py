@@ -121,7 +121,8 @@ class ClientProtocol:
         """
         Begin a read that the connected server answers from its own state. Return the call's id.
 
-        A client that makes only such calls doesn't go to the leader. It stays with a server until that one refuses.
+        A client that makes only such calls doesn't go to the leader. It stays with its current server until that server
+        refuses a call.
         """
         return self.calls.begin(QUERY, request, now, narrow, b"", max_age_ms)
 
@@ -267,7 +268,7 @@ class ClientProtocol:
         return parse_address(address, None)
 
     def _move(self, connection: ServerConnection, now: float) -> tuple[str, int]:
-        """Move to the server that answered the scout, and return its host and port."""
+        """Switch to the server that answered the client's probe (see `Scout`), and return its host and port."""
         assert connection.scout is not None
         self.calls.abandon(connection.address)
         if connection.wants_better:

@@ -32,20 +32,30 @@ _MAX_DOUBLINGS = 10
 MIN_AVOID_S, MAX_AVOID_S = 2.0, 600.0
 """The bounds of how long a client avoids a server that failed, such as an unreachable leader. It doubles each time."""
 REFUSED_S = 0.1
-"""Replaces `MIN_AVOID_S` if the connection was refused, because the server may be starting and a retry is cheap."""
+"""
+How long a client first avoids a server that refused the connection. It is shorter than `MIN_AVOID_S`, because the
+server may be starting and a retry is cheap.
+"""
 MAX_RETURN_S = 10.0
-"""Replaces `MAX_AVOID_S` for a client with `spread`, so that the load evens out soon after a long outage."""
+"""
+The longest time that a client with `spread` avoids a failed server. It is shorter than `MAX_AVOID_S`, so that the load
+evens out soon after a long outage.
+"""
 STABLE_S = 30.0
 """
 A client with `spread` resets a server's backoff only after this long, because a server that answers may fail again.
 """
 
 FIRST_SCOUT_S = 0.05
-"""With TLS, a new client waits this long before scouting for the leader. Many close before then, saving a handshake."""
+"""
+With TLS, a new client waits this long before it opens a second connection to probe the leader. Many clients close
+before then, which saves a handshake.
+"""
 
 GATEWAY_ATTEMPTS = 4
 """
-After this many attempts at gateways without a result, one attempt may go to a member's address.
+After this many attempts at gateways (such as load balancers or tunnels) without a result, one attempt may go to a
+member's address.
 
 This is needed because a tunnel still accepts connections when the server behind it is gone.
 """
@@ -89,14 +99,22 @@ class ServerChoice:
 
     @property
     def gateways(self) -> list[str]:
-        """The gateways that have worked; or all gateways, if one has worked and no member's address has."""
+        """
+        The usable gateways: configured addresses that aren't a member's, such as load balancers.
+
+        Normally these are the gateways that have worked. If one has worked and no member's address has, they are all
+        gateways.
+        """
         others = [each for each in self._configured if self.members and each not in self.members]
         worked = [each for each in others if each in self._worked]
         return others if worked and self._worked.isdisjoint(self.members) else worked
 
     @property
     def has_only_gateways(self) -> bool:
-        """Whether a gateway has worked, and no member's address has."""
+        """
+        Whether the client has reached the cluster only through gateways, such as load balancers, and never at a
+        member's own address.
+        """
         return bool(self.gateways) and self._worked.isdisjoint(self.members)
 
     def next_address(self, now: float) -> str:
@@ -134,8 +152,8 @@ class ServerChoice:
 
     def _needs_gateway(self, failed: Iterable[str]) -> bool:
         """
-        Return whether to fall back on gateways: some exist, and `failed` has a non-gateway address that has never
-        worked.
+        Return whether to fall back on gateways, such as load balancers. That is the case if there are any, and `failed`
+        includes a non-gateway address that has never worked.
         """
         return bool(self.gateways and {*failed} - self._worked - {*self.gateways})
 
@@ -146,7 +164,10 @@ class ServerChoice:
         return address
 
     def next_scouted(self, connected: str, now: float) -> str:
-        """Choose the server for the next scout and record the attempt; return an empty string if there is none."""
+        """
+        Choose the next server to probe on a second connection (see `Scout`), and record the attempt; return an empty
+        string if there is none.
+        """
         if now >= self.scout_at + MAX_PAUSE_S:
             self._scouted.clear()
         is_search = not self.leader
@@ -163,7 +184,8 @@ class ServerChoice:
 
     def next_route(self) -> str:
         """
-        Return the address at which a client with `spread` looks for its own server this time.
+        Return the address at which a client with `spread` next tries to reach its preferred server (`own`): either the
+        advertised or the configured address, at random.
 
         The advertised address may be unreachable, and the configured one may lead to a different server each time.
         """
@@ -214,7 +236,7 @@ class ServerChoice:
         self.leader = _valid_address(address)
 
     def follow(self, leader: str) -> None:
-        """Prefer the leader that a server has named, unless this client spreads."""
+        """Prefer the leader that a server has named, unless this client was created with `spread`."""
         self.prefer("" if self.spreads else leader)
 
     def accept(self, address: str, welcome: Welcome, now: float) -> bool:
@@ -246,7 +268,12 @@ class ServerChoice:
         return True
 
     def find_better(self, address: str, home: str, now: float) -> bool:
-        """Return whether `leader` is now a better server than the connected one. See `ClientProtocol.home`."""
+        """
+        Return whether the client should move from the server at `address` to `self.leader`.
+
+        This may first set `self.leader` to `home`, the address of this process's embedded server. See
+        `ClientProtocol.home`.
+        """
         # Return to the embedded server only after a result. Otherwise, if it refuses calls, it would get them back
         # before the leader has seen them.
         if home and home != address and not self.moves:
@@ -257,7 +284,8 @@ class ServerChoice:
 
     def find_own(self, address: str, welcome: Welcome, now: float) -> bool:
         """
-        Return whether to try `own` now, instead of the connected server, which has sent `welcome`.
+        Return whether to try the client's preferred server (`own`) now, instead of the connected server, which has sent
+        `welcome`.
 
         This also updates `own` and its backoff, and makes it the next address to try.
         """

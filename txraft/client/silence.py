@@ -27,14 +27,21 @@ MIN_PATIENCE_S, MAX_PATIENCE_S = 0.15, 2.0
 The bounds of the time after which an answer is overdue. With default timeouts, an election takes twice the minimum.
 """
 MEMORY_S = 10.0
-"""How long a client keeps its increased patience after a server has answered late."""
+"""How long a client keeps its raised timeout (see `Patience`) after a server has answered late."""
 SPREAD_S = 0.1
-"""The maximum random delay before step 2, so that clients don't all connect to witnesses simultaneously."""
+"""
+The maximum random delay before a client asks another server about a silent one, so that clients don't all connect
+simultaneously.
+"""
 WITNESS_S = 0.5
-"""The connection timeout for the first witness, which may be dead too. It quadruples whenever a witness times out."""
+"""
+The initial timeout for connecting to a witness (another server that is asked about the silent one), which may be dead
+too. It quadruples whenever a witness times out.
+"""
 FOLLOWER_S = 0.5
 """
-The minimum wait after step 1 before a client leaves a silent follower, since no election confirms a follower's failure.
+The minimum time between an overdue answer and the client leaving a silent follower, since no election confirms a
+follower's failure.
 """
 
 
@@ -85,21 +92,25 @@ class Silence:
     witness_s: float = WITNESS_S
 
     def pause(self, rng: random.Random, now: float) -> float:
-        """Schedule the next request to a witness, with backoff, and return its time."""
+        """Schedule the next attempt to ask another server about the silent one, with backoff, and return its time."""
         self.questions += 1
         self.ask_at = now + pause_s(rng, self.questions)
         return self.ask_at
 
     def brief_s(self, now: float) -> float:
         """
-        Return a short timeout for a witness, for use when a retry may well succeed. It grows over time, for distant
-        clients.
+        Return a short timeout for asking another server about the silent one through a gateway, such as a load
+        balancer.
+
+        It is short because a retry may reach a different server. It grows as the silence lasts, to allow for clients
+        with a long round trip.
         """
         return max(WITNESS_S, (now - self.since) / 3)
 
     def leave_at(self, own: Welcome | None, witness: Welcome, address: str) -> float:
         """
-        Return when to move to the witness, or infinity if its `Welcome` gives no reason to move.
+        Return when to leave the silent server for the one that was asked about it, or infinity if that server's answer,
+        `witness`, gives no reason to move.
 
         :param own: the last `Welcome` from the silent server; None if it hasn't sent one.
         :param address: the silent server's address if the client has connected to it; else empty.

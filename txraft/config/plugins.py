@@ -141,7 +141,8 @@ def plugin_of(machine: object, name: str) -> IStateMachinePlugin:
 
 def is_typed_state(first_chunk: bytes) -> bool:
     """
-    Return whether a snapshot with this first chunk comes from a typed class, which a program may name only in its code.
+    Return whether a snapshot with this first chunk comes from a typed class. An embedding program may name that class
+    in its code instead of in raft.conf.
     """
     from txraft.typed.replica.chunks import is_typed_snapshot
 
@@ -256,7 +257,10 @@ def counted_values(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> d
 
 
 def counted_variables(plugin: IStateMachinePlugin, options: Mapping[str, str]) -> dict[str, str | None]:
-    """Return the environment variables that `counted_values` expands, with their values; None for an unset variable."""
+    """
+    Return the environment variables used in the settings that count as plugin code (see `counted_values`), with their
+    values; None for an unset variable.
+    """
     texts = _counted_texts(plugin, options).values() if declared_keys(plugin) else ()
     return {name: os.environ.get(name) for text in texts for name in variables_in(text)}
 

@@ -89,7 +89,10 @@ def from_environment(environ: Mapping[str, str]) -> list[Setting]:
 
 
 def from_overrides(overrides: Iterable[str], problems: list[ConfigError], warnings: list[str]) -> list[Setting]:
-    """Return a setting for each `--set key=value`. `key=` removes the key. So does `key:value`, with a warning."""
+    """
+    Return a setting for each `--set key=value`. `key=` removes the key. The mistyped form `key:value` removes it too,
+    and adds a warning.
+    """
     settings = []
     for override in overrides:
         removes = not override.partition("=")[2]

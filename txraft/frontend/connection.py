@@ -303,8 +303,9 @@ class Connection(Protocol, TimeoutMixin):
     @property
     def knows_users(self) -> bool:
         """
-        False after startup, until this server has caught up with the log. Until then, hold requests for
-        `users_changed`.
+        Whether this server knows the cluster's users. After startup, it first has to catch up with the log.
+
+        While this is false, hold requests back until `users_changed` is called.
         """
         return self.host.logins.is_ready or not self.factory.has_users
 

@@ -29,7 +29,10 @@ from txraft.util.presence import presence_of, with_presence
 _DEFAULT_LIMITS = ConnectionLimits()
 
 _RECENT_STALL_S = 10
-"""How recent a stall must be to set `Welcome.was_stalled`. A client may take this long to move from a silent server."""
+"""
+For this many seconds after a stall, the server reports it to clients in `Welcome.was_stalled`. A client may take this
+long to leave an unresponsive server.
+"""
 
 
 class Host(MultiService):
@@ -189,8 +192,8 @@ class Host(MultiService):
 
         :param user: the name of the user that the key belongs to; empty for a client that hasn't logged in.
         :param arguments: bytes that identify the request, and must be the same in each retry.
-        :param values: a second identity. A retry is also accepted if these bytes match, even if `arguments` differs.
-            They are used once all members have release 0.5.
+        :param values: alternative bytes that identify the request. A retry is also accepted if these bytes match, even
+            if `arguments` differs. They are used once all members have release 0.5.
         :raises Refusal: nothing was done. It is `UpgradePending` while a member may have a release before 0.4.
         """
         self._node.keyed.submit(user, key, arguments, command, waiter, values)
@@ -211,7 +214,8 @@ class Host(MultiService):
 
     def why_not_serving(self) -> Refusal | None:
         """
-        Return why this server refuses all requests, or None. A plugin's standby forwards requests instead of refusing.
+        Return why this server refuses all requests, or None. A standby that runs a plugin forwards requests instead of
+        refusing them.
         """
         return self._node.why_not_serving()
 
@@ -282,8 +286,8 @@ class Host(MultiService):
     @property
     def takes_packs(self) -> bool:
         """
-        Whether a typed machine's calls may be sent in packs. If true, all members have txraft 0.4 or later,
-        permanently.
+        Whether a typed machine's calls may be sent in packs. If true, all members run txraft 0.4 or later, and always
+        will.
         """
         # Not `all_know`: the active level already excludes release 0.3, so no leader has to check a forwarded pack.
         return self._node.upgrades.active_level >= Feature.CALL_PACKS

@@ -89,7 +89,7 @@ class LineConnection(Connection):
         self._go_on()
 
     def users_changed(self) -> None:
-        """Answer the lines that have waited for this server's start."""
+        """Answer the lines that were held back until this server had loaded the users at startup."""
         if self.host.logins.problem is not None:
             self.send((_error(self.host.logins.problem) + b"\r\n") * len(self._lines))
             self._lines.clear()
@@ -97,7 +97,7 @@ class LineConnection(Connection):
         self._go_on()
 
     def caught_up(self) -> None:
-        """Answer the lines that have waited for the client to read."""
+        """Answer the lines that were held back until the client had read its earlier replies."""
         self.unread_bytes = 0
         self._go_on()
 

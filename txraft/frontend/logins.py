@@ -72,7 +72,8 @@ class Logins:
     :param has_keys: whether the state machine has keys, so that a user can be restricted to some of them.
     :ivar on_change: called when the users have changed, when `is_ready` becomes true, and when an attempt to become
         ready fails.
-    :ivar on_open: called immediately if clients need no password after a change, before any client gets those rights.
+    :ivar on_open: called immediately if a change allows access without a password, before any client is given that
+        access.
     :ivar is_ready: whether this server knows the users. After startup, it first has to catch up with the log.
     :ivar problem: why catching up failed, for example because there is no leader. It is set only while `on_change`
         runs, so that waiting clients get an answer. Later requests wait for the next attempt.
@@ -247,7 +248,8 @@ class Logins:
 
     async def _decide(self, address: str, name: str, password: bytes) -> User | None:
         """
-        Verify a login while holding its lane. Return the user, or None after `WRONG_S` if the login is wrong.
+        Verify a login while holding the lock (the *lane*) that serializes attempts from its address. Return the user,
+        or None after `WRONG_S` if the login is wrong.
 
         :raises _Repeated: without that delay, if the same login is already known to be wrong.
         """

@@ -23,8 +23,8 @@ def set_tls(factory: Any, mode: str) -> None:
 
     :param factory: the port's factory, such as a `Site`, or the result of `Host.listen`. The choice holds for each port
         with this factory.
-    :param mode: "mutual", the default: clients need a certificate. "server": only the server shows one, so anybody can
-        connect. "off": txraft doesn't encrypt, as for a port behind a proxy.
+    :param mode: "mutual", the default: clients need a certificate. "server": only the server presents a certificate, so
+        anybody can connect. "off": txraft doesn't encrypt, as for a port behind a proxy.
     """
     if not hasattr(factory, "buildProtocol") or isinstance(factory, type):
         raise TypeError(f"set_tls needs the port's factory, such as a Site, and not {factory!r}")

@@ -61,7 +61,10 @@ class Acceptor(Factory):
     _pending: dict[AcceptedLink, None] = attrs.Factory(dict)
     _links: dict[str, AcceptedLink] = attrs.Factory(dict)
     _replaced: dict[str, int] = attrs.Factory(dict)
-    """By server id, the random id (`Hello.start`) of the process that the currently connected process has replaced."""
+    """
+    For each server id, the random process id (`Hello.start`) of the previous process, which the currently connected one
+    has replaced.
+    """
     _snapshot_links: dict[str, AcceptedLink] = attrs.Factory(dict)
     _unfinished: dict[AcceptedLink, int] = attrs.Factory(dict)
     """The number of buffered bytes for each connection that has a partially received frame."""

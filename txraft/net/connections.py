@@ -337,7 +337,10 @@ class LinkLogger:
         self._logged: dict[tuple[str, str, bool], None] = {}
 
     def log(self, link: str, what: str, where: str = "", is_routine: bool = False) -> None:
-        """Log the event `what`, unless it was already logged for this link since `forget`, with any `where`."""
+        """
+        Log the event `what`, unless it was already logged for this link since the last `forget`. `where` is ignored
+        when detecting duplicates.
+        """
         if self.is_silent or (link, what, is_routine) in self._logged:
             return
         if len(self._logged) >= MAX_REMEMBERED:

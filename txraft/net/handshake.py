@@ -101,7 +101,10 @@ def _may_be_our_cluster(hello: Hello, us: Identity) -> bool:
 
 
 def _our_id(hello: Hello, us: Identity) -> str:
-    """Return this server's id if it may be disclosed, since the peer already knows it or the cluster id; else ""."""
+    """
+    Return this server's id if the peer already knows that id or the cluster id, so that it is safe to disclose.
+    Otherwise return an empty string.
+    """
     is_member = has_epoch(us.cluster_id) and hello.cluster_id == us.cluster_id
     return us.server_id if is_member or hello.receiver_id == us.server_id else ""
 
@@ -421,7 +424,8 @@ class Registry:
         """
         Return whether a refused peer runs a release before 0.3, and was wiped or removed.
 
-        Unless the refusal tells it so, such a server votes as if the cluster were starting for the first time.
+        Unless the refusal tells it that it is no longer a member, such a server votes as if the cluster were starting
+        for the first time.
         """
         has_place = hello.server_id in self.contacts and self.is_counted(hello.server_id, hello.incarnation)
         return has_epoch(self.us.cluster_id) and hello.cluster_id == name_of(self.us.cluster_id) and not has_place

@@ -30,7 +30,8 @@ SELECT_FILES = 1024
 
 MAX_SHARE = 64
 """
-The maximum size of one share of reserved descriptors (see `Peers`).
+The maximum number of file descriptors in one *share*, the unit in which ports keep descriptors in reserve (see
+`Peers`).
 
 Non-members can hold about this many connections to the RPC port.
 """
@@ -51,7 +52,12 @@ def raise_open_files_limit() -> None:
 
 
 class Peers(IntEnum):
-    """Who connects to a port. The value is the number of shares of file descriptors that the port must leave free."""
+    """
+    The kind of peer that connects to a port.
+
+    The value is how many shares, of up to `MAX_SHARE` file descriptors each, the port must leave free for more
+    important uses.
+    """
 
     SERVERS = 1
     OPERATORS = 2

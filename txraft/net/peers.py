@@ -64,7 +64,7 @@ class PeerTransport:
     :param client_endpoint: returns the endpoint for an address. Called for each attempt, so a name is looked up again.
     :param max_message_bytes: larger messages are neither sent nor received.
     :param max_peer_queue_bytes: how many bytes may wait for one peer. Further messages to it are dropped.
-    :param rng: spreads the retries of several servers.
+    :param rng: adds jitter, so that several servers don't retry at the same moment.
     :param snapshot_bandwidth: bytes per second for each snapshot that is sent; 0 for no limit.
     :param handshake_s: a peer that has accepted a connection must answer within this time, or it is dialled again.
     """

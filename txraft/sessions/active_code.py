@@ -54,7 +54,7 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
     :ivar modules: a hash of each module that the fingerprint covers, so that messages can name a changed one.
     :ivar first_index: this code applies the entries from this index on, even those that precede this entry.
     :ivar versions: the versions of this code's class and its parts, by path. If they aren't active, the next entry
-        activates them. Set once all members run release 0.5.
+        activates them. This is set once all members run release 0.5.
     :ivar libraries: set once all members have had the same library versions.
     :ivar dependencies: set, like `builds`, once all members run release 0.6. A value may be `UNCOUNTED`.
     :ivar keeps_writes: whether values written to new attributes since `first_index` are kept when `versions` become
@@ -129,14 +129,15 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
 
     def has_dependencies(self, code: CodeId | Activate) -> bool:
         """
-        Return whether `code` matches this entry's dependencies and configuration keys, ignoring the uncounted ones.
+        Return whether `code` matches this entry's dependencies and configuration keys, ignoring host-specific ones
+        (`UNCOUNTED`).
         """
         return not (differing_names(self.dependencies, code.dependencies or {}) or self.differing_keys(code))
 
     def differing_keys(self, code: CodeId | Activate) -> list[str]:
         """
-        Return the configuration keys that `code` is known to have changed, added or removed, ignoring the uncounted
-        ones.
+        Return the configuration keys that `code` is known to have changed, added or removed, ignoring host-specific
+        ones (`UNCOUNTED`).
         """
         return [] if code.keys is None else differing_names(self.keys, code.keys)
 

@@ -118,7 +118,8 @@ class Rebuild(Struct, frozen=True, tag="rebuild"):
 
 class NoActiveCode(Struct, frozen=True, tag="no code"):
     """
-    A log entry after which no code is active, and a plugin's code may become active without `protected = True`.
+    A log entry that clears the active code. After it, a plugin's code may be activated even if the plugin doesn't set
+    `protected = True`.
 
     It ends the protection of a plugin that sets `protected = False`. It also marks a new cluster whose first command
     can't wait for an `Activate`. Requires release 0.7 on all members.
@@ -239,7 +240,10 @@ class Findings(Struct):
 
     @property
     def has_difference(self) -> bool:
-        """Whether confirmed states are known to differ. A rebuild after a deployment doesn't count as a difference."""
+        """
+        Whether the replicas are known to differ, not counting unconfirmed servers. A rebuild after a deployment doesn't
+        count as a difference.
+        """
         # A suspicion alone doesn't restrict a server, except that it can't be the source of a rebuild.
         has_outlier = bool(self.alarms and self.outliers(self.current.check.members))
         return has_outlier or any(alarm.parts for alarm in self.alarms.values())
@@ -255,7 +259,8 @@ class Findings(Struct):
     @property
     def next_attempt(self) -> int:
         """
-        The `Check.attempt` number for retesting a suspicion; 0 if none is needed. An operator's check doesn't reset it.
+        The `Check.attempt` number of the next repeated check of a server whose snapshot differed; 0 if no repetition is
+        needed. An operator's check doesn't reset it.
         """
         counts = {each.count for each in (self.suspicions or {}).values()} - {ATTEMPTS}
         return max((count + 1 for count in counts if self.current.check.attempt in (count, UNSET)), default=0)
@@ -272,8 +277,10 @@ class Findings(Struct):
 
     def surprises(self, round_: Round) -> set[str]:
         """
-        Return the servers whose result in this round contradicts the alarms: they differ without one, or agree despite
-        one.
+        Return the servers whose report in this round contradicts the recorded alarms.
+
+        Either the server's state differs although it has no alarm, or its state matches the others' although it has an
+        alarm.
         """
         majority = round_.majority()
         others = (
@@ -283,7 +290,9 @@ class Findings(Struct):
         return differing ^ ({each.server_id for each in round_.compared} & self.alarms.keys())
 
     def begin(self, round_: Round) -> None:
-        """Start the next round, and discard the findings about servers that are no longer members."""
+        """
+        Start the next round of comparison, and discard the earlier results for servers that are no longer members.
+        """
         members = round_.check.members
         self.previous, self.current = self.current, round_
         self.agreed = {server_id: at for server_id, at in self.agreed.items() if server_id in members}
@@ -302,7 +311,8 @@ class Findings(Struct):
 
     def add(self, report: Report) -> None:
         """
-        Record a report and update the findings. A server that has replayed its log may replace its earlier report.
+        Record one server's digest report, and update the comparison results. A server that has replayed its log may
+        replace its earlier report.
         """
         current, alarm = self.current, self.alarms.get(report.server_id)
         if report.index != current.at.index or report.server_id not in current.check.members:
@@ -446,12 +456,15 @@ class ComparisonTable:
 
     @property
     def last(self) -> Findings | None:
-        """The latest findings, regardless of which cluster id made the check; None if there has been no check."""
+        """
+        The results of the replica checks so far, even if they were made under a different cluster id; None if there has
+        been no check.
+        """
         return self._findings
 
     def of(self, cluster_id: str) -> Findings | None:
         """
-        Return the findings of this cluster, or None before its first check.
+        Return the results of this cluster's replica checks, or None before its first check.
 
         A restored or recovered cluster has a new id, and all its replicas start from the same state, so earlier
         findings don't apply.
@@ -488,7 +501,8 @@ class ComparisonTable:
 
     def records(self) -> list[bytes]:
         """
-        Return the table's snapshot records: one for the findings, and one for the active code or `NoActiveCode`.
+        Return the table's snapshot records: one for the results of the replica checks, and one for the active code or
+        `NoActiveCode`.
 
         Each is omitted while there is nothing to record, because release 0.2 would reject it.
         """

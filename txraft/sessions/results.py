@@ -1,10 +1,9 @@
 """
 Results of a state machine, encoded for the session table.
 
-A session keeps the results, so that a repeated command gets the answer of the first time.
-
-A session keeps `None`, `bool`, `int`, `bytes`, `str`, and tuples of these. Subclasses of them don't count. The first
-byte says the type. Numbers are big-endian.
+A session keeps the results, so that a retried command gets its original result. It can store `None`, `bool`, `int`,
+`bytes`, `str`, and tuples of these. Subclasses of them don't count. The first byte says the type. Numbers are
+big-endian.
 
     N  T  F        None, True, False
     i  b  s        4 bytes length, then the content: a signed integer, bytes, or UTF-8 text

@@ -1,7 +1,7 @@
 """
 The users of a cluster, and what each of them may do.
 
-They are part of the replicated state. The table of client sessions has them, so they are in each snapshot and backup.
+They are part of the replicated state. They are stored in the session table, so they are in each snapshot and backup.
 While there are no users, every client can do everything.
 
 **Log entries** of the kind SESSION. Numbers are big-endian:
@@ -9,8 +9,8 @@ While there are no users, every client can do everything.
     "u"  1 byte `ChangeKind`, 1 byte `_Part`, then 2 bytes each for the length of name, password hash and key prefix,
          and these three
 
-In a snapshot, each user is the entry that adds this user. If all were removed, there is one that removes a user without
-a name. So an earlier version, which doesn't know users, refuses the snapshot.
+A snapshot stores each user as the entry that would add that user. If all users were removed, it has a single entry that
+removes a nameless user, so that an earlier version without support for users still refuses the snapshot.
 """
 
 from __future__ import annotations

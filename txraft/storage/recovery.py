@@ -138,7 +138,10 @@ def is_untouched(files: IFileSystem, log_path: str, sequences: Sequence[int]) ->
 
 
 def _read(files: IFileSystem, path: str) -> tuple[bytes, int]:
-    """Return (content without the zeros at the end, padded to a multiple of 16; length of the file)."""
+    """
+    Read a segment file. Return its content without the trailing zeros but padded to a multiple of 16 bytes, and the
+    file's full length.
+    """
     with closing_handle(files, files.open(path)) as handle:
         size: int = files.size(handle)
         # Search from the end of the file. Most of it may be zeros, and this way they take no memory.

@@ -39,7 +39,9 @@ from txraft.storage.stopped import Paths
 from txraft.util import directory_guards
 
 LOG_CHECK_S = 0.05
-"""The minimum interval between checks of the log directory by writes, because each system call releases the GIL."""
+"""
+Log writes check for a replaced directory at most once per this interval, because each system call releases the GIL.
+"""
 
 _SAMPLE_BYTES = 128
 """
@@ -165,7 +167,7 @@ class DirectoryGuard:
 
     @property
     def has_lost_lock(self) -> bool:
-        """Whether the lock file's path leads to a different file, which this server hasn't locked."""
+        """Whether the lock file was replaced, so that its path now leads to a file that this server hasn't locked."""
         return self._held["lock"].is_overwritten
 
     # -- detecting a replacement
@@ -192,7 +194,8 @@ class DirectoryGuard:
 
     def _is_replaced(self, directory: str) -> bool:
         """
-        Return whether `directory` was replaced and must no longer be used. If it was merely deleted, pin its successor.
+        Return whether `directory` was replaced and must no longer be used. If it was merely deleted, start guarding the
+        new directory at that path.
         """
         if os.getpid() != self._pid:
             # In a forked child, the lock may have been held at the fork, and only the parent can examine the original.

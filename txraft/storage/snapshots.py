@@ -72,7 +72,8 @@ _AMPLE_BYTES = 1 << 30
 
 SPARE_SNAPSHOTS = 3
 """
-A timed snapshot must leave this many times its size free, so that the log and the next regular snapshot still fit.
+A timed snapshot must leave free disk space of this many times its own size, so that the log and the next regular
+snapshot still fit.
 """
 
 
@@ -151,7 +152,8 @@ class SnapshotDirectory:
 
     def open(self) -> Snapshot | None:
         """
-        Return the newest intact snapshot, or None. Remove what a crash left, and snapshots beyond `keep`.
+        Return the newest intact snapshot, or None. Delete the leftovers of a crash, and any snapshots beyond the newest
+        `keep`.
 
         A damaged snapshot is skipped and logged. It is deleted when there is a new one.
 
@@ -272,7 +274,8 @@ class SnapshotDirectory:
 
     def reserve(self) -> None:
         """
-        If the disk is nearly full, reserve space for a small snapshot, which would allow large files to be deleted.
+        If the disk is nearly full, reserve enough space to write a small snapshot, after which the large older files
+        could be deleted.
         """
         with suppress(StorageError, FileExistsError, FileNotFoundError):
             self.is_scarce = bool(self.kept) and self._files.free_bytes(self.path) < _AMPLE_BYTES + self.kept[0].size

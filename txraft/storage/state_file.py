@@ -80,7 +80,8 @@ class StateFile:
 
     def read(self) -> tuple[Identity, HardState] | None:
         """
-        Return what was written last, or None if there is no file. Remove what a crash during `write` left.
+        Return the stored identity, term and vote, or None if there is no file. Delete any temporary file left by a
+        crash during `write`.
 
         :raises StorageError: the file is damaged, or another version wrote it. The message says what to do.
         """

@@ -292,7 +292,7 @@ class StoppedServer:
         return self._log_without(())
 
     def _log_without(self, ignored: Sequence[str]) -> StoppedLog:
-        """Return what `log` would return without the snapshots at these paths."""
+        """Like `log`, but ignore the snapshots at the paths in `ignored`."""
         newest = None
         for path in sorted({*snapshot_paths(self._files, self.paths.snapshot_dir)} - {*ignored}, reverse=True):
             newest, _ = self._verify_snapshot(path, lambda size: None)
@@ -339,7 +339,8 @@ class StoppedServer:
 
     def snapshots_with(self, index: int) -> list[str]:
         """
-        Return the paths of the snapshots that cover the entry at `index`, oldest first. `chop` deletes them if timed.
+        Return the paths of the snapshots that cover the entry at `index`, oldest first. `chop` deletes them if they are
+        timed snapshots.
         """
         paths = snapshot_paths(self._files, self.paths.snapshot_dir)
         return [path for path in paths if 0 < index <= last_entry_of(path)[0]]

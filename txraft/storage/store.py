@@ -47,8 +47,8 @@ class StartNeeds:
     Decoding the others would be wasted, since the server would drop them immediately.
 
     :ivar keep_entries: `log_keep_entries`.
-    :ivar is_timed: given the bytes of the CHECK entry at which a snapshot ends, returns whether that snapshot was taken
-        to compare replicas.
+    :ivar is_timed: given the bytes of the replica check (a CHECK entry) at which a snapshot ends, returns whether that
+        snapshot was taken to compare replicas.
     """
 
     keep_entries: int

@@ -390,8 +390,8 @@ class WriteAheadLog:
 
         A crash leaves either the old log or the new one. The old segments stay until `release`.
 
-        :raises NoSpace: the disk is full. The next `append` replaces the log first. If the server starts before that,
-            `recover` does it, as the old log doesn't agree with the snapshot.
+        :raises NoSpace: the disk is full. The reset is then completed by the next `append`. If the server restarts
+            first, `recover` completes it, because the old log doesn't match the snapshot.
         """
         self._reset_index = first_index
         self._finish_reset()
@@ -456,7 +456,10 @@ class WriteAheadLog:
             self._open_current(segment)
 
     def _copy(self, handle: object, segment: Segment) -> None:
-        """Recreate a deleted segment file from its still open `handle`. There must be no spare file."""
+        """
+        Recreate a deleted segment file from its still open `handle`. The file for the next segment must not exist,
+        since its path is used for the temporary copy.
+        """
         copy = self._files.create(self._spare_path)
         try:
             self._files.pwrite(copy, 0, self._files.pread(handle, 0, segment.size))

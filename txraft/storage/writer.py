@@ -17,7 +17,10 @@ MAX_WAIT_S = 0.001
 """`IWriter.wait` blocks for at most this long. On a slower disk, waiting would save little of a write's time."""
 
 _Job = tuple[Callable[..., Any], tuple[Any, ...], Callable[[], None] | None, Deferred[Any], float]
-"""The function, its arguments, `afterwards`, the Deferred of the result, and when `run` was called."""
+"""
+A queued job: the function, its arguments, the `afterwards` callback, the Deferred of the result, and when `run` was
+called.
+"""
 
 
 class IWriter(Interface):

@@ -74,7 +74,8 @@ class _ImplicitHandler(logging.StreamHandler):  # type: ignore[type-arg]
 
 def enable_extra_records(is_users: Callable[[Any, FrameType], bool] = lambda logger, frame: True) -> None:
     """
-    Patch `logging` to create extra records. Call this once, before the user's code is imported.
+    Patch `logging` to create extra records, which are those below the level that the program has enabled. Call this
+    once, before the user's code is imported.
 
     :param is_users: given a logger or adapter and the calling frame, returns whether the call comes from the user's
         code rather than from a library.
@@ -136,7 +137,10 @@ def _has_own_handler(logger: logging.Logger) -> bool:
 
 
 def _extra_level(logger: logging.Logger) -> int | None:
-    """Return the lowest level at which a logger creates extra records, or None if it creates none."""
+    """
+    Return the lowest level at which a logger creates extra records (those below the program's own log level), or None
+    if it creates none.
+    """
     level = _effective_level(logger)
     if type(level) is not _DefaultLevel:
         return None
@@ -145,7 +149,8 @@ def _extra_level(logger: logging.Logger) -> int | None:
 
 def _is_unrequested_extra(logger: logging.Logger, level: object) -> bool:
     """
-    Return whether records of this level are extra records that the program hasn't requested with `basicConfig` either.
+    Return whether records of this level exist only because of this module's patch, and the program hasn't asked for
+    them in a `basicConfig` call either.
     """
     own = _effective_level(logger)
     is_default = type(own) is _DefaultLevel and own.requested is None

@@ -17,7 +17,8 @@ class Presence(Enum):
     WAITING = "waiting"
     BEHIND = "behind"
     """
-    The caller is waiting, but hasn't read its earlier replies yet. Its query gets `POSTPONED`, and the port retries it.
+    The caller is waiting, but hasn't read its earlier replies yet. Its query returns `POSTPONED` instead of a result,
+    and the client port retries it later.
     """
     HALF_CLOSED = "half closed"
     """

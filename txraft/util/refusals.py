@@ -6,7 +6,10 @@ import math
 from time import monotonic
 
 REMEMBERED_S = 30.0
-"""How long a refusal counts as recent. Clients come and go at a limit, and the alert must not flap."""
+"""
+How long a refusal counts as recent. A port at its limit refuses clients only intermittently, and the alert must not
+flap.
+"""
 
 
 class Refusals:
