@@ -385,7 +385,7 @@ def test_a_query_that_changes_the_state_is_refused(method: str, changed: str) ->
     with pytest.raises(ConfigError) as refusal:
         require_deterministic(type("Part", (Machine,), {method: function}))
     place = f"test_typed_plugin.py:{function.__code__.co_firstlineno + 2}: Meddling.{method}"
-    assert str(refusal.value).startswith(f"{place} is a @query, but changes {changed} on the server")
+    assert str(refusal.value).startswith(f"{place} is a @query, but changes {changed} only on the server")
 
 
 def test_local_names_and_marked_lines_are_allowed() -> None:
