@@ -63,7 +63,11 @@ def set_up_source_archives(
 
 
 def _include_in_purges(service: SourceArchive, node: RaftNode) -> None:
-    """Make a purge delete old source archives before it clears the history, so that none moves there afterwards."""
+    """
+    Make a purge also delete old source archives.
+
+    They are deleted before the history is cleared, so that no archive can be moved into the history afterwards.
+    """
     clear_history = node.purger.erase_history
 
     async def purge() -> None:

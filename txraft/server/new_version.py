@@ -62,7 +62,9 @@ def update_advice(error: WrongVersion, plan: Plan) -> None:
 
 
 def _outdated_schemas(machine: Any, config: Config) -> dict[str, Schema]:
-    """Return the active schemas by path if the class has a higher version than any one of them; otherwise {}."""
+    """
+    Return the active schemas by path if the class or one of its parts has a version above the active one; else {}.
+    """
     own, active = lineage_of(machine).schemas(machine), dict[str, Schema]()
     paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
 

@@ -127,7 +127,9 @@ class Options(usage.Options):
         return make() if self["check-config"] or self["list-keys"] else self.waiting.until(make)
 
     def _rundir(self) -> str | None:
-        """Return the directory to which `twistd` changes after it has read these options, unless it is in a chroot."""
+        """
+        Return the working directory to which `twistd` changes after it has read these options; None with `--chroot`.
+        """
         return self.parent.get("rundir", ".") if self.parent is not None and not self.parent.get("chroot") else None
 
     def _find_file(self) -> str | None:

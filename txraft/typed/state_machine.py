@@ -510,7 +510,9 @@ class TypedStateMachine(MachineExtras):
 
     def floor_entry(self, cluster_id: str) -> bytes | None:
         """
-        Return the entry that keeps tokens and ids from repeating after a restore or recovery, or None once applied.
+        Return the entry that keeps tokens and ids from repeating after a restore or recovery.
+
+        Return None if that entry has already been applied for `cluster_id`.
         """
         return None if self.floor.cluster_id == cluster_id else FLOOR + cluster_id.encode()
 

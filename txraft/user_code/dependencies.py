@@ -48,8 +48,10 @@ The maximum number of dependencies that are tracked by name, since servers excha
 OTHERS = "other files"
 _SALT_ROUNDS = 30_000
 """
-The PBKDF2 rounds for a salted hash, about 10 ms. Each start spends that per data file or key, and again for the code's
-alias.
+The PBKDF2 rounds for a salted hash, about 10 ms.
+
+Each server start spends that time on every data file and plugin key, and once more if the code has an alias (the hashes
+of txraft 0.7 on Python 3.15; see `Code.alias`).
 """
 _TOO_MANY = (
     f"the state machine imports or reads more than {MAX_NAMES} other files. All count as code, but messages refer to "

@@ -86,7 +86,7 @@ The fields of a statement that contain nested statements. They are in source ord
 
 _parsing = threading.Lock()
 _source_hashes: dict[bytes, list[str]] = {}
-"""The cache of `hash_of_source`: maps source to its hash for the code, and for the code's alias."""
+"""The cache of `hash_of_source`: maps source text to two hashes, the regular one and that for `Code.alias`."""
 _archived: dict[tuple[str, str], tuple[Recipe, dict[str, Module]]] = {}
 """The archived code that `use_archive` has registered, keyed by the module name and the name of the class."""
 

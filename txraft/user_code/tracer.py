@@ -222,8 +222,9 @@ class _Tracer(Overlay):
 
     def _save_early(self) -> None:
         """
-        Write the trace so far as `ImportTrace.early`. This forks, since the import continues, including in other
-        threads.
+        Save the trace so far as `ImportTrace.early`, the shorter trace that txraft 0.6 would find.
+
+        A forked child writes it, since the import continues in this process, including in other threads.
         """
         with without_warnings():
             # Python warns about forking with threads. From 3.15 on, `-W error` would make that warning fail the import.

@@ -490,7 +490,9 @@ class Connection:
 
     def _fixed_calls(self) -> list[dates.Call]:
         """
-        Return the schema's date calls that must not use `'now'` during the running statement; none if it only reads.
+        Return the schema's date function calls that must not use `'now'` during the running statement.
+
+        These are the calls in indexes, generated columns and CHECKs. The list is empty if the statement only reads.
         """
         statement = self.checked.get(self.sql)
         return self._fixed if statement is None or statement.writes else []

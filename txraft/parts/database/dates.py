@@ -124,7 +124,11 @@ def _in_generated_column(name: str, count: int) -> str:
 
 
 def fixed_calls(sql: str) -> list[Call]:
-    """Return the date calls with modifiers that a CREATE or ALTER puts into an index, a generated column or a CHECK."""
+    """
+    Return the date function calls that a CREATE or ALTER puts into an index, a generated column or a CHECK.
+
+    Only calls with modifiers, such as `date(x, '+1 day')`, are returned.
+    """
     return [*calls_in(_fixed_words(sql))]
 
 
@@ -155,7 +159,11 @@ def _fixed_words(sql: str) -> list[str]:
 
 
 def with_plain_now(sql: str, fixed: Sequence[Call]) -> str:
-    """Rewrite literal `'now'` arguments to an equivalent expression, so that they can't match a call in `fixed`."""
+    """
+    Rewrite literal `'now'` arguments to an equivalent expression, so that they can't match a call in `fixed`.
+
+    `fixed` has the schema's calls in indexes, generated columns and CHECKs, where `'now'` is rejected.
+    """
     names, places = {call.name for call in fixed}, spans(sql)
     calls = [call for call in calls_in(words(sql)) if call.name in names]
     found = [call.time_at for call in calls if lower(call.texts[WITHOUT_MODIFIERS[call.name] - 1] or "") == "now"]

@@ -17,7 +17,7 @@ from txraft.typed.versions.scripts import Keys, Script, Step
 Execute = Callable[[str, Any], Statement]
 
 KEYS_ARE_OFF = "ON DELETE does nothing while foreign keys are off, so change that row, too"
-"""The end of an error message that can be an entry's outcome, so replays need it to stay unchanged."""
+"""The last sentence of a foreign key error. Never change it, since a replay must reproduce an entry's error text."""
 
 _CLOCK_ROWS = 16
 _BEGIN = re.compile(r"begin( deferred| immediate| exclusive)?( transaction)?|start transaction")

@@ -85,7 +85,7 @@ class _TableSum:
         self.rows = self.size = 0
 
     def learn_if_empty(self, connection: Connection) -> None:
-        """At the start of an epoch, set an unknown sum to 0 if the table is empty, so that it needs no scan."""
+        """When tracking starts or restarts, set an unknown sum to 0 if the table is empty, so that it needs no scan."""
         if self.base is None and not connection.own(self._select_any):
             self.base = self.change = 0
 
@@ -271,7 +271,11 @@ class Sums:
             self._reading = None
 
     def digests(self, image: DatabaseImage, progress: Callable[[int], None]) -> dict[str, bytes]:
-        """Return each table's digest, given an image of the current rows. Outside of `reading`, scan every table."""
+        """
+        Return each table's digest, given an image of the current rows.
+
+        Inside a `reading` block, known sums may be used. Otherwise, every table is scanned.
+        """
         if self._reading is None:
             return image.digests(progress)
         scans, cpu_s, scanned = self._reading

@@ -171,8 +171,8 @@ def _needs_keys_off(connection: Connection, drop: str) -> bool:
     """
     Return whether to turn foreign keys off for a DROP TABLE.
 
-    Turning them off fails the script while a deferred key is violated, so in that case it is done only if the drop
-    would cascade.
+    While a deferred foreign key is violated, turning foreign keys off makes the script fail. In that case, they are
+    turned off only if the drop would cascade.
     """
     if not connection.has_foreign_key_violations:
         return True

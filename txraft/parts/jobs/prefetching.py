@@ -89,7 +89,9 @@ class Batch(Generic[T]):
 
     def finish(self, job: Job[T], may_wait: bool) -> bool:
         """
-        Record that a job is done. Return True if its report can be deferred, or else the caller must report `done()`.
+        Record that a job is done, and return whether reporting that to the servers can be deferred.
+
+        If not, the caller must now report the jobs that `done()` returns.
         """
         with self._lock:
             self._done.append((job.id, job.token))

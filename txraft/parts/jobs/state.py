@@ -111,7 +111,11 @@ FIRST_LEASE = timedelta(seconds=10)
 CANCELLED_SHARE = 8
 """A queue's heap is rebuilt when more than 1 / `CANCELLED_SHARE` of its jobs are cancelled."""
 SMALL_INDEX = 1000
-"""A rollback restores the order of a dict with at most this many items, since that is cheap. See `Jobs.__remove`."""
+"""
+Up to this size, a rollback restores a dict's order even if nothing depends on it, since that is cheap.
+
+See `Jobs.__remove`.
+"""
 
 
 class Jobs(Machine, Generic[T]):
@@ -645,7 +649,11 @@ class Jobs(Machine, Generic[T]):
         return ("queue", "worker") if method in ("turn", "_txraft_jobs_of") and type(self).turn is Jobs.turn else None
 
     def _txraft_front(self, queue: str, workers: KeysView[str]) -> tuple[set[str], list[str]]:
-        """Return the workers for which `turn` is 0, and the queue's idle list. See `txraft.machine_extras.Front`."""
+        """
+        Return the workers that should claim now (`turn` is 0), and the queue's list of idle workers.
+
+        See `txraft.machine_extras.Front`.
+        """
         idle = self._queues[queue].idle if queue in self._queues else []
         turns = self.__count_turns(queue, len(idle) + 1)
         return {*workers} if turns > len(idle) else {*idle[:turns], *(workers & self._workers.keys())}, idle
@@ -735,7 +743,11 @@ class Jobs(Machine, Generic[T]):
         return queue.waiting[0][1] if queue and queue.waiting and queue.waiting[0][0] <= self.elapsed else None
 
     def __may_prefetch(self, job_id: int) -> bool:
-        """Return whether a waiting or running job may be prefetched. From revision 3 on, its last attempt may not."""
+        """
+        Return whether a waiting or running job may be prefetched: given to a worker before its loop asks for a job.
+
+        From revision 3 on, a job's last attempt is never prefetched.
+        """
         if self._txraft_revision == 2:
             return job_id not in self.__singles
         job = self._jobs[job_id]
@@ -749,7 +761,11 @@ class Jobs(Machine, Generic[T]):
         return len(self._queues[name].waiting) - self.__cancelled.get(name, 0)
 
     def __count_turns(self, name: str, most: int) -> int:
-        """Return how many idle workers of a queue should claim now, up to `most`. During a roll call, that is one."""
+        """
+        Return how many idle workers of a queue should claim now, up to `most`.
+
+        During a roll call, in which an empty queue checks whether any worker is still alive, the result is 1.
+        """
         if name in self.__quiet and self.elapsed >= self.__quiet[name] + QUIET:
             return 1
         return self.__count_due(self._queues[name], most) if name in self._queues else 0
@@ -869,7 +885,9 @@ class Jobs(Machine, Generic[T]):
 
     def __start_for_watcher(self, job_id: int, name: str) -> None:
         """
-        In revision 2, immediately start a new job if it is first in its queue and the first idle worker is a watcher.
+        In revision 2, assign a new job directly to the first idle worker, if the job is first in its queue.
+
+        The worker must have registered for that, by passing `is_watching` to `claim_next`.
         """
         queue = self._queues[name]
         if not queue.idle or queue.waiting[0][1] != job_id or (worker := queue.idle[0]) not in self.__watchers:

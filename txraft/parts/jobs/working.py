@@ -298,7 +298,8 @@ class _Loop(Generic[T]):
         """
         Poll the application's client during a wait for a job, and call `interrupt` once that client is closed.
 
-        This is needed because the loop's own blocking client would stay open.
+        This is needed because the loop waits on a blocking client of its own, which closing the application's client
+        doesn't affect.
         """
         if self._interrupt is not interrupt:
             return
@@ -561,8 +562,8 @@ class _Loop(Generic[T]):
         """
         Retry a command until the cluster responds, and return its result. Give up with None if the worker was stopped.
 
-        :param while_open: called instead of the command as long as the loop will continue. It has the command's effect,
-            and also prefetches jobs.
+        :param while_open: a replacement for the command, used unless the worker is stopped or the loop is closed. It
+            has the command's effect, and also prefetches jobs.
         """
         try:
             while True:

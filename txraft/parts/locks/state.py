@@ -381,7 +381,11 @@ class Locks(Machine):
         return ("name", "claim") if method == "token" and type(self).token is Locks.token else None
 
     def _txraft_front(self, name: str, claims: KeysView[str]) -> tuple[set[str], list[str]]:
-        """Return those of `claims` that hold the lock, and an empty list. See `txraft.machine_extras.Front`."""
+        """
+        Return the waiters whose watches should be answered now: those of `claims` that hold the lock.
+
+        The second item is always an empty list. See `txraft.machine_extras.Front`.
+        """
         return claims & self._holders(name).keys(), []
 
     def check(self) -> None:

@@ -48,9 +48,10 @@ _FIELDS = (
 
 def slots_of(cron: str, zone: str, after: datetime, now: datetime, most: int) -> tuple[list[datetime], datetime]:
     """
-    Return the last `most` slots that are later than `after` and not later than `now`, and the first slot after `now`.
+    Return the times that match `cron` in the interval (`after`, `now`], and the first matching time after `now`.
 
-    All are in UTC. The cost doesn't depend on how long ago `after` is.
+    Only the last `most` times of the interval are returned. All are in UTC. The cost doesn't depend on how long ago
+    `after` is.
 
     :raises ValueError: the expression or the zone can't be used, or there is no slot after `now`.
     """

@@ -274,7 +274,7 @@ class RaftService(Service):
         """
         Connect the client to the server in memory, once both exist.
 
-        A waiting worker process has its client before it takes over the server.
+        The client may exist first: a worker process uses it while waiting to take over the server from another worker.
         """
         if self._client is not None and self._own_port is not None:
             call_next = self._reactor.call_next if isinstance(self._reactor, LoopReactor) else None

@@ -162,8 +162,9 @@ def running_time(passed_s: float, cpu_s: float) -> float:
     """
     Return how many of the `passed_s` seconds since the watchdog's last check count as a call's running time.
 
-    A check is late if the process was suspended, or if a call has held the GIL. Only the latter counts. It is
-    recognized by `cpu_s` being more CPU time than fits between two punctual checks, even on a busy host.
+    A check is late if the process was suspended, or if a call has held the GIL. Only a delay due to the GIL counts as
+    running time. That case is recognized by the CPU time `cpu_s`: even on a busy host, it exceeds what could be used
+    between two checks that are on time.
     """
     return passed_s if cpu_s > 1.5 * LOOK_S else min(passed_s, 2 * LOOK_S)
 

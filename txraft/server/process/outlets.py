@@ -146,7 +146,7 @@ class Outlet:
         """
         Queue writes for the thread, and return the backlog length that the caller should wait for.
 
-        That length is below the previous one, so that the reader catches up.
+        That length is less than the backlog before this call (but at least 0), so that the backlog shrinks over time.
         """
         try:
             self._thread_id = self._thread_id or _start_thread(self._work, ())

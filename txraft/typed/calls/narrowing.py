@@ -113,7 +113,8 @@ def _key(key: object, old: Description, outer: dict[str, Description]) -> object
     """
     Return a dict key for encoding in the servers' older type. Raise `_Unknown` unless it fits that type unchanged.
 
-    A key can't drop a new field as other records do, because it would become a dict, which isn't hashable.
+    A record normally drops its newer fields by being converted to a dict. That isn't possible for a record that is used
+    as a key, because a dict isn't hashable.
     """
     if _any.encode_exactly(_narrow(key, old, outer)) != _any.encode_exactly(opened(key)):
         raise _Unknown

@@ -1,5 +1,5 @@
 """
-Two checksums, of the exceptions and of the results of calls, with which a server detects that a replay has diverged.
+Checksums with which a server detects that a replay has diverged: one of the calls' exceptions, one of their results.
 
 Each entry adds a number that depends only on its index and its outcomes. The sums over a range of entries are therefore
 the same on every server, regardless of how it batched the entries. Servers store and exchange the sums, so never change

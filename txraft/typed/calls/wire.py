@@ -27,7 +27,11 @@ DEFAULT_PORT = 29921
 
 MAX_PENDING = 4096
 MAX_PENDING_BYTES = 4 << 20
-"""A client sends no further request while this many requests or bytes are pending. A single request may be larger."""
+"""
+A client sends no further request while `MAX_PENDING` requests or this many bytes are pending.
+
+A single request may be larger.
+"""
 
 MAX_JOINED_BYTES = 1 << 20
 """
@@ -184,7 +188,8 @@ class Welcome(_Message, tag=0):
     :ivar term: the leader's term; 0 if the server knows no leader; None before release 0.8.
     :ivar address: this server's own address in `servers`.
     :ivar was_busy: this server has just applied a slow command, so other servers may be silent for the same reason.
-    :ivar was_stalled: a recent command took seconds, so a long silence wasn't necessarily caused by the client's query.
+    :ivar was_stalled: a recent command took seconds, so if a server was unresponsive for a long time, the client's
+        query wasn't necessarily the cause.
     """
 
     version: int
@@ -276,7 +281,7 @@ class Costs(_Message, tag=6):
     This message also tells the client that the cluster accepts packs. A server sends it regularly to a client that has
     several commands pending.
 
-    `call_us` has the microseconds that a call has lately taken, by the name of each command that has run on the server.
+    `call_us` maps the name of each command that has run on the server to its recent duration per call, in microseconds.
     """
 
     call_us: dict[str, int]

@@ -1,4 +1,8 @@
-"""Converts an exception's structured attributes to JSON. Those of the `PLAIN` types reach the caller anyway."""
+"""
+Converts an exception's structured attributes, such as lists and records, to JSON for the caller.
+
+Scalar attributes (the `PLAIN` types) need no conversion, since they are always sent to the caller.
+"""
 
 from __future__ import annotations
 

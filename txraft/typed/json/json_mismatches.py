@@ -55,7 +55,11 @@ class Mismatch(ValueError):
 
 
 class Refused(Mismatch):
-    """The JSON has the right shape for a type, but violates another rule, such as `ge=0`. `fits` still returns True."""
+    """
+    The JSON has the right shape for a type, but violates another rule, such as `ge=0`.
+
+    `json_types.fits`, which checks only the shape, still returns True for such a value.
+    """
 
 
 def given_twice(path: Sequence[int | str]) -> Mismatch:

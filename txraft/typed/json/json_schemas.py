@@ -58,7 +58,11 @@ _FORMATS = {kinds.DateType: "date", kinds.UUIDType: "uuid", kinds.DateTimeType: 
 _LOOK_AHEAD = re.compile(r"\(\?!(?:[^()]|\([^()]*\))*\)")
 
 _MAX_COUNTED_BYTES = 750
-"""The largest byte length that a base64 pattern enforces. Go's regular expressions count only to 1,000 characters."""
+"""
+The largest byte length that a base64 pattern enforces.
+
+Go's regular expressions allow a repetition count of at most 1,000.
+"""
 
 
 class Schemas:
@@ -75,7 +79,7 @@ class Schemas:
         self._names: dict[tuple[Any, bool], str] = {}
 
     def arguments(self, method: MethodInfo) -> Schema:
-        """Return the schema of the object that has a method's arguments by name."""
+        """Return the schema of the JSON object that holds a method's arguments, keyed by parameter name."""
         properties = {each.name: self.parameter(each) for each in method.parameters}
         return _object(properties, [each.name for each in method.parameters if each.is_required])
 

@@ -28,7 +28,9 @@ _MARKS = {
     "txraft_drops": "migration",
 }
 """
-Maps the attribute that each txraft decorator sets to the decorator's name. For `txraft_kind`, the value is the name.
+Maps the marker attribute that each txraft decorator sets on a method to the decorator's name.
+
+`txraft_kind` maps to an empty string, because that attribute itself holds the name: `command` or `query`.
 """
 
 _ONLY_OF_FUNCTIONS = ("txraft_hooks", "txraft_drops")
@@ -164,7 +166,7 @@ def _attributes_used(method: FunctionType, members: Mapping[str, object]) -> Ite
 
 def _unfit_fields(part: Part) -> Iterator[str]:
     """
-    Warn about each field of an argument's record whose default doesn't match its type, as in `note: str = None`.
+    Warn about field defaults that don't match their types, as in `note: str = None`, in records used as arguments.
 
     Unlike a parameter's default, a field's default is always sent, so the call would be refused.
     """

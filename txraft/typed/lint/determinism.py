@@ -55,9 +55,9 @@ CHANGING_ALONE = {
     "update",
 }
 """
-Methods that mutate a container.
+The names of the methods that count as mutating a container when their result is discarded.
 
-A call of a method in `CHANGING` always counts as a mutation. The others count only if their result isn't used.
+This includes the methods in `CHANGING`, which always count as a mutation.
 """
 
 CONSTANTS = (int, float, str, bytes, tuple, datetime.timedelta, type(None))

@@ -174,7 +174,11 @@ def _nondeterministic_names(kind: type, name: str, seen: set[type]) -> Iterator[
 
 
 def _is_bare(value: ast.expr) -> bool:
-    """Return whether an expression is `field(default_factory=Name)`, which builds a `Name` from its own defaults."""
+    """
+    Return whether an expression is `field(default_factory=Name)`, where the factory is a plain name.
+
+    Such a factory is called without arguments, so a record class uses the defaults of its own fields.
+    """
     keywords = value.keywords if isinstance(value, ast.Call) else []
     return any(each.arg in ("default_factory", "factory") and isinstance(each.value, ast.Name) for each in keywords)
 

@@ -103,13 +103,21 @@ class Store(Nested, Protocol):
         """Return the definition of each table, index, view and trigger in the SQL schema `text`."""
 
     def elements(self, text: str) -> frozenset[str]:
-        """List a schema's content: tables and columns as names (`column orders.note`), other objects as their SQL."""
+        """
+        Return a string that identifies each element of the SQL schema `text`.
+
+        Tables and columns are identified by name, as in `column orders.note`, and other objects by their SQL.
+        """
 
     def doubts(self) -> list[str]:
         """Lint the class's SQL schema, and return a warning for each definition that will make statements fail."""
 
     def obstacles(self, old: str, new: str, declared: str) -> Sequence[str]:
-        """Return the reasons why an upgrade can't change the SQL schema from `old` to `merged(old, new, declared)`."""
+        """
+        Return the reasons why an upgrade can't change the SQL schema from `old` to `new` without a migration.
+
+        Objects that operators' scripts have created are kept, so the actual target is `merged(old, new, declared)`.
+        """
 
     def merged(self, old: str, new: str, declared: str) -> str:
         """

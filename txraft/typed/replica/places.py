@@ -35,8 +35,8 @@ def place_of(replica: Any, version: RunningVersion, request: bytes) -> tuple[Fro
     """
     Find the job queue or lock that a watched query waits for. Return None if there is none.
 
-    Otherwise, return a function that tells which clients are next there, and this client's name. This works for parts
-    with the methods `_txraft_place` and `_txraft_front`. See `MachineExtras.place_of`.
+    Otherwise, return a function that tells which clients are next in line for that queue or lock, and this client's
+    name. This works for parts with the methods `_txraft_place` and `_txraft_front`. See `MachineExtras.place_of`.
     """
     try:
         path, _, method = name_of_call(request).rpartition(".")

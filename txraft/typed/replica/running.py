@@ -109,7 +109,7 @@ class RunningVersion:
     """
 
     def __init__(self, running: RunningClass, active: ActiveVersion | None, counts: Mapping[str, Count]) -> None:
-        """Set the active versions on the parts and the database. `counts` has the call statistics to carry over."""
+        """Tell the parts and the database which versions are active. `counts` has the call statistics to carry over."""
         self.running, self.active, own = running, active, running.schemas
         self.schemas = active.schemas if active else {}
         self.numbers = {path: schema.version for path, schema in self.schemas.items()}

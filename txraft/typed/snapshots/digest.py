@@ -62,7 +62,8 @@ _SMALL_VALUE = 10_000
 """
 Batched (column) hashing starts only once the large containers seen so far have more than this many items in total.
 
-A failed attempt costs time and counts as progress, and a server that can't fork allows only this much progress.
+A failed attempt at batching costs time, and its items are reported to `progress`. A server that can't fork aborts a
+digest after this many items, so a smaller value must not spend any on such attempts.
 """
 _MIN_COLUMN = 32
 """The minimum number of values to hash as a batch (a column). Fewer values are faster to visit one by one."""

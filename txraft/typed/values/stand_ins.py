@@ -395,7 +395,7 @@ def _sorted(items: Iterator[Any]) -> tuple[Any, ...]:
 
 def _restored_value(new: Any, old: Any) -> object:
     """
-    Return the value that undoes a change, from `old` to `new`, that `__post_init__` has made to a decoded field.
+    Return the value to put back into a decoded field that `__post_init__` has changed from `old` to `new`.
 
     The result has the content of `old`, if possible in the type of `new`, such as a set or a `defaultdict`.
     """

@@ -4,9 +4,10 @@ How a class can change while the cluster keeps its data: versions, additions and
 - All servers switch the versions of a machine and its parts at the same entry. Until then, they all refuse the same
   calls. `schemas` defines what may change. If the servers refuse a call from a newer client, the client resends it in
   the format of the old class, provided that the values fit.
-- Until a version is active, its new attributes are reset whenever the server's state is confirmed (`additions`), so
-  what a standby writes to them stays out of the state. New fields are omitted from digests. If such a field holds data,
-  a matching digest therefore doesn't confirm the server.
+- Until a version is active, its new attributes are reset whenever the server's state is confirmed, that is, verified to
+  match the active code's (`additions`), so what a standby writes to them stays out of the state. New fields are omitted
+  from digests. If such a field holds data, a matching digest therefore doesn't prove that the server's state is
+  correct.
 - A migration consists of two entries (`migration_entries`). The second one activates the result only if all members
   report the same digest. A replay follows that entry and checks the digest, so an edited migration method can't change
   past results. To convert values to their new classes, txraft writes them as a snapshot, and reads it back with the new

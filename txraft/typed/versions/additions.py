@@ -5,8 +5,9 @@ An existing command may write to such an addition too early: on a standby, and u
 has become active. Each server got the new class at a different log entry, so each has written different values. These
 writes must never become part of the cluster's state:
 
-- A new attribute or part isn't in any snapshot, so it is reset to its initial value when the state is confirmed. For
-  entries from before release 0.6, it is reset after each command.
+- A new attribute or part isn't in any snapshot, so it is reset to its initial value when the server's state is
+  confirmed, that is, verified to match the active code's. For entries from before release 0.6, it is reset after each
+  command.
 - A new field is in snapshots, but not in digests. A digest therefore can't confirm a server whose new fields may differ
   from their defaults (`txraft.deploy.replicas.confirmation`). That server gets a snapshot of the active code's state
   instead.

@@ -219,7 +219,9 @@ class Lineage:
             yield from revived(active[path], self._schemas[machine][path], new_store(machine))
 
     def refusal(self, machine: Any, active: Mapping[str, Schema]) -> WrongVersion:
-        """Return the error for a class that is incompatible with the stored data, with the findings of all checks."""
+        """
+        Return the error for a class that is incompatible with the stored data, listing all problems that were found.
+        """
         from txraft.typed.lint.new_fields import varying_fields
 
         found = [*misfits(self.newest.__name__, self._schemas[machine], active, _obstacles_of(machine))]
@@ -229,7 +231,11 @@ class Lineage:
         return refusal(found, _reference_to(self.newest), active[""].version)
 
     def following(self, machine: Any) -> Migration | None:
-        """Return the migration that leads from `machine` to the highest version, or None if it is the newest class."""
+        """
+        Among the migrations from the class `machine`, return the one to the highest version.
+
+        Return None if `machine` is the newest class.
+        """
         found = [each for each in self.migrations if each.old == machine]
         return max(found, key=lambda each: version_of(each.new), default=None)
 

@@ -301,7 +301,8 @@ class Attempt:
         """
         Run the migration on a copy of the state.
 
-        Return the description of the new rows, the chunks of the new attributes, and the digest of both.
+        Return the description of the new database rows (for `Store.adopt`), the snapshot chunks of the new attributes,
+        and the digest of both.
         """
         migration, old, successor = self._migration, self._replica.machine, self._new_replica()
         # The migration destroys the old machine, so it needs a copy. In a forked child, the memory is already a copy.

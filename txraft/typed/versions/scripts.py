@@ -127,7 +127,7 @@ def digest_of_tables(schema: Schema) -> str:
 
 
 def has_had_tables(active: Schema, own: Schema) -> bool:
-    """Return whether a class's schema `own` declares the current tables, or the tables from before some script."""
+    """Return whether a class's schema `own` declares the current tables, or those before an operator's script."""
     return digest_of_tables(own) in scripted_in(active).digests
 
 
