@@ -119,7 +119,9 @@ def test_a_digest_that_raises():
                 "snapshot_failed": f"The log grows until a snapshot succeeds. The last one failed: {SECRET}.",
                 "check_failed": f"The plugin's check f has failed with KeyError('{SECRET}'). Fix the plugin.",
                 "learner_down": f"The learner a:1 is down (KeyError: {SECRET}).",
-                "link_down": f"b:1 has no link to a:1 (KeyError: {SECRET}), although the leader is in contact with both.",
+                "link_down": (
+                    f"b:1 has no link to a:1 (KeyError: {SECRET}), although the leader is in contact with both."
+                ),
             }.items()
         ),
         {"down": {"a:1": {"why": "stopped by itself", "for_s": 1, "detail": f"KeyError: {SECRET}."}}},
