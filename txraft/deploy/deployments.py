@@ -265,7 +265,10 @@ class Deployments:
         return switch.is_near(self.facts(raft))
 
     def is_copying(self) -> bool:
-        """Return whether this stopping server is passing its state on by snapshot. See `HandOver.is_copying`."""
+        """
+        Return whether this stopping server is transferring its state to the standbys as a snapshot. See
+        `HandOver.is_copying`.
+        """
         return self.hand_over.is_copying
 
     def is_disputed(self, raft: Raft) -> bool:
@@ -438,7 +441,10 @@ class Deployments:
             server.arm_flush()
 
     def is_starting(self, raft: Raft) -> bool:
-        """Return whether no leader accepts commands yet, as far as this server knows."""
+        """
+        Return whether the cluster isn't accepting commands yet: no leader is known, or the deployment keeps the leader
+        from accepting them.
+        """
         leader = self.statuses.others(raft).get(raft.leader_id or "")
         if raft.leader_id == raft.server_id:
             return self._server.must_not_append

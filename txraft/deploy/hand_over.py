@@ -81,7 +81,10 @@ class State(Enum):
 
     RUNNING = auto()
     WAITING_FOR_PEERS = auto()
-    """The server determines whether it must hand its state over, which depends on which peers are also stopping."""
+    """
+    The server determines whether it must transfer its state to a standby, which depends on which peers are also
+    stopping.
+    """
     COMPARING = auto()
     """All servers hash their states at a check entry. A standby whose digest matches this server's is confirmed."""
     PREPARING_COPY = auto()
@@ -197,7 +200,10 @@ class Duty(Enum):
     must hand its state over.
     """
     REGAIN_LEADERSHIP = auto()
-    """The server must hand over, but isn't the leader. The standbys will transfer leadership back to it."""
+    """
+    The server must transfer its state to a standby, but isn't the leader. The standbys will transfer leadership back to
+    it.
+    """
     HAND_OVER = auto()
 
 
@@ -275,8 +281,8 @@ class HandOver:
     @property
     def is_copying(self) -> bool:
         """
-        Whether the hand-over last chose to send a snapshot, rather than to compare digests. Periodic checks are then
-        suspended, since they would compete for CPU.
+        Whether this stopping server last chose to confirm the standbys by sending them a snapshot, rather than by
+        comparing digests. Periodic checks are then suspended, since they would compete for CPU.
         """
         entered = self._entered_at
         return (State.PREPARING_COPY in entered or State.APPLYING in entered) and State.COMPARING_INSTEAD not in entered
@@ -319,7 +325,10 @@ class HandOver:
                 self._enter(state, raft, seen, take_final_snapshot)
 
     def skip(self) -> None:
-        """Record that the node is stopping without a hand-over, since `RaftNode.leave` wasn't called."""
+        """
+        Record that the node is stopping without first transferring its state to a standby, since `RaftNode.leave`
+        wasn't called.
+        """
         if self.state is State.RUNNING:
             self.state = State.ORDINARY_STOP
 
@@ -400,8 +409,9 @@ class HandOver:
 
     def _seek_successor(self, raft: Raft, facts: Facts) -> bool:
         """
-        Return whether to stop waiting for a successor, because one exists or none ever can. While the hand-over is
-        comparing states, this also proposes the check.
+        Return whether to stop waiting for a *successor*, a voter that is confirmed to have this server's state. The
+        wait ends when there is such a voter, or when no voter can become one. While the hand-over is comparing states,
+        this also proposes the check.
         """
         compares = not (self.is_copying or lacks_evidence(facts.active))
         changed_index = self._tracked.changed_index
@@ -418,7 +428,10 @@ class HandOver:
         return is_found
 
     def _prefers_copy(self, facts: Facts) -> bool:
-        """Return whether to send a snapshot right away, because a slow comparison would be useless or take longer."""
+        """
+        Return whether to give the standbys this server's state by snapshot right away, instead of comparing digests
+        first. That is better if hashing is slow, and the states are known to differ or a snapshot would be faster.
+        """
         findings = self._tracked.sessions.comparisons.last
         if findings is None or not self._should_skip_check(facts):
             return False

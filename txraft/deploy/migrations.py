@@ -41,10 +41,14 @@ from txraft.node.snapshots.keeper import SnapshotKeeper
 _log = Logger("txraft.node.deployments.migrations")
 
 SILENCE_S = FRESH_S
-"""How long a running migration, and so all commands, wait for a silent member. By then its last status has expired."""
+"""
+How long a running migration waits for an unresponsive member, which is until that member's last status has expired. All
+commands are blocked during this wait.
+"""
 MAX_PAUSE_S = 60.0
 """
-The maximum delay before the leader retries a migration that a member has left. The delay starts at 1 s and doubles.
+The maximum delay before the leader retries a migration from which a member has dropped out. The delay starts at 1 s and
+doubles.
 """
 MAX_LAG = 1000
 """

@@ -73,7 +73,8 @@ class TrackedState(State):
         self._compared: tuple[Code | None, Activate | None] = None, None
         self._since_equal = UnconfirmedRange()
         """
-        The entries that would still be unconfirmed if the regular digest, which ignores dict order, were sufficient.
+        The entries that may have been applied wrongly since the state last matched a trusted peer's regular digest.
+        That digest ignores dict order, so a match doesn't fully confirm the state.
         """
         self.has_inactive_code = False
         self.is_trusted = True

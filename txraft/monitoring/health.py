@@ -30,7 +30,10 @@ MANY_LEADERS = 6
 """This many elections within a minute are reported as a problem. A rolling restart causes fewer."""
 
 MAX_LAG_TARGETS = 600
-"""How many of the leader's applied indexes a lagging follower remembers to measure its lag. One arrives each second."""
+"""
+To measure its lag in time, a follower remembers up to this many of the applied indexes that the leader reports. The
+leader reports one each second.
+"""
 
 _WHY_DOWN = {
     LinkState.CONNECTED: "no answer to the leader",

@@ -175,7 +175,8 @@ def _down(membership: Membership, down: Mapping[str, Absence]) -> Problem:
 
 def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[str, Absence]) -> Iterator[Problem]:
     """
-    Yield the findings of all servers as problems, those that take a server out of service first, and merge duplicates.
+    Yield a `Problem` for each reason in the servers' health reports, merging duplicates. Problems that take a server
+    out of service come first.
     """
     said: dict[Reason, list[str]] = {}
     for sender, report in sorted(reports.items()):

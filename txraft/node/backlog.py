@@ -43,7 +43,10 @@ class Backlog:
         self._limit_s = max(BEHIND_S, 3 * server.settings.max_election_timeout / 1000)
         self._origin = 0
         self._round = Lag()
-        """The single target of the current round; empty while there is no leader."""
+        """
+        Holds the one committed entry that this server must apply to finish the current catch-up round; empty while
+        there is no leader.
+        """
         self._began_at = 0.0
         self._last_round_s = math.inf
         self._lags: deque[tuple[float, int]] = deque(maxlen=FORECAST_S + 1)

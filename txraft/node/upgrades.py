@@ -246,7 +246,7 @@ class Upgrades:
 
     def not_upgraded(self) -> list[str]:
         """
-        Return the members that haven't been upgraded beyond the active machine version, or whose version is unknown.
+        Return the members whose state machine still has the cluster's active version, or whose version is unknown.
         """
         if self._machine is None or self._server.raft is None:
             return []

@@ -167,8 +167,8 @@ class OwnDigest:
         """
         Return whether this digest must read all rows of a `Database`, instead of using its running sums.
 
-        A server that stops applying entries during its digest prefers the sums. But a standby's first comparison reads
-        the rows, so that a wrong sum can't confirm the new code.
+        A server that pauses applying entries while it hashes uses the sums if it can, since they are faster. But a
+        standby's first comparison reads the rows, so that a wrong sum can't confirm the new code.
         """
         if self.confirming is None or not self._scans.has_running_sums:
             return round_.is_scan

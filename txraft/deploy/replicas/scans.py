@@ -56,7 +56,9 @@ class Scans:
         """The clock time at which each table was last read because its running checksum was unknown."""
         self._alarms: dict[str, Alarm] = {}
         self._urgent_at = -math.inf
-        """When a checksum mismatch last triggered a scan. Reset whenever the alarms change."""
+        """
+        When a checksum mismatch last triggered a scan. Reset whenever the replicas that are known to differ change.
+        """
         self._unsaved_index = 0
         """A snapshot must include this entry to contain the corrected checksums."""
 
@@ -118,8 +120,8 @@ class Scans:
 
     def applied(self, findings: Findings, is_check: bool) -> None:
         """
-        Process an applied comparison entry: track whether the last urgent scan changed the alarms, and log a warning
-        when a checksum mismatch triggers a scan.
+        Process an applied comparison entry: track whether the last scan caused by a checksum mismatch changed which
+        replicas are known to differ, and log a warning when a checksum mismatch triggers a scan.
         """
         if findings.alarms != self._alarms:
             self._alarms, self._urgent_at = {**findings.alarms}, -math.inf

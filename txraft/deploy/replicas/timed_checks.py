@@ -189,7 +189,8 @@ class TimedChecks:
 
     def _must_repeat_comparison(self, raft: Raft, findings: Findings) -> bool:
         """
-        Return whether to repeat the last check, because a rollout that has since finished prevented its comparison.
+        Return whether to repeat the last timed check. That is needed if a rollout kept the servers from comparing their
+        snapshots at that check, and the rollout is now over.
         """
         own = findings.current.reports.get(raft.server_id)
         if own is None or own.problem not in (BESIDE_STANDBY, CHECKS_PAUSED):

@@ -100,7 +100,8 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar lacks_snapshot: a snapshot is due, or an operator has asked for one, but this server may not write one.
     :ivar is_log_full: this follower stores no entries until it has a newer snapshot.
     :ivar is_handing_over: this server is stopping, and is the last voter with the active code.
-    :ivar is_copying: this server hands its state over by sending a snapshot, rather than by comparing digests.
+    :ivar is_copying: this stopping server confirms the standbys by sending them a snapshot, rather than by comparing
+        digests.
     :ivar may_accept: the operator has approved this code with `accept_changed_code`, and no new command has arrived
         since the server started.
     :ivar accepted_entry: the entry that `accept_changed_code` names after the fingerprint; else 0.

@@ -79,8 +79,8 @@ has nothing to replay at the next start.
 
 NEW_CODE = Cause()
 """
-This server's state is trusted again, or more of its code is tracked. With this snapshot, a restart replays no entries
-that the old code applied.
+The cause for a snapshot when this server's state is trusted again, or when the cluster starts to track more of its
+code. With this snapshot, a restart replays no entries that the old code applied.
 """
 
 CONFIRMATION = Cause()

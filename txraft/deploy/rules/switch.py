@@ -32,7 +32,10 @@ class Stage(Enum):
     TENTATIVE = auto()
     """The server has applied calls from an earlier term without verifying them, and waits for a peer's checksums."""
     HANDING_OVER = auto()
-    """The server is the last serving voter, and is stopping. It stays the leader until another voter is confirmed."""
+    """
+    The server is the last voter that answers clients, and is stopping. It stays the leader until another voter's state
+    is confirmed to equal its own.
+    """
     SWITCHING = auto()
     """The server's code has become active, but the entry that activates the class's `version` is still pending."""
     STANDBY = auto()

@@ -234,7 +234,10 @@ class Inspector:
         return self._snapshots.timed.regular_index
 
     def first_kept_index(self, raft: Raft) -> int:
-        """Return the first retained log index, counting entries that timed snapshots dropped only from memory."""
+        """
+        Return the first log index that this server retains. Entries that were dropped from memory after a timed
+        snapshot, but are still on disk, count as retained.
+        """
         dropped_index = max(self._snapshots.timed.regular_index - raft.settings.log_keep_entries, raft.unkept_index)
         return min(raft.log.first_index, max(dropped_index + 1, getattr(self._store, "first_index", 0)))
 

@@ -41,7 +41,7 @@ from txraft.seams import CONNECTING, REFUSED, Identity, ILogStore, ITransport
 
 REDIAL_S = 1.2
 """
-If a server used to belong to a cluster, the reachable members reconnect to it within this time after it starts.
+If an empty server used to belong to a cluster, its reachable peers reconnect within this many seconds of its start.
 
 So a server waits this long before it bootstraps alone, or before `raftctl bootstrap` leaves listed servers out.
 """

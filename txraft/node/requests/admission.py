@@ -14,8 +14,8 @@ Raft commits much faster than Python applies, and a committed entry can't be dro
 3. A request that its caller abandons is dropped from the queue.
 4. For each abandoned request, one turn goes to the caller's newest request instead of its oldest. Otherwise, each
    request would be admitted just before its caller times out.
-5. While the last server with the old code hands its state over, commands wait here and queries overtake them. When that
-   server gives up leadership, the commands are refused, and their callers retry them at its successor.
+5. While the last server with the old code transfers its state to a standby, commands wait here and queries overtake
+   them. When that server gives up leadership, the commands are refused, and their callers retry them at its successor.
 
 Times with `_us` are whole microseconds, so that their sums don't drift.
 """
@@ -42,7 +42,7 @@ MIN_ADMITTED = 2
 """This many requests are admitted even beyond the budget, so that one can commit while the other runs."""
 GROUPS = 3
 """
-The budget is admitted in at least this many groups of requests.
+The requests that fill the admission budget are submitted in at least this many groups.
 
 A group is answered as a whole, so with fewer groups the state machine would be idle in between.
 """
@@ -397,9 +397,10 @@ class Admission:
 
     def _weight(self, shares: float, cost_us: int) -> float:
         """
-        Return the virtual time to charge for a request: its cost divided by its line's shares, capped if it is slow.
+        Return the fair-queueing virtual time to charge for a request: its estimated run time divided by its caller's
+        number of shares, with a cap for slow requests.
 
-        Each other line may use this much virtual time before the request's turn.
+        Each other caller's `Line` may use this much virtual time before the request's turn.
         """
         weight_us = cost_us / shares
         if weight_us <= BUDGET_US:

@@ -99,7 +99,10 @@ class Pace:
         return self.backlog_s() / (len(raft.membership.members) + 1) if raft else 0.0
 
     def are_commands_held(self) -> bool:
-        """Return whether commands are stalled. A follower infers from their age that its leader holds them back."""
+        """
+        Return whether commands are stalled. A follower infers from the age of its pending commands that the leader is
+        holding them back.
+        """
         server = self._server
         raft = self._server.live
         if raft is None:
@@ -112,7 +115,8 @@ class Pace:
 
     def is_switching(self) -> bool:
         """
-        Return whether the node refuses commands, because it is handing its state over to servers with changed code.
+        Return whether the node refuses commands, because it is stopping, and is transferring its state to servers with
+        changed code.
         """
         return self._server.refuses_commands
 

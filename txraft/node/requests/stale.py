@@ -76,7 +76,10 @@ class _Age:
             self.current_at_ms = max(self.current_at_ms, reached.since)
 
     def _contact(self, raft: Raft, now_ms: int) -> Target | None:
-        """Return the leader's commit index and when it was last known to lead, or None if it wasn't just heard from."""
+        """
+        Return the leader's commit index, and the last time at which that server was known to be the leader. Return None
+        if this server neither leads nor has heard from the leader in the last tick.
+        """
         role = raft.role
         if isinstance(role, Leader):
             heard = {raft.server_id: now_ms}

@@ -43,7 +43,10 @@ class WaitQueue:
     _timer: IDelayedCall | None = None
 
     def check(self, substitutes: int = 0) -> None:
-        """Wake the clients that are next for a job or the lock, and `substitutes` more for each that hasn't reacted."""
+        """
+        Wake the clients that are next in line for a job or the lock. For each client that was woken earlier but hasn't
+        reacted, also wake `substitutes` other clients.
+        """
         called, order = self.front(self.sleepers.keys())
         self._late &= called
         if not self._late:

@@ -71,7 +71,8 @@ attempt's duration, whichever is longer.
 
 REPAIR_SHARE = 64
 """
-After the machine refuses a snapshot, the log may grow beyond its limit by `snapshot_log_bytes` divided by this.
+After the state machine has refused to produce a snapshot, the log may exceed its size limit by
+`snapshot_log_bytes / REPAIR_SHARE`.
 
 That leaves space for a command, which is the only way to repair the machine's state.
 """

@@ -20,7 +20,8 @@ class TimedSnapshots:
     """
     Tracks which snapshots are timed rather than regular, whether or not they have a marker on disk.
 
-    :ivar unmarked: the indexes after the newest regular snapshot, up to the last timed snapshot without a marker.
+    :ivar unmarked: the range of log indexes in which snapshots are timed although they have no marker. It starts after
+        the newest regular snapshot, and ends with the last such timed snapshot.
     :ivar replaced_index: the last index of the unmarked snapshot that the next snapshot replaces; 0 if there is none.
     """
 
