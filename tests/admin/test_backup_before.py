@@ -10,7 +10,7 @@ from txraft.errors import SnapshotRefused
 from txraft.testing.world.cluster import Cluster
 
 VERIFIED = {"state": "ready", "problem": ""}
-NO_DIGEST = {"state": "ready", "problem": "the log has no digest after it to compare with"}
+NO_DIGEST = {"state": "ready", "problem": "the log has no later digest to compare with"}
 # The words of release 0.10.
 GAP = {"state": "ready", "problem": "no digest. If the cluster compares its replicas, try a server other than s1"}
 REFUSED = {"state": "refused", "problem": "no history"}

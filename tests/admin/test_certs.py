@@ -129,7 +129,7 @@ def test_a_key_of_another_authority_is_refused(tmp_path, capsys):
     assert certs(tmp_path / "other", SERVERS[0]) == 0
     (tmp_path / "one" / "ca.key").write_bytes((tmp_path / "other" / "ca.key").read_bytes())
     assert certs(tmp_path / "one", SERVERS[0]) == 1
-    assert "the key of the authority doesn't belong to its certificate" in capsys.readouterr().err
+    assert "the certificate authority's key doesn't match its certificate" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

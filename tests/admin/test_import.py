@@ -177,7 +177,10 @@ def test_a_file_in_utf_16_with_other_pages_and_an_odd_name_is_read():
     [
         ("CREATE TABLE extra (a)", "doesn't declare the table extra, so data would be lost"),
         ("ALTER TABLE tags RENAME value TO v", "the column tags.v, so data would be lost. The file lacks the column"),
-        ("ALTER TABLE notes ADD size DEFAULT 5", "the column notes.size (it only generates one), so data would be"),
+        (
+            "ALTER TABLE notes ADD size DEFAULT 5",
+            "the column notes.size (the class declares it as a generated column), so data would be",
+        ),
         ("CREATE VIRTUAL TABLE search USING fts5 (a)", "doesn't declare the table search, so"),
         ("DROP TABLE users; DROP TABLE notes; DROP TABLE tags", "the file has no table"),
         ("UPDATE users SET name = '' WHERE id = 7", "users, rowid 7: CHECK constraint failed"),
@@ -316,7 +319,7 @@ def test_an_export_is_refused_beside_what_an_earlier_file_has_left(capsys, left)
     pathlib.Path(left).write_bytes(b"old pages")
     before = files()
     assert (raftctl.main(["export", "club.backup", "out"]), files()) == (1, before)
-    assert f"has left {left}" in capsys.readouterr().err
+    assert f"has left behind {left}" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize("words", [["export", "club.backup", "-"], ["import", "club.sqlite", "-", "--machine=a:B"]])

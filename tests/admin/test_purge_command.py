@@ -115,7 +115,7 @@ def test_a_member_without_a_leader_drops_nothing():
         operator.cluster.crash(each)
     operator.cluster.run(5)
     assert (operator.purge(asked=left), operator.purged()) == (1, [])
-    assert f"{left}: NOT purged: this server can't learn from a leader" in operator.out.getvalue()
+    assert f"{left}: NOT purged: this server can't reach a leader" in operator.out.getvalue()
 
 
 def test_a_snapshot_from_before_is_written_again():

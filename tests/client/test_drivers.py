@@ -229,7 +229,7 @@ def test_a_parameter_may_have_any_name() -> None:
 
 @pytest.mark.parametrize("arguments", [(), ("raft.conf",), ("bank:Bank",), (Bank, "raft.conf")])
 def test_a_server_needs_its_class_after_its_file(arguments: Any) -> None:
-    with pytest.raises(TypeError, match="pass the machine's class, after the file"):
+    with pytest.raises(TypeError, match="pass the machine's class, after the configuration file"):
         serve(*arguments)
 
 

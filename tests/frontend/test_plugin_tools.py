@@ -42,7 +42,7 @@ def test_wrong_arguments_are_refused():
     for wrong in (Factory, TCPServer(0, Factory())):
         with pytest.raises(TypeError, match="the port's factory"):
             set_tls(wrong, "off")
-    with pytest.raises(TypeError, match="the instance of a plugin"):
+    with pytest.raises(TypeError, match="a plugin instance"):
         load_backup(Plugin, "backup")
 
 

@@ -73,7 +73,7 @@ def test_one_server_that_is_cut_off_or_old_does_not_speak_for_the_cluster(health
 
 @pytest.mark.parametrize(
     ("option", "why"),
-    [("--config", "can't read this file"), ("--tls-dir", "has only the authority's certificate; name the directory")],
+    [("--config", "can't read this file"), ("--tls-dir", "has only the authority's certificate; use an operator's")],
 )
 def test_a_monitor_learns_on_stdout_what_is_wrong_with_its_options(tmp_path, capsys, option, why):
     (tmp_path / "ca.pem").touch()

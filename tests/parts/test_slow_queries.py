@@ -156,8 +156,8 @@ def test_the_time_limit_ends_the_child_and_counts_the_wait(world):
     answers = [world.ask(Reports.slow, name) for name in range(3)]
     world.run(25)
     first, _, last = (str(error) for [error] in answers)
-    assert first.startswith("the query was interrupted after 25 s (query_timeout); raise that key")
-    assert "of which it waited for 25 s while other slow queries had all 2 child processes" in last
+    assert first.startswith("the query was interrupted after 25 s (query_timeout); raise query_timeout")
+    assert "of which it waited for 25 s while other slow queries occupied all 2 child processes" in last
     assert ("WITH RECURSIVE" in first, world.children.running) == (True, {})
     assert world.cluster.servers[world.id].machine.counts["slow"].errors == 3
 

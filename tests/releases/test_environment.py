@@ -34,7 +34,7 @@ def test_the_variable_wins_and_a_warning_names_both_directories(tmp_path, text, 
     assert config.data_dir == str(tmp_path / "other")
     [warning] = config.warnings
     assert warning.startswith(
-        f"TXRAFT_DATA_DIR: this server begins without data in '{tmp_path}/other', although there is data in "
+        f"TXRAFT_DATA_DIR: this server starts without data in '{tmp_path}/other', although there is data in "
         f"'{tmp_path}/{directory}' ({source.format(home=tmp_path)})"
     )
 

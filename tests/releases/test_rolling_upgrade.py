@@ -523,13 +523,15 @@ def test_each_raftctl_locks_and_shows_jobs_at_each_server_during_and_after_an_up
     as_client = ["--connect", f"127.0.0.1:{old.client_port}"]
     assert once(True, at_new) == once(False, at_old) == (3, "")
     for place in (at_new, at_old, as_client):
-        said = "raftctl: the failed run counts for this period; --give-back needs this txraft on all servers\n"
+        said = (
+            "raftctl: the failed run counts for this period; --give-back needs this release of txraft on all servers\n"
+        )
         assert once(False, place, "--give-back") == (3, said)
     assert [raftctl(False, "jobs", place, "put", "x") for place in (at_new, as_client)] == [(0, "1\n"), (0, "2\n")]
     assert "2 (all due)" in raftctl(False, "jobs", at_old)[1]
     assert raftctl(False, "jobs", at_new, "waiting")[1].count("0 of 10") == 2
     for words in (["cancel", "1"], ["drop", "--force", "1"]):
-        assert "install this txraft on all servers" in raftctl(False, "jobs", at_new, *words)[1]
+        assert "install this release of txraft on all servers" in raftctl(False, "jobs", at_new, *words)[1]
         assert "a later release of txraft" in raftctl(False, "jobs", at_old, *words)[1]
 
     for server in (old, other):

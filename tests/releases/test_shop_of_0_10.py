@@ -104,7 +104,7 @@ def test_no_order_is_lost_and_each_backup_is_exact(tmp_path, tmp_path_factory, s
         cluster.order(1, name="after the upgrade")
         deploy(cluster, dear, tmp_path / "slow-digests")
         if not has_database:
-            assert "sends its snapshot to the standbys" in last.output
+            assert "is sending its snapshot to the standbys" in last.output
         assert cluster.order(1, name="before the crash") == {"4"}
         cluster.crash(dear)
         cluster.order(1, name="after the crash")

@@ -268,7 +268,7 @@ def test_an_appended_entry_is_there_at_the_next_start(server):
 
 
 @pytest.mark.parametrize(
-    ("machine", "why"), [("", "doesn't say which state machine it is for"), ("unknown", "is not installed; use")]
+    ("machine", "why"), [("", "doesn't record which state machine it is for"), ("unknown", "is not installed; use")]
 )
 def test_nothing_is_appended_for_a_state_machine_that_cannot_check_it(server, machine, why):
     server.open(machine=machine)

@@ -191,7 +191,7 @@ def test_a_full_disk(browser, tmp_path, stack):
 
     wait_until(is_full, "a full disk")
     assert_told(
-        browser, asked, "Degraded", f"On {full.id}: The disk takes no more data", "Free some space", marked=[full]
+        browser, asked, "Degraded", f"On {full.id}: The disk accepts no more data", "Free some space", marked=[full]
     )
     assert get(full.metrics_port, "/readyz")[0] == 503
 

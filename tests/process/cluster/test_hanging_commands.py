@@ -134,7 +134,7 @@ class Server:
     def ends_like_a_crash(self, number=signal.SIGTERM):
         self.process.send_signal(number)
         assert self.process.wait(DEADLINE_S) == 1
-        assert "ends without a snapshot" in self.output
+        assert "is exiting without a snapshot" in self.output
         assert not (self.directory / "raised").exists()
 
     def recover(self, *entries):
@@ -203,7 +203,7 @@ def test_a_stop_waits_for_a_slow_command_and_a_suspension_does_not_count(server)
     server.send("c.run('file')")
     server.says("has run for")
     server.process.terminate()
-    server.says("the stop waits for Stuck.run")
+    server.says(r"the shutdown is waiting up to \S+ s for Stuck.run")
     server.process.send_signal(signal.SIGSTOP)
     with pytest.raises(subprocess.TimeoutExpired):
         server.process.wait(3.0)
@@ -237,7 +237,7 @@ def test_a_signal_for_a_forked_child_is_no_stop(server):
     server.start()
     server.send("c.run('fork')")
     server.says(r"(?s)(has run for.*){3}")
-    assert "the stop waits" not in server.output
+    assert "shutdown is waiting" not in server.output
 
 
 @pytest.mark.long

@@ -110,7 +110,7 @@ def test_a_new_server_of_release_0_11_needs_a_leader_that_has_not_moved(servers,
     until_done(servers, 1, "transfer", servers.ids[0])
     servers.start(3, "auto_join=yes", command=release_0_11)
     servers.logs(3, "can't join a cluster: .* the leader has moved")
-    assert "let a server lead that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
+    assert "transfer leadership to a server that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
     until_done(servers, 0, "transfer", servers.ids[1])
     until_done(servers, 0, "add", servers.ids[3])
 
@@ -123,6 +123,6 @@ def test_a_moved_leader_of_release_0_11_must_give_way_to_one_of_this_release(ser
         move(servers, number)
     until_done(servers, 1, "transfer", servers.ids[0])
     start_new(servers)
-    assert "let a server lead that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
+    assert "transfer leadership to a server that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
     until_done(servers, 0, "transfer", servers.ids[1])
     until_done(servers, 0, "add", servers.ids[3])

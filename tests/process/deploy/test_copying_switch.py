@@ -35,7 +35,7 @@ def assert_verified_backups(cluster, host, path):
 def test_backups_of_the_moments_around_the_copy_are_verified_at_once_and_later(tmp_path, stack):
     cluster = SlowSwitch(tmp_path, stack)
     cluster.last.stop()
-    assert "sends its snapshot to the standbys" in cluster.last.output
+    assert "is sending its snapshot to the standbys" in cluster.last.output
     assert cluster.order(name="new order") == {"4"}
     assert_verified_backups(cluster, cluster.standbys[0], tmp_path / "backup")
     assert cluster.finish() == KEPT

@@ -90,7 +90,7 @@ def test_no_way_out_of_the_prompt_leaves_half_a_command(tmp_path, stack):
     assert call.result(DEADLINE_S) == 3
     dev.pauses_in("add", stops=3)
     dev.types("\x03")
-    assert dev.process.wait(DEADLINE_S) == 0 and "the stop waits" not in dev.output and ADVICE not in dev.output
+    assert dev.process.wait(DEADLINE_S) == 0 and "shutdown is waiting" not in dev.output and ADVICE not in dev.output
 
     dev.start(stdin="pipe")
     dev.pauses_in("add")
@@ -138,7 +138,7 @@ def test_a_reload_waits_for_the_prompt_and_the_old_code_replays_without_one(tmp_
     dev.pauses_in("add")
     assert "(3, 11)" in dev.asks("p self.begun, self.ended")
     os.kill(dev.pid, signal.SIGTERM)
-    dev.sees("its servers have ended")
+    dev.sees("the servers have exited")
     assert "warning" not in dev.output
 
 

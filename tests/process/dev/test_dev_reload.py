@@ -308,7 +308,7 @@ def test_old_code_that_stops_at_an_entry_is_not_started_again(tmp_path, stack):
     dev = running(tmp_path, stack, tally("os._exit(9) if self.total else 1", "import os"))
     with pytest.raises(ConnectionError):
         dev.call("add")
-    dev.sees("its servers have ended")
+    dev.sees("the servers have exited")
     dev.save("tally.py", tally(5))
     [setting] = re.findall(r"--set (accept_changed_code=\w+)", dev.sees("no server is running"))
     dev.stop()

@@ -17,7 +17,7 @@ SOURCE = pathlib.Path(faulty_rows.__file__).read_text()
 SETTINGS = "state_machine=bank:Stock", "min_election_timeout=1000", "max_election_timeout=2000"
 ROWS = 2 * INLINE_VALUES
 """So many rows are scanned by a forked child, and adding them is a bulk command."""
-MISFIT = "don't fit their running checksum"
+MISFIT = "don't match their running checksum"
 
 
 @contextlib.contextmanager

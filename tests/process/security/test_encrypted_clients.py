@@ -157,7 +157,7 @@ def test_redis_clients_and_operators_need_a_certificate(tmp_path: pathlib.Path, 
     output = (tmp_path / "output").read_text()
     for why in (
         "it doesn't encrypt",
-        "it shows no certificate",
+        "it presented no certificate",
         "its certificate is not from",
         "its certificate has expired",
     ):
@@ -360,7 +360,7 @@ def test_a_typed_client_learns_that_its_certificate_is_of_another_cluster(
     with connect(Bank, servers, tls_dir=made.alice, timeout=60) as bank:
         assert bank.balance("ann") == 0
     others = connect(Bank, servers, tls_dir=str(tmp_path / "foreign" / "alice"), timeout=1)
-    with others as bank, pytest.raises(Unavailable, match="tls_dir are of another cluster"):
+    with others as bank, pytest.raises(Unavailable, match="belong to a different cluster"):
         bank.balance("ann")
 
     async def by_asyncio(tls_dir: str, advice: str) -> None:
@@ -370,7 +370,7 @@ def test_a_typed_client_learns_that_its_certificate_is_of_another_cluster(
 
     async def both() -> None:
         await asyncio.gather(
-            by_asyncio(str(tmp_path / "foreign" / "alice"), "tls_dir are of another cluster"),
+            by_asyncio(str(tmp_path / "foreign" / "alice"), "belong to a different cluster"),
             by_asyncio(refused_certificates(made.certs)[1], "The server refuses the certificate in tls_dir"),
         )
 

@@ -444,4 +444,4 @@ def test_gevent_is_refused_with_advice(path):
     pytest.importorskip("gevent")
     prepare(path.parent)
     ended = run([sys.executable, "-c", "from gevent import monkey; monkey.patch_all()\n" + STOPS_AT_EXIT], path.parent)
-    assert "use twistd and `connect`" in ended.stderr
+    assert "with twistd, and use `connect`" in ended.stderr

@@ -74,7 +74,7 @@ def reading(directory):
 
 def wait_for_the_first_attempt(process, directory):
     output = directory / "output"
-    wait_until(lambda: "reads this data" in output.read_text() or process.poll() is not None, "the first attempt")
+    wait_until(lambda: "reading this data" in output.read_text() or process.poll() is not None, "the first attempt")
     assert "; trying again" in output.read_text()
 
 

@@ -91,7 +91,7 @@ def test_a_migration_prints_logs_and_fails_in_the_servers_log(tmp_path, stack):
     stop(server)
     (server.directory / "bank_v1.py").write_text(OLD)
     server.start(MIGRATING)
-    server.wait_for("The old version goes on")
+    server.wait_for("The old version keeps running")
     for text in ("[stdout#info] converting", "[root#info] half way", 'old.balances["nobody"]'):
         assert server.output.count(text) == 1
 

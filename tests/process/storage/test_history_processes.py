@@ -56,7 +56,7 @@ def test_the_keys_come_back_after_a_flushall_until_a_purge(tmp_path, stack):
     index = index_of(server, "FLUSHALL")
     # A single key-value store has no replica to compare with.
     assert re.search(
-        rf"(?s)not verified: the log has no digest.*before entry {index} .*FLUSHALL", backup(server, index)
+        rf"(?s)not verified: the log has no later digest.*before entry {index} .*FLUSHALL", backup(server, index)
     )
     with contextlib.closing(SnapshotFileReader(FileSystem(), str(server.directory / "good"))) as reader:
         (machine := KeyValueMachine()).restore([*iter(reader.next_chunk, None)])
@@ -65,7 +65,7 @@ def test_the_keys_come_back_after_a_flushall_until_a_purge(tmp_path, stack):
 
     said(server.raftctl("snapshot", "--purge"))
     assert [*tmp_path.rglob("*history/*")] == []
-    nearest = re.search(r"nearest moment is --before (\d+)", backup(server, index, status=1))[1]
+    nearest = re.search(r"nearest available state is --before (\d+)", backup(server, index, status=1))[1]
     assert ", verified." in backup(server, nearest)
     client.set("last", "x")
     shown = json.loads(server.raftctl("backup", "present", "--json", "--before", "now").stdout)

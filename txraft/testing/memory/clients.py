@@ -171,7 +171,7 @@ class Client:
             if outcome is not None:
                 return outcome
             if (left_s := end - self._replica.seconds()) <= 0:
-                return TimeoutError("the query hasn't had the result in time")
+                return TimeoutError("the query didn't return the awaited result in time")
             yield left_s
         return Unavailable(self._why_closed)
 
