@@ -370,8 +370,8 @@ def _differing(digests: dict[str, str]) -> str:
     first = min(digests)
     other = min(name for name in digests if digests[name] != digests[first])
     return (
-        f"because {first} and {other} have different results. The method must not depend on the clock, random numbers "
-        "or the order of a set; use self.now, self.random and sorted instead"
+        f"because {first} and {other} have different results. The method may use no clock, no random numbers and no "
+        "order of a set, except self.now, self.random and sorted"
     )
 
 
@@ -417,9 +417,7 @@ class _Work:
         if self._forks < MAX_FORKS and self._server.clock.seconds() < self._began + REFORK_S:
             self._fork()
             return
-        needs = (
-            "The child needs enough memory for the new state, and the method must finish within snapshot_child_timeout"
-        )
+        needs = "It needs memory for the new state, and the method must end within snapshot_child_timeout"
         self.result = "", f"its child process failed ({failure.getErrorMessage()}). {needs}"
 
     def _take(self, steps: Iterator[None]) -> None:

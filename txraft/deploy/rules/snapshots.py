@@ -17,9 +17,9 @@ from txraft.node.snapshots.policy import Cause, Kind, Obstacle, OnFailure
 
 _HINT = "ask a server with the active code, or finish the deployment"
 
-REBUILDING = Obstacle("this server is being rebuilt, and takes no snapshot until the rebuild has finished")
+REBUILDING = Obstacle("this server is being rebuilt, and takes no snapshot until then")
 """A snapshot of the server's diverged state would be mistaken for the leader's snapshot, which is to replace it."""
-UNCONFIRMED = Obstacle(f"this server's state was computed by changed code, and nothing has confirmed it yet; {_HINT}")
+UNCONFIRMED = Obstacle(f"changed code has made this server's state, and nothing has confirmed it yet; {_HINT}")
 AWAITS_OTHER_CODE = Obstacle(UNCONFIRMED.why)
 """An `Activate` entry that isn't applied yet will retroactively make the state unconfirmed."""
 OTHER_FORMAT = Obstacle(f"this server is on standby, and the active code may be unable to read its snapshots; {_HINT}")
@@ -34,7 +34,7 @@ that snapshot, so it may not know the membership at earlier entries.
 """
 KEEPS_WRITES = Obstacle("the new version is about to become active; try again in a moment")
 """Writes to newly added attributes are buffered until the new `version` is active, and a snapshot would lose them."""
-UNVERIFIED_REPLAY = Obstacle("this server hasn't yet compared its replay with what was computed before the restart")
+UNVERIFIED_REPLAY = Obstacle("this server has yet to compare its replay with what was computed before")
 
 UNSAVABLE = REBUILDING, UNCONFIRMED, AWAITS_OTHER_CODE, OTHER_FORMAT, BEFORE_SKIPPED, KEEPS_WRITES, UNVERIFIED_REPLAY
 """

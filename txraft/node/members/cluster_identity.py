@@ -319,10 +319,10 @@ class ClusterIdentity:
         is_alone = self._has_bootstrapped_alone and self._raft.membership.members == (us,)
         if is_alone and self._server.live is not None:
             error = OutdatedData(
-                f"{claimant} belongs to a cluster in which {us} has a different data directory. So {us} has lost its "
-                "data, and has bootstrapped a second cluster alone. Its files are kept. `raftctl log` shows what "
-                "clients have written here. Move the data directory away, list all members in `servers`, and start "
-                f"this server. Then run `raftctl remove {us}` and `raftctl add {us}` on {claimant}"
+                f"{claimant} belongs to a cluster in which {us} has another data directory. So {us} has lost its data, "
+                "and has bootstrapped a second cluster alone. Its files are kept. `raftctl log` shows what clients "
+                "have written here. Move the data directory away, list all members in `servers`, and start this "
+                f"server. Then run `raftctl remove {us}` and `raftctl add {us}` on {claimant}"
             )
             # Block later starts, too. Otherwise a supervisor would restart the server, and it would serve until the
             # next claim.
