@@ -124,8 +124,8 @@ def failed(facts: Facts, changed: str, error: MachineError) -> Reason:
     meanwhile = "Another server answers its clients" if peer_codes.is_served(facts) else "It answers no clients"
     sentence = (
         f"This server's changed code{changed} has failed before it became active: {error}{raised}. {meanwhile}. Read "
-        "the traceback in its log, then install the active code here, or deploy a fix. See "
-        "docs/plugin-deployments.md#a-release-that-fails."
+        "the traceback in its log, then install the active code here, or deploy a fix. Until then, don't stop the last "
+        "old server. See docs/plugin-deployments.md#a-release-that-fails."
     )
     return Reason(reason_codes.CODE_DIFFERS, sentence, is_out=True)
 
@@ -342,8 +342,9 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     return (
         f"In a replay of the log, {facts.dispute or found.difference}. This server serves nothing. No data is "
         f"lost. {others}{cause}{start} each server with the environment, working directory, files and libraries from "
-        f"before the crash. If that fails, or the previous start was the wrong one, restart with {flag}, which can "
-        f"change acknowledged results. {_REFUSAL_PAGE}"
+        f"before the crash, and stop it cleanly before you change them. If you can't restore them, a command reads the "
+        f"date, or the previous start was the wrong one, restart with {flag}, which can change acknowledged results. "
+        f"{_REFUSAL_PAGE}"
     )
 
 
