@@ -4,8 +4,8 @@ Assembles a server (`plan`, `assembly`) and runs it: `tap` under `twistd`, and `
 - `assembly` is the only place that chooses the real disk and sockets.
 - Long-lived objects are frozen with `gc.freeze`, so that Python's garbage collector doesn't pause a server with a large
   state (`collector`).
-- The default of a new field is checked at startup, against the end of the log (`new_version`). A replay can't do that,
-  since it can't tell whether a field is still new.
+- At startup, `new_version` checks the defaults of new fields. It learns which fields are new from the versions that are
+  active at the end of the log, which a replay can't know while it is still in the middle of the log.
 """
 
 from txraft.compat.moved import also_has_names_of

@@ -107,7 +107,10 @@ class Step(Enum):
     ACTIVATE = auto()
     """Make the leader's code the active code, for all entries from now on."""
     CLAIM = auto()
-    """Activate the leader's code retroactively, including for the entries that left its state unconfirmed."""
+    """
+    Activate the leader's code retroactively: its results become the valid ones, even for entries that a different code
+    first executed. This is for a leader whose state couldn't be confirmed, but may be used anyway (`Stage.OVERRIDDEN`).
+    """
     GO_ON = auto()
     """Treat the leader's state as confirmed, and warn that acknowledged results may have changed."""
     ADD_VERSIONS = auto()
