@@ -24,6 +24,7 @@ plugin-keys.md plugin-snapshots.md reasons.md
 """The pages of txraft 0.3, and each page that a message or a docstring of a release names."""
 
 RELEASED_ANCHORS = [
+    "backup.md#restore",
     "clients.md#repeat-a-command-safely",
     "clients.md#spread-queries-over-the-servers",
     "configure.md#change-a-key-of-a-plugin",

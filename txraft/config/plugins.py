@@ -231,8 +231,8 @@ def service_keys_warnings(plugin: IStateMachinePlugin, options: Mapping[str, str
     for name in sorted(listed - given) if declared_keys(plugin) is None else ():
         if meant := _closest_key(name, given - listed, prefix):
             yield (
-                f"service_keys has {name}, but the settings have {meant}, whose value is stored on disk. If they are "
-                "the same key, correct the typo in the plugin or in the settings."
+                f"service_keys has {name}, but the settings have {meant}, which therefore counts as code, and whose "
+                "value is stored on disk. If they are the same key, correct the typo in the plugin or in the settings."
             )
 
 

@@ -401,7 +401,7 @@ class Restoration:
         for path in self._existing():
             raise StorageError(
                 f"{path}: already exists; a restore creates a new server and overwrites nothing. Choose an empty "
-                f"directory. If an interrupted restore left this file, delete it"
+                "directory, or stop the server and move its data directory away; see docs/backup.md#restore"
             )
 
     def _existing(self) -> Iterator[str]:
