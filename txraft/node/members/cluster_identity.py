@@ -344,8 +344,8 @@ class ClusterIdentity:
         sentence = "This server is empty, and bootstraps a new cluster in a moment."
         if missing := self._describe(answers):
             sentence = (
-                f"This server is empty, and waits for all of `servers` to bootstrap a new cluster: {missing}. Start them "
-                "all with the same `servers`. If this cluster has never had data, `raftctl bootstrap` starts it "
+                f"This server is empty, and waits for all of `servers` to bootstrap a new cluster: {missing}. Start "
+                "them all with the same `servers`. If this cluster has never had data, `raftctl bootstrap` starts it "
                 "without the missing servers."
             )
         return Reason(reason_codes.MISSING_FOUNDERS, sentence, is_out=True)
