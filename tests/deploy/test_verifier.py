@@ -204,7 +204,7 @@ def test_a_server_keeps_its_note_and_takes_no_snapshot_until_it_has_compared():
     note = world.notes["s1"].read(OWN)
     world.start("s1")
     world.run(1)
-    with pytest.raises(SnapshotRefused, match="hasn't yet compared"):
+    with pytest.raises(SnapshotRefused, match="has yet to compare"):
         world.node("s1").snapshots.require_savable()
     assert world.notes["s1"].read(OWN) == note
 

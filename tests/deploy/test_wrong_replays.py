@@ -188,7 +188,7 @@ def test_a_leader_takes_no_command_until_it_has_heard_a_slow_peer():
     world.run(3)
     assert number not in world.told and world.cluster.elect().raft.server_id in followers
     for name in followers:
-        with pytest.raises(SnapshotRefused, match="hasn't yet compared"):
+        with pytest.raises(SnapshotRefused, match="has yet to compare"):
             world.node(name).snapshots.require_savable()
     del slow.deployments.tick
     world.wait(world.all_refuse, 10)
