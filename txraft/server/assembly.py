@@ -111,9 +111,8 @@ class Server:
 
 def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: IStateMachine | None = None) -> Server:
     """
-    Assemble the server that `plan` describes, without starting it.
+    Assemble the server that `plan` describes, unstarted. Each disk write may block its reactor for `max_wait_s`.
 
-    :param max_wait_s: how long each disk write may block the reactor.
     :param machine: the result of `build_machine`, if the caller has it already.
     :raises CannotStart: a key of the state machine, or a file with secrets, is invalid. The message names the line.
     """

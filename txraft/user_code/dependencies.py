@@ -135,11 +135,9 @@ def gather(
     Read all modules and data files of a state machine, so that they can be archived and compared between servers.
 
     `machines` contains a class and the old classes that it migrates from, or one plugin to build with `options`. This
-    fills in the dependency hashes of each `Code` that doesn't have them yet. It may block while a child process runs a
-    trial import.
+    fills in each `Code`'s missing dependency hashes, and may block while a child process runs a trial import.
 
-    :param may_import: if False, skip the trial import and only parse the source. Files that have changed since the
-        import then cause a warning instead of an error.
+    :param may_import: if False, only parse the source. Files changed since the import then cause only a warning.
     """
     (wanted, newest), root = machines[0], machines[0][1].files[0]
     references = {code.fingerprint: found for kind, code in machines if (found := reference_to(kind))}
@@ -155,8 +153,7 @@ def gather(
         trace.warnings += filter(None, map(staleness.why_stale, graph.modules.values()))
 
     def needs(code: Code, form: Code, trace: ImportTrace) -> tuple[dict[str, Module], list[DataFile], dict[str, str]]:
-        # A package's `__init__.py` may import the newest class. That doesn't make the newest class a dependency of an
-        # old one.
+        # A package's `__init__.py` may import the newest class, but that doesn't make old classes depend on it.
         names = graph.reach(code, plugin, trace.loads, avoided={root.name} - code.modules.keys())
         modules = {name: graph.modules[name] for name in sorted(names - code.modules.keys())}
         files = [each for each in trace.files if each.readers & {*names, code.fingerprint}]
