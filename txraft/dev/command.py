@@ -146,7 +146,7 @@ def _port_advice(plugin: IStateMachinePlugin) -> str:
     if type(plugin).__module__.startswith("txraft."):
         return ""
     key, keys = f"{plugin.name}_port", declared_keys(plugin)
-    advice = f"all servers share this host, so `raftctl dev` gives each its own port in the raft.conf key {key}"
+    advice = f"all servers share this host, so `raftctl dev` gives each its own port in the key {key}"
     if keys is not None and key not in {*keys, *KEYS}:
         raise ConfigError(f"{advice}. Add that key to the plugin's `keys`")
     return f"{advice}. Let the plugin listen only on that port, or use --nodes 1"
