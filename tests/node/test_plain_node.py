@@ -19,7 +19,7 @@ class PlainNode(Node):
     replicas = SimpleNamespace(
         digester=SimpleNamespace(),
         timed=SimpleNamespace(is_found=False),
-        rebuild_index=0,
+        quarantine=SimpleNamespace(rebuild_index=0),
         is_unconfirmed=False,
         status=ComparisonStatus,
     )
