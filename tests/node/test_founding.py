@@ -66,7 +66,7 @@ def test_nothing_is_written_until_every_listed_server_has_answered(size):
     cluster.start(*early)
     cluster.run(3)
     assert are_empty(cluster, *early)
-    assert f"a new cluster: {late} doesn't answer (cannot connect). If" in why(cluster, "s1")
+    assert f"a new cluster: {late} doesn't answer (cannot connect). Start" in why(cluster, "s1")
     waiting = cluster.node("s1").propose(b"x")
     cluster.start(late)
     assert result(cluster, waiting) == 1
@@ -88,7 +88,7 @@ def test_a_server_that_has_answered_and_is_gone_is_not_ready(size):
     cluster.start(late)
     cluster.run(3)
     assert are_empty(cluster, *early, late)
-    assert f"a new cluster: {gone} doesn't answer (cannot connect). If" in why(cluster, "s1")
+    assert f"a new cluster: {gone} doesn't answer (cannot connect). Start" in why(cluster, "s1")
     cluster.start(gone)
     assert result(cluster, cluster.elect().propose(b"x")) == 1
 
