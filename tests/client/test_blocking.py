@@ -499,3 +499,15 @@ def test_forked_processes_pick_their_servers_independently(monkeypatch: pytest.M
 def test_spread_must_be_a_bool(make: Any, spread: object) -> None:
     with pytest.raises(TypeError, match=f"spread is {spread!r}; use True or False"):
         make(Bank, "a:1", spread=spread)
+
+
+def test_a_login_of_none_counts_as_empty() -> None:
+    with listening(answer) as address, connect(Bank, address, 5, user=None, password=None) as bank:
+        assert bank.deposit("ann", 1) == 1
+
+
+@pytest.mark.parametrize("make", [connect, AsyncClient, partial(DeferredClient, Clock())])
+@pytest.mark.parametrize("name", ["user", "password"])
+def test_a_login_that_is_no_string_is_refused_without_showing_it(make: Any, name: str) -> None:
+    with pytest.raises(TypeError, match=rf"^{name} is of type bytes; use a string$"):
+        make(Bank, "a:1", **{name: b"secret"})

@@ -39,6 +39,15 @@ def _absolute(directory: str | None) -> str | None:
     return directory and os.path.abspath(directory)
 
 
+def _checked_login(login: tuple[str | None, str | None]) -> tuple[str, str]:
+    """Return the user and the password as strings. None, as `os.environ.get` returns it, counts as empty."""
+    user, password = ("" if value is None else value for value in login)
+    for name, value in (("user", user), ("password", password)):
+        if not isinstance(value, str):
+            raise TypeError(f"{name} is of type {type(value).__name__}; use a string")
+    return user, password
+
+
 @attrs.frozen
 class ClientSettings:
     """
@@ -46,13 +55,13 @@ class ClientSettings:
 
     :ivar tls_dir: an absolute path, because the program may change its working directory.
     :ivar login: the user and the password; empty if the cluster has no users.
-    :raises TypeError: `spread` isn't a bool.
+    :raises TypeError: `spread` isn't a bool, or the user or the password isn't a string.
     """
 
     servers: str
     timeout_s: float = TIMEOUT_S
     tls_dir: str | None = attrs.field(default=None, converter=_absolute)
-    login: tuple[str, str] = attrs.field(default=("", ""), repr=False)
+    login: tuple[str, str] = attrs.field(default=("", ""), converter=_checked_login, repr=False)
     spread: bool = False
 
     def __attrs_post_init__(self) -> None:
