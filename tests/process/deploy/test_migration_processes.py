@@ -167,7 +167,7 @@ def test_a_method_that_never_returns_is_ended_and_an_operator_tries_again(tmp_pa
     cluster = Deployment(tmp_path, stack, "snapshot_child_timeout=3000")
     assert "No migration has failed" in cluster.raftctl("migrate")
     cluster.deploy(NEW.replace(METHOD, METHOD + "        while 'cleo' not in old.balances: pass\n"))
-    cluster.wait_for("health", "must finish within snapshot_child_timeout")
+    cluster.wait_for("health", "must end within snapshot_child_timeout")
     cluster.old.deposit("cleo", 2000)
     assert "migration of Bank from version 1 to 2" in cluster.raftctl("migrate")
     cluster.wait_for_switch()
