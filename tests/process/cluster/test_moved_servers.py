@@ -123,6 +123,7 @@ def test_a_moved_leader_of_release_0_11_must_give_way_to_one_of_this_release(ser
         move(servers, number)
     until_done(servers, 1, "transfer", servers.ids[0])
     start_new(servers)
-    assert "transfer leadership to a server that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
+    # The leader words this refusal, so it is the text of 0.11.
+    assert "let a server lead that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
     until_done(servers, 0, "transfer", servers.ids[1])
     until_done(servers, 0, "add", servers.ids[3])
