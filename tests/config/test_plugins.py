@@ -114,6 +114,23 @@ class PluginTests(SynchronousTestCase):
         self.install("twisted_acme-plugin", "acme")
         self.assertEqual(find_state_machine("acme").name, "acme")
 
+    def install_beside_broken_file(self, file: str, broken: str) -> None:
+        self.addCleanup(sys.modules.pop, f"twisted.plugins.{file}", None)
+        self.install(file, "meter").with_name(f"{broken}.py").write_text("import removed_by_a_release")
+
+    def test_an_old_copy_does_not_replace_a_plugin_file_that_is_broken(self) -> None:
+        for copy, broken in [("acme_m-old", "acme_m"), ("acme-m (copy)", "acme-m"), ("old-meter", "meter")]:
+            self.install_beside_broken_file(copy, broken)
+            self.assertRegex(self.problem("meter"), f"plugins.{broken} can't be imported: .*removed_by_a_release")
+            twisted.plugins.__path__.pop()
+        self.flushLoggedErrors(ImportError)
+
+    def test_an_unrelated_broken_file_does_not_stop_a_plugin_with_a_hyphen(self) -> None:
+        self.install_beside_broken_file("acme-meter", "acme-meter-old")
+        self.install("acme", "other").write_text("import removed_by_a_release")
+        self.assertEqual(find_state_machine("meter").name, "meter")
+        self.flushLoggedErrors(ImportError)
+
     def test_an_error_blames_a_dot_in_the_name_of_a_plugin_file(self) -> None:
         path = self.install("acme.plugin", "acme")
         self.assertIn(f"{path} has a dot in its name; rename it", self.problem("acme"))

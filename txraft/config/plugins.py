@@ -105,6 +105,8 @@ def find_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStateMa
     else:
         installed = installed_state_machines()
         matching = [plugin for plugin in installed if plugin.name == wanted]
+        for plugin in matching:
+            _refuse_old_copy(plugin)
     # Prefer the user's plugin, which may have used this name before txraft did.
     matching = [plugin for plugin in matching if not isinstance(plugin, NamedMachine)] or matching
     if len(matching) > 1:
@@ -315,15 +317,16 @@ def _instantiate(plugin_class: type) -> str:
     return f"add the line `plugin = {plugin_class.__name__}()` to its file"
 
 
-def _plugin_files() -> tuple[list[Any], list[str]]:
+def _plugin_files() -> tuple[list[Any], dict[str, str]]:
     """
     Import every file in `twisted/plugins`. Return the values that they define, and an error message per broken file.
+    A message's key is the file's absolute path, without the suffix if the file is a module.
 
     This bypasses Twisted's discovery, which skips files with a hyphen in their name, and whose `dropin.cache` misses
     changes in the modules that a file imports.
     """
     values: list[Any] = []
-    broken = []
+    broken = {}
     for directory in twisted.plugins.__path__:
         # Twisted's own files need packages that may be missing.
         skipped = ("twisted_", "cred_") if directory == os.path.dirname(twisted.plugins.__file__) else ()
@@ -331,9 +334,23 @@ def _plugin_files() -> tuple[list[Any], list[str]]:
             try:
                 values += vars(import_module(f"twisted.plugins.{name}")).values()
             except (Exception, SystemExit) as error:
-                broken.append(f"twisted.plugins.{name} can't be imported: {type(error).__name__}: {error}")
-        broken += [f"{path} has a dot in its name; rename it" for path in Path(directory).glob("[!.]*.*.py")]
+                problem = f"twisted.plugins.{name} can't be imported: {type(error).__name__}: {error}"
+                broken[os.path.abspath(os.path.join(directory, name))] = problem
+        for path in Path(directory).glob("[!.]*.*.py"):
+            broken[os.path.abspath(path)] = f"{path} has a dot in its name; rename it"
     return values, broken
+
+
+def _refuse_old_copy(plugin: IStateMachinePlugin) -> None:
+    """
+    Check a plugin that Twisted didn't find, because its file may be an old copy, such as meter-old.py of meter.py.
+
+    :raises ConfigError: a file beside it can't be imported, and has the plugin's name or the start of the copy's name.
+    """
+    origin = os.path.abspath(_origin(plugin))
+    for path, problem in _plugin_files()[1].items():
+        if origin.startswith(path) or path == os.path.join(os.path.dirname(origin), plugin.name):
+            raise ConfigError(f"state_machine={plugin.name}: {problem}. Fix that file; {origin} may be an old copy")
 
 
 def _explain_plugin_files(wanted: str) -> None:
@@ -352,8 +369,8 @@ def _explain_plugin_files(wanted: str) -> None:
                 f"state_machine={wanted}: {_origin(value)} has the class {kind.__name__}, but Twisted finds only "
                 f"an instance that provides IStateMachinePlugin; {advice}"
             )
-    if broken:
-        raise ConfigError(f"state_machine={wanted} is not installed, perhaps because {broken[0]}")
+    if problem := next(iter(broken.values()), ""):
+        raise ConfigError(f"state_machine={wanted} is not installed, perhaps because {problem}")
 
 
 def _import_state_machine(wanted: str, directories: Sequence[str] = ()) -> IStateMachinePlugin:
