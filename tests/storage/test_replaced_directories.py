@@ -3,10 +3,12 @@
 from __future__ import annotations
 
 import dataclasses
+import errno
 import os
 import pathlib
 import re
 import shutil
+import tempfile
 
 import pytest
 
@@ -14,10 +16,12 @@ from tests.support.snapshot_cases import meta
 from tests.support.storage_cases import entries, run
 from txraft.config.disk import make_store, paths_of
 from txraft.config.reading import load_config
+from txraft.core.cluster_id import next_epoch
 from txraft.core.messages import HardState
 from txraft.deploy.checksum_file import ChecksumFile
 from txraft.errors import OutdatedData, StorageError
 from txraft.node.diagnosis.replay_watch import ReplayWatch
+from txraft.storage.backup_file import open_backup
 from txraft.storage.replacement import DirectoryGuard
 from txraft.storage.writer import InlineWriter
 from txraft.util import directory_guards
@@ -48,8 +52,8 @@ class Site:
         self.open()
 
     def open(self):
-        guard = DirectoryGuard(paths_of(self.config))
-        self.store = make_store(self.config, InlineWriter(), InlineWriter(), guard=guard)
+        self.guard = DirectoryGuard(paths_of(self.config))
+        self.store = make_store(self.config, InlineWriter(), InlineWriter(), guard=self.guard)
         recovered = self.store.open()
         outcome(self.store.join(self.cluster_id))
         return recovered
@@ -72,6 +76,28 @@ class Site:
     def message(self):
         with pytest.raises(OutdatedData) as caught:
             self.check()
+        return str(caught.value)
+
+    def compact(self):
+        """Add entries, and take snapshots until the log no longer reaches back to the earlier ones."""
+        for _ in range(2):
+            self.write(10, 1000)
+            self.snapshot()
+        outcome(self.store.compact(self.last_index))
+        self.write()
+
+    def recover(self):
+        """Restart with the id that `raftctl recover` would give the cluster."""
+        self.cluster_id = next_epoch(self.cluster_id, 2)
+        self.store.close()
+        self.open()
+
+    def last_message(self, chunks=lambda: [b"newest"]):
+        """Stop as the only voter, whose machine returns `chunks`. Return the error as the node then reports it."""
+        self.guard.final_state = lambda: (meta(self.last_index, 1), list, chunks)
+        with pytest.raises(OutdatedData) as caught:
+            self.check()
+        self.store.close()
         return str(caught.value)
 
     def last_index_after_restart(self):
@@ -110,9 +136,7 @@ def swap(directory, new):
     return old
 
 
-@pytest.mark.parametrize(
-    ("settings", "name"), [((), "data"), *((APART, name) for name in ("data", "log", "state", "snapshots"))]
-)
+@pytest.mark.parametrize(("settings", "name"), [((), "data"), *((APART, name) for name in ("data", "log", "state"))])
 def test_an_outdated_copy_is_barred_and_the_original_has_every_write(make_site, settings, name):
     site = make_site(*settings)
     directory = site.home / name
@@ -167,6 +191,25 @@ def test_a_log_that_is_overwritten_in_place_is_noticed(make_site, monkeypatch, l
     site.write(later_writes)
     assert "because its log was overwritten" in site.message()
     assert (site.data / BAR).exists()
+
+
+@pytest.mark.parametrize("notice", [Site.message, lambda site: site.store.close()], ids=["check", "stop"])
+def test_a_copy_that_is_only_one_write_behind_is_noticed(make_site, notice):
+    site = make_site()
+    site.check()
+    copy = copy_of(site.data)
+    site.write()
+    shutil.copytree(copy, site.data, dirs_exist_ok=True)
+    notice(site)
+    assert "because its log was overwritten" in (site.data / BAR).read_text()
+
+
+def test_no_record_is_taken_for_an_overwritten_log(make_site):
+    site = make_site()
+    for size in range(1, 5000, 37):
+        site.last_index += 1
+        outcome(site.store.write(None, [run(site.last_index, [bytes(size)])]))
+        assert site.check() is False
 
 
 @pytest.mark.parametrize(
@@ -349,3 +392,168 @@ def test_snapshots_may_be_moved_if_that_loses_nothing(make_site, how):
     site.snapshot()
     assert site.check() is False
     assert site.last_index_after_restart() == 4
+
+
+@pytest.mark.parametrize("is_recovered", [False, True])
+@pytest.mark.parametrize("is_restarted", [False, True])
+def test_a_snapshot_disk_may_be_unmounted_and_mounted_again(make_site, is_recovered, is_restarted):
+    site = make_site(*APART, cluster_id="c.0.00000001")
+    if is_recovered:
+        site.recover()
+    snapshots = site.home / "snapshots"
+    disk = snapshots.rename(site.home / "disk")
+    site.check()
+    site.compact()
+    # A restarted server can't tell a snapshot from before a recovery from one of the abandoned cluster.
+    if is_restarted and not is_recovered:
+        site.last_index_after_restart()
+    swap(snapshots, disk)
+
+    assert site.check() is True
+    site.snapshot()
+    assert site.check() is False
+    site.write()
+    assert site.last_index_after_restart() == site.last_index
+
+
+@pytest.mark.parametrize("how", ["stop", "crash"])
+def test_no_start_uses_older_snapshots_that_the_log_does_not_reach(make_site, how):
+    site = make_site(*APART)
+    snapshots = site.home / "snapshots"
+    copy = copy_of(snapshots)
+    site.compact()
+    old = swap(snapshots, copy)
+    if how == "crash":
+        site.guard.stop()
+    site.store.close()
+    with pytest.raises(StorageError, match=f"The newest data is in {old}" if how == "stop" else "Nothing was changed"):
+        site.open()
+
+    shutil.rmtree(snapshots)
+    old.rename(snapshots)
+    assert site.last_index_after_restart() == site.last_index
+
+
+def test_a_stop_accepts_older_snapshots_that_the_log_reaches(make_site):
+    site = make_site(*APART)
+    site.write()
+    swap(site.home / "snapshots", copy_of(site.home / "snapshots"))
+    assert site.last_index_after_restart() == 4
+
+
+def test_a_snapshot_that_this_server_did_not_write_is_replaced(make_site):
+    site, other = make_site(*APART), make_site(*APART)
+    site.write(5)
+    other.write(2)
+    other.snapshot()
+    other.store.close()
+    swap(site.home / "snapshots", other.home / "snapshots")
+    assert [site.check(), site.check()] == [True, True]
+    site.snapshot()
+    assert site.check() is False
+
+
+@pytest.mark.parametrize("kind", ["ahead of the log", "of the abandoned cluster"])
+def test_snapshots_that_would_replace_acknowledged_writes_stop_the_server(make_site, kind):
+    site, other = (make_site(*APART, cluster_id="c.0.00000001") for _ in range(2))
+    if kind == "of the abandoned cluster":
+        site.recover()
+        site.write(5)
+    other.write()
+    other.snapshot()
+    other.store.close()
+    old = swap(site.home / "snapshots", other.home / "snapshots")
+    assert f"is in {old}" in site.message()
+
+
+@pytest.mark.parametrize("kind", ["recovered", "damaged"])
+def test_snapshots_that_stay_in_place_do_not_make_deleted_files_different_data(make_site, kind):
+    site = make_site(cluster_id="c.0.00000001")
+    if kind == "recovered":
+        site.recover()
+    else:
+        next(site.data.glob("snapshots/*.snapshot")).write_bytes(b"damaged")
+    site.write()
+    for path in site.data.glob("raft.*"):
+        path.unlink()
+    site.check()
+    assert site.last_index_after_restart() == 4
+
+
+# -- the backup of an only voter
+
+
+def truncate_log(site):
+    for path in site.home.glob("*/raft.log.0*"):
+        os.truncate(path, 0)
+
+
+def backup_in(message):
+    """Return the path of the backup that an error message names, after checking its content."""
+    path = re.search(r"a backup of its state in (\S+\.backup)", message)[1]
+    with open_backup(path) as reader:
+        assert [*iter(reader.next_chunk, None)] == [b"newest"]
+    return pathlib.Path(path)
+
+
+@pytest.mark.parametrize("settings", [(), APART])
+@pytest.mark.parametrize("later_writes", [0, 1])
+def test_an_emptied_log_is_barred_before_the_backup_is_written(make_site, monkeypatch, settings, later_writes):
+    monkeypatch.setattr("txraft.storage.replacement.LOG_CHECK_S", 1000)
+    site = make_site(*settings)
+    truncate_log(site)
+    site.write(later_writes)
+    message = site.last_message(lambda: [b"newest" for _ in site.home.glob(f"*/{BAR}")])
+    assert re.search("don't delete it.*raftctl restore.*a new cluster", message)
+    with pytest.raises(StorageError, match=str(backup_in(message))):
+        site.open()
+
+
+def test_the_backup_is_beside_the_saved_files_of_a_deleted_original(make_site):
+    site = make_site()
+    replace_directory(site.data, copy_of(site.data))
+    message = site.last_message()
+    assert "raftctl restore" in message
+    assert sorted(os.listdir(backup_in(message).parent)) == ["raft.log.0000000000000001", "raft.state", "state.backup"]
+
+
+def test_a_restore_is_not_advised_while_the_original_exists(make_site):
+    site = make_site()
+    swap(site.data, copy_of(site.data))
+    message = site.last_message()
+    assert backup_in(message) and "restore" not in message.replace(str(site.home), "")
+
+
+@pytest.mark.parametrize("settings", [(), ("log_file=log/raft.log",)])
+@pytest.mark.parametrize("is_own", [True, False])
+def test_the_backup_goes_inside_only_the_own_directory(make_site, monkeypatch, settings, is_own):
+    def mkdtemp(suffix, prefix, parent, real=tempfile.mkdtemp):
+        if parent == str(site.home):
+            raise PermissionError(errno.EACCES, "Permission denied")
+        return real(suffix, prefix, parent)
+
+    monkeypatch.setattr(tempfile, "mkdtemp", mkdtemp)
+    monkeypatch.setattr("txraft.storage.replacement.LOG_CHECK_S", 0)
+    site = make_site(*settings)
+    copy = copy_of((site if is_own else make_site(*settings)).data)
+    site.write(5)
+    shutil.copytree(copy, site.data, dirs_exist_ok=True)
+    before = contents(site.data)
+    message = site.last_message()
+    if is_own:
+        assert backup_in(message).parent.parent == site.data
+    else:
+        assert "no backup of its state could be saved" in message and contents(site.data) == before
+
+
+@pytest.mark.parametrize("error", [OSError(errno.ENOSPC, "No space left"), ValueError("a secret"), SystemExit(2)])
+def test_a_backup_that_fails_is_reported_and_leaves_only_the_bar(make_site, error):
+    def chunks():
+        yield b"newest"
+        raise error
+
+    site = make_site()
+    truncate_log(site)
+    message = site.last_message(chunks)
+    assert "no backup of its state could be saved" in message and "a secret" not in message
+    assert [*site.home.rglob("*.rescued-*")] == [] and (site.data / BAR).exists()

@@ -624,6 +624,7 @@ def make_node(
         wall_ms=lambda: time.time_ns() // 1_000_000,
         forker=forker if can_fork() else None,
     )
+    guard.final_state = node.snapshots.final_state
     node.deployments.removable_snapshot = store.removable_snapshot
     # Report these only in `why`. The cluster must still count as healthy, since a rolling upgrade waits for that.
     notes = [Reason(reason_codes.LITERAL_PATH, f"{each}.", grace_s=math.inf) for each in config.path_warnings]

@@ -32,6 +32,13 @@ def set_bar(files: IFileSystem, syncs: Syncs, data_dir: str, reason: str) -> Non
         syncs.file(handle)
 
 
+def extend_bar(files: IFileSystem, syncs: Syncs, data_dir: str, text: str) -> None:
+    """Continue the reason in DO_NOT_START.txt with `text`. :raises FileNotFoundError: there is no such file."""
+    with closing_handle(files, files.open(os.path.join(data_dir, NAME))) as handle:
+        files.pwrite(handle, max(0, files.size(handle) - 1), text.encode() + b"\n")
+        syncs.file(handle)
+
+
 def refuse_if_barred(files: IFileSystem, data_dir: str) -> None:
     """Raise `StorageError` if `data_dir` contains DO_NOT_START.txt. The message includes the file's text."""
     if NAME not in files.list_directory(data_dir):

@@ -40,7 +40,9 @@ _CHUNK_BYTES = 1 << 20
 REMEDY = (
     "Nothing was changed. Don't use this log, or an outdated copy: that can lose acknowledged writes. If you have a "
     "copy of the log and the snapshots from when the server last stopped, restore both. Otherwise, if a majority of "
-    "the servers is running, move the data directory away and add the server to the cluster again; see "
+    "the servers is running, move the data directory away and add the server to the cluster again. The only server "
+    "of a cluster can instead `raftctl restore` its newest snapshot, which loses all later writes, so keep a copy of "
+    "the directory first. A member of a larger cluster must not do that. See "
     "docs/lost-servers.md#a-server-has-lost-its-disk"
 )
 

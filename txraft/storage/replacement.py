@@ -13,8 +13,12 @@ keeps each directory open, and compares that with the path before it uses a file
 | different data | | it stops, and changes nothing there |
 
 A directory with only snapshots is handled as deleted whenever that loses nothing, since the server can take new ones.
-Swapping the files inside the log's directory counts as replacing that directory. To block a restart, the server writes
-DO_NOT_START.txt (`txraft.storage.bar`).
+That includes a directory with this server's earlier snapshots, as when its disk is mounted again. Swapping the files
+inside the log's directory counts as replacing that directory. To block a restart, the server writes DO_NOT_START.txt
+(`txraft.storage.bar`).
+
+What a stopping server still has goes into a *rescue folder*: the log segment and the state file if they were deleted,
+and a backup of the state if the server is its cluster's only voter.
 """
 
 from __future__ import annotations
@@ -22,18 +26,23 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
-from collections.abc import Callable
+from collections.abc import Callable, Iterable
 from contextlib import closing, suppress
+from functools import partial
 from glob import escape, glob
 from threading import Lock
 from time import monotonic
 
-from txraft.errors import StorageError
+from twisted.logger import Logger
+
+from txraft.core.snapshot import SnapshotMeta
+from txraft.errors import SnapshotRefused, StorageError
 from txraft.seams import Identity
 from txraft.storage import bar
 from txraft.storage.files import FileSystem, Syncs, as_storage_error, closing_handle, directory_of, make_directory
-from txraft.storage.segment import HEADER_BYTES, BadHeader, OtherFormat, SegmentHeader
-from txraft.storage.snapshot_file import SnapshotFileReader
+from txraft.storage.segment import END_MARK, HEADER_BYTES, BadHeader, OtherFormat, SegmentHeader
+from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, verify
+from txraft.storage.snapshots import SNAPSHOT_NAME, last_entry_of
 from txraft.storage.state_file import StateFile
 from txraft.storage.stopped import Paths
 from txraft.util import directory_guards
@@ -50,6 +59,17 @@ The size of the sample that detects an overwritten segment. This many bytes at t
 
 _MANUAL = "docs/lost-servers.md#a-directory-was-replaced-under-a-running-server"
 
+_BACKUP = "state.backup"
+
+_RESTORE_ADVICE = (
+    ". To continue from it, move the damaged directory away, but don't delete it, since the backup may be inside it. "
+    "Then run `raftctl restore` with the backup, which creates a new cluster"
+)
+
+_log = Logger()
+
+_Chunks = Callable[[], Iterable[bytes]]
+
 
 class _UnguardedFiles(FileSystem):
     """A `FileSystem` that bypasses the directory guards, so that it can access a replaced directory."""
@@ -65,6 +85,7 @@ class _Pin:
         self._stat = os.stat(path)
         self.descriptor = os.open(path, flags | os.O_CLOEXEC)
         self._sample = 0, b""
+        self.stop_offset = 0  # Where a segment's newest record ends; 0 until the server has written one.
 
     def is_at(self, path: str) -> bool:
         """
@@ -95,10 +116,17 @@ class _Pin:
         self._sample = stop - _SAMPLE_BYTES, os.pread(self.descriptor, _SAMPLE_BYTES, stop - _SAMPLE_BYTES)
 
     @property
+    def is_emptied(self) -> bool:
+        """Whether the segment was truncated, as by logrotate. Later writes then leave zeros in place of its header."""
+        return not any(os.pread(self.descriptor, HEADER_BYTES, 0))
+
+    @property
     def has_lost_sample(self) -> bool:
-        """Whether the sampled bytes have changed, which means that the file was overwritten in place, as by `cp`."""
-        offset, data = self._sample
-        return bool(data) and os.pread(self.descriptor, len(data), offset) != data
+        """Whether the segment's bytes have changed, which means that it was overwritten in place, as by `cp`."""
+        (offset, data), stop = self._sample, self.stop_offset
+        # The sample may be so old that the copy has it, too. Such a copy has only zeros in place of the newest record.
+        is_outdated = stop > 0 and os.pread(self.descriptor, len(END_MARK), stop - len(END_MARK)) != END_MARK
+        return is_outdated or self.is_emptied or os.pread(self.descriptor, len(data), offset) != data
 
     @property
     def is_deleted(self) -> bool:
@@ -128,6 +156,11 @@ class DirectoryGuard:
     Detects the replacement of one server's directories, from `start` until `stop`, and then blocks access to them.
 
     Any thread may use a guarded path. Call the other methods on the log's writer thread, or while that isn't running.
+
+    :ivar final_state: called for `save_backup`. It returns the backup's metadata, and functions that return the chunks
+        of the sessions and of the machine. None means that no backup is needed. It raises if the state can't be saved.
+    :ivar adopted_snapshot: the name of the newest snapshot that the server has found in a replaced snapshot directory;
+        empty if there is none.
     """
 
     def __init__(self, paths: Paths) -> None:
@@ -140,10 +173,20 @@ class DirectoryGuard:
         self._checked_at = 0.0
         self._directories: dict[str, _Pin] = {}
         self._held: dict[str, _Pin] = {}  # The lock file, and the segment that is being written.
+        self.final_state: Callable[[], tuple[SnapshotMeta, _Chunks, _Chunks] | None] = lambda: None
+        self.adopted_snapshot = ""
+        self._replaced: list[str] = []
+        self._is_original_gone = False
+        self._folders: dict[str, str] = {}  # The rescue folders, by their parent directories.
 
-    def start(self, identity: Callable[[], Identity]) -> None:
-        """Begin to guard the directories, which must exist. Call `hold` for the lock file and the segment first."""
-        self._identity, self._pid = identity, os.getpid()
+    def start(self, identity: Callable[[], Identity], first: SnapshotMeta | None, fits: Callable[[int], bool]) -> None:
+        """
+        Begin to guard the directories, which must exist. Call `hold` for the lock file and the segment first.
+
+        :param first: the snapshot that the server starts from. After a recovery, it has the cluster's earlier id.
+        :param fits: returns whether the server can continue in a directory whose newest snapshot ends at this index.
+        """
+        self._identity, self._first, self._fits, self._pid = identity, first, fits, os.getpid()
         for path in self._locks:
             with as_storage_error(path, "open"):
                 self._directories[path] = _Pin(path)
@@ -187,6 +230,10 @@ class DirectoryGuard:
             self._check(self._paths.log_file)
             self._held["segment"].take_sample(stop_offset)
 
+    def wrote(self, stop_offset: int) -> None:
+        """Record where the current segment ends, after a write. This makes no system call."""
+        self._held["segment"].stop_offset = stop_offset
+
     def _check(self, path: str) -> None:
         for directory in self._locks:
             if _is_inside(path, directory) and self._is_replaced(directory):
@@ -194,8 +241,8 @@ class DirectoryGuard:
 
     def _is_replaced(self, directory: str) -> bool:
         """
-        Return whether `directory` was replaced and must no longer be used. If it was merely deleted, start guarding the
-        new directory at that path.
+        Return whether `directory` was replaced and must no longer be used. If the server can continue without the
+        original, start guarding the new directory at that path.
         """
         if os.getpid() != self._pid:
             # In a forked child, the lock may have been held at the fork, and only the parent can examine the original.
@@ -209,7 +256,9 @@ class DirectoryGuard:
             if directory in self._essential_directories:
                 can_restore = is_own is None and not _names_in(original.descriptor)
             else:
-                can_restore = is_own is None or (is_own and original.is_deleted)
+                name = self.adopted_snapshot = max(filter(SNAPSHOT_NAME.fullmatch, _names_in(directory)), default="")
+                is_usable = original.is_deleted or (name != "" and self._fits(last_entry_of(name)[0]))
+                can_restore = is_own is None or (is_own and is_usable)
             if can_restore:
                 with suppress(OSError):
                     self._directories[directory] = _Pin(directory)
@@ -225,7 +274,7 @@ class DirectoryGuard:
     def _has_own_data(self, directory: str) -> bool | None:
         """
         Return whether the data now in `directory` is this server's; None if there is no data, False if it is
-        unreadable.
+        unreadable. Snapshots don't count while their directory is in place, since nobody has replaced them.
         """
         paths, answer = self._paths, None
         segments = sorted(glob(f"{escape(paths.log_file)}.{'[0-9]' * 16}"))
@@ -233,12 +282,12 @@ class DirectoryGuard:
         for found, is_own in (
             ([paths.core_map_file], self._is_own_state),
             (segments[:1], self._is_own_segment),
-            (snapshots[-1:], self._is_own_snapshot),
+            ([] if self._directories[paths.snapshot_dir].is_in_place else snapshots[-1:], self._is_own_snapshot),
         ):
             if found and _is_inside(found[0], directory) and os.path.exists(found[0]):
                 with suppress(OSError, StorageError, BadHeader, OtherFormat):
                     return is_own(found[0])
-                answer = False
+                answer = None if self._held["segment"].is_emptied else False
         return answer
 
     def _is_own_state(self, path: str) -> bool:
@@ -253,7 +302,10 @@ class DirectoryGuard:
     def _is_own_snapshot(self, path: str) -> bool:
         """Return whether a snapshot belongs to this cluster. Snapshots move between servers, so they name no server."""
         with closing(SnapshotFileReader(self._files, path)) as reader:
-            return reader.outline().meta.cluster_id == self._identity().cluster_id
+            meta, first = reader.outline().meta, self._first
+        # A later snapshot with the earlier id comes from servers that have continued without the recovered one.
+        is_earlier = first is not None and meta.cluster_id == first.cluster_id and meta.last_index <= first.last_index
+        return is_earlier or meta.cluster_id == self._identity().cluster_id
 
     # -- stopping after a replacement
 
@@ -267,7 +319,7 @@ class DirectoryGuard:
 
         :param state: returns the content of the state file, which is saved if the original was deleted.
         """
-        replaced: list[str] = []
+        replaced = self._replaced = []
         for directory in self._directories:
             if not any(_is_inside(directory, each) for each in replaced) and self._is_replaced(directory):
                 replaced.append(directory)
@@ -276,7 +328,7 @@ class DirectoryGuard:
     def _abandon(self, directory: str, state: Callable[[], bytes]) -> str:
         is_own = self._has_own_data(directory)
         is_different = is_own is False
-        where, way_back = self._locate(directory, state, is_different)
+        where, way_back = self._locate(directory, state)
         event = f"{directory} was replaced while this server was running"
         if is_different:
             return (
@@ -295,14 +347,20 @@ class DirectoryGuard:
             return f"{message}Don't start the server until you have done that; {unguarded}. "
         return f"{message}Until then, {os.path.join(directory, bar.NAME)} prevents a start. "
 
-    def _locate(self, directory: str, state: Callable[[], bytes], is_different: bool) -> tuple[str, str]:
+    def _locate(self, directory: str, state: Callable[[], bytes]) -> tuple[str, str]:
         """Return two phrases for the error message: where the original directory is now, and how to restore it."""
         original, segment = self._directories[directory], self._held["segment"]
-        if original.is_in_place and segment.has_lost_sample:
-            return "lost on this server, because its log was overwritten", "Replace this server if others have the data"
+        is_overwritten = original.is_in_place and segment.has_lost_sample
         has_lost_log = _is_inside(segment.path, directory) and segment.is_deleted
-        if has_lost_log or (directory in self._essential_directories and not _names_in(original.descriptor)):
-            saved = self._rescue(directory, state(), is_different)
+        is_deleted = has_lost_log or (directory in self._essential_directories and not _names_in(original.descriptor))
+        self._is_original_gone |= is_overwritten or is_deleted or original.is_deleted
+        if is_overwritten:
+            return "gone from the disk, because its log was overwritten", "Replace this server if others have the data"
+        if is_deleted:
+            try:
+                saved = f"are saved in {self._rescue(directory, partial(self._write_files, state()))}"
+            except (OSError, StorageError) as error:
+                saved = f"could not be saved either ({error})"
             return (
                 f"deleted, except for the last log segment and the state file, which {saved}",
                 "Copy the saved files back, or replace this server if others have the data",
@@ -315,25 +373,76 @@ class DirectoryGuard:
             "the server is stopped",
         )
 
-    def _rescue(self, directory: str, state: bytes, is_different: bool) -> str:
+    # -- the rescue folder
+
+    def save_backup(self) -> str:
         """
-        Save the deleted but still open log segment and the state file to a new folder. Return a phrase that says where.
+        After `abandon_replaced`, write `final_state` into a rescue folder. This blocks until the backup is durable.
+
+        Return the continuation of the error message, which is also added to DO_NOT_START.txt. It is empty if no backup
+        is needed.
         """
-        segment, files = self._held["segment"], self._files
-        # Try next to the directory, and then inside it, since the server's user often can't write to the parent. A
+        try:
+            if (state := self.final_state()) is None:
+                return ""
+            path = os.path.join(self._rescue(self._replaced[0], partial(self._write_backup, *state)), _BACKUP)
+            note = f". This server was the only voter, so it has saved a backup of its state in {path}"
+            note += _RESTORE_ADVICE if self._is_original_gone else ""
+            _log.warn("saved a backup of the state in {path}", path=path)
+        except BaseException as error:
+            # The machine may raise anything. Its message may contain user data, so only the log shows that.
+            why = error if isinstance(error, SnapshotRefused | StorageError | OSError) else type(error).__name__
+            note = f". This server was the only voter, but no backup of its state could be saved: {why}"
+            _log.error("no backup of the state could be saved: {error!r}", error=error)
+        for directory in self._replaced:
+            with suppress(OSError, StorageError):
+                if self._has_own_data(directory) is not False:
+                    bar.extend_bar(self._files, self._syncs, directory, note)
+        return note
+
+    def _rescue(self, directory: str, write: Callable[[str], None]) -> str:
+        """
+        Call `write` with a rescue folder for the replaced `directory`, and return that folder.
+
+        :raises StorageError: writing has failed in each possible place.
+        """
+        different = [each for each in self._directories if self._has_own_data(each) is False]
+        data_dir, problem = self._paths.data_dir, "each directory holds different data"
+        # Try next to a directory, and then inside it, since the server's user often can't write to the parent. A
         # temporary directory might vanish with the process.
-        for parent in [directory_of(directory)] if is_different else [directory_of(directory), directory]:
+        for parent in dict.fromkeys([directory_of(directory), directory, directory_of(data_dir), data_dir]):
+            if any(_is_inside(parent, each) for each in different):
+                continue
             try:
-                folder = tempfile.mkdtemp(prefix=f"{os.path.basename(directory)}.rescued-", dir=parent)
-                log = os.pread(segment.descriptor, os.fstat(segment.descriptor).st_size, 0)
-                for path, data in ((segment.path, log), (self._paths.core_map_file, state)):
-                    with closing_handle(files, files.create(os.path.join(folder, os.path.basename(path)))) as handle:
-                        files.pwrite(handle, 0, data)
-                        files.fsync(handle)
-                files.fsync_directory(folder)
-                files.fsync_directory(parent)
+                if not os.path.isdir(self._folders.get(parent, "")):
+                    self._folders[parent] = tempfile.mkdtemp("", f"{os.path.basename(directory)}.rescued-", parent)
+                write(folder := self._folders[parent])
+                self._files.fsync_directory(folder)
+                self._files.fsync_directory(parent)
             except (OSError, StorageError) as error:
                 problem = str(error)
             else:
-                return f"are saved in {folder}"
-        return f"could not be saved either ({problem})"
+                return folder
+        raise StorageError(problem)
+
+    def _write_files(self, state: bytes, folder: str) -> None:
+        """Save the deleted but still open log segment, and the state file."""
+        segment, files = self._held["segment"], self._files
+        log = os.pread(segment.descriptor, os.fstat(segment.descriptor).st_size, 0)
+        for path, data in ((segment.path, log), (self._paths.core_map_file, state)):
+            with closing_handle(files, files.create(os.path.join(folder, os.path.basename(path)))) as handle:
+                files.pwrite(handle, 0, data)
+                files.fsync(handle)
+
+    def _write_backup(self, meta: SnapshotMeta, sessions: _Chunks, chunks: _Chunks, folder: str) -> None:
+        path = os.path.join(folder, _BACKUP)
+        try:
+            with closing(SnapshotFileWriter(self._files, self._syncs, path, meta)) as file:
+                file.write_all(sessions(), chunks())
+            verify(self._files, path)
+        except BaseException:
+            # An incomplete file could keep the disk full. The folder is removed only if it is empty.
+            with suppress(OSError, StorageError):
+                self._files.unlink(path)
+                os.rmdir(folder)
+            raise

@@ -66,7 +66,7 @@ _RECORD_HEADER = struct.Struct("<IIII")
 _CHECKED = struct.Struct("<QQQIII")
 _PLACE = struct.Struct("<QQQII")
 _TRAILER = struct.Struct("<I4s")
-_END_MARK = b"TXRE"
+END_MARK = b"TXRE"
 _ZERO_RUN = bytes(64)
 
 
@@ -182,7 +182,7 @@ def encode_record(segment: SegmentHeader, offset: int, previous_checksum: int, p
     """Return (the record's bytes, to be written at `offset`; its checksum, which the next record needs)."""
     length = len(payload)
     stored, mask = _without_zero_runs(payload)
-    end = _TRAILER.pack(mask, _END_MARK).rjust(extent(length) - RECORD_HEADER_BYTES - length, b"\0")
+    end = _TRAILER.pack(mask, END_MARK).rjust(extent(length) - RECORD_HEADER_BYTES - length, b"\0")
     checksum = google_crc32c.extend(_body_checksum(segment, offset, length, previous_checksum, stored), end)
     check = _header_check(segment, offset, length, previous_checksum, checksum)
     return b"".join((_RECORD_HEADER.pack(length, check, previous_checksum, checksum), stored, end)), checksum
@@ -224,7 +224,7 @@ def _end_of_intact(segment: SegmentHeader, data: bytes, offset: int, length: int
     body = data[offset + RECORD_HEADER_BYTES : stop]
     if checksum != _body_checksum(segment, offset, length, previous, body):
         return 0
-    return stop if body.endswith(_END_MARK) else 0
+    return stop if body.endswith(END_MARK) else 0
 
 
 def verify_records(segment: SegmentHeader, data: bytes, previous_checksum: int) -> tuple[Sequence[int], int, int]:

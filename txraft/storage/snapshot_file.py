@@ -52,7 +52,7 @@ import hashlib
 import struct
 import zlib
 from collections import deque
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterable, Iterator
 from contextlib import closing, contextmanager
 from typing import Any
 
@@ -388,6 +388,16 @@ class SnapshotFileWriter:
         """Write one chunk of the state machine's data."""
         for data in self._encoder.chunk(chunk):
             self._write(data)
+
+    def write_all(
+        self, sessions: Iterable[bytes], chunks: Iterable[bytes], alive: Callable[[], None] = lambda: None
+    ) -> None:
+        """Write the whole session table and state, and `finish` the file. `alive` is called before each chunk."""
+        for write, parts in ((self.write_sessions, sessions), (self.write, chunks)):
+            for chunk in parts:
+                alive()
+                write(chunk)
+        self.finish()
 
     def write_record(self, record: bytes) -> None:
         """Write a record of another snapshot, from `SnapshotFileReader.records`."""

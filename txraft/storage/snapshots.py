@@ -59,7 +59,7 @@ if TYPE_CHECKING:
 
 _log = Logger()
 
-_NAME = re.compile(r"(\d{20})-(\d{20})\.snapshot")
+SNAPSHOT_NAME = re.compile(r"(\d{20})-(\d{20})\.snapshot")
 # The directory may have temporary files of the log or of the state, too.
 _TEMPORARY = re.compile(r"\d{20}-\d{20}\.tmp")
 _ASIDE = re.compile(r"before-\w+-\d+")
@@ -103,7 +103,7 @@ def _marked(snapshot: Snapshot, extra: Extra | None) -> Snapshot:
 
 def last_entry_of(path: str) -> tuple[int, int]:
     """Return the index and term of a snapshot's last entry. Reads only the name, so it works for a damaged file."""
-    match = _NAME.fullmatch(os.path.basename(path))
+    match = SNAPSHOT_NAME.fullmatch(os.path.basename(path))
     assert match is not None, path
     return int(match[1]), int(match[2])
 
@@ -116,7 +116,7 @@ def snapshot_paths(files: IFileSystem, directory: str) -> list[str]:
         names: Sequence[str] = files.list_directory(directory)
     except FileNotFoundError:
         return []
-    return [os.path.join(directory, name) for name in sorted(filter(_NAME.fullmatch, names))]
+    return [os.path.join(directory, name) for name in sorted(filter(SNAPSHOT_NAME.fullmatch, names))]
 
 
 class SnapshotDirectory:
@@ -162,7 +162,7 @@ class SnapshotDirectory:
         names: Sequence[str] = self._files.list_directory(self.path)
         extras = extras_in(names)
         found: list[Snapshot] = []
-        for name in sorted(filter(_NAME.fullmatch, names), reverse=True):
+        for name in sorted(filter(SNAPSHOT_NAME.fullmatch, names), reverse=True):
             try:
                 snapshot = self._examine(name, whole=not found)
                 found.append(_marked(snapshot, extras.get(snapshot.meta.last_index)))
@@ -423,7 +423,7 @@ class SnapshotDirectory:
             names = self._files.list_directory(self.path)
             replaced = {replaced_index, *extras_in(names)}
             for name in names:
-                if _NAME.fullmatch(name) and self._join(name) not in wanted:
+                if SNAPSHOT_NAME.fullmatch(name) and self._join(name) not in wanted:
                     self._retire(self._join(name), is_replaced=last_entry_of(name)[0] in replaced)
             self._remove_markers(names)
         except StorageError as error:
@@ -444,7 +444,7 @@ class SnapshotDirectory:
         self.kept, wanted = usable, {self.path_of(each.meta) for each in usable}
         names = self._files.list_directory(self.path)
         for name in names:
-            if name.endswith(".part") or (_NAME.fullmatch(name) and self._join(name) not in wanted):
+            if name.endswith(".part") or (SNAPSHOT_NAME.fullmatch(name) and self._join(name) not in wanted):
                 self._files.unlink(self._join(name))
         self._syncs.directory_of(self.path_of(snapshot.meta))
         return [self._join(name) for name in names if _ASIDE.fullmatch(name)]
@@ -715,13 +715,7 @@ class SnapshotWriter:
 
     def write_here(self, sessions: Iterable[bytes], chunks: Iterable[bytes], alive: Callable[[], None]) -> None:
         with closing(self._opened()) as file:
-            for chunk in sessions:
-                alive()
-                file.write_sessions(chunk)
-            for chunk in chunks:
-                alive()
-                file.write(chunk)
-            file.finish()
+            file.write_all(sessions, chunks, alive)
 
     def commit(self) -> Deferred[Snapshot]:
         return self._writer.run(self._attempt, self._commit)

@@ -168,7 +168,8 @@ class LogStore:
             self._identity, self._hard_state = recovered.identity, recovered.hard_state
             if self._guard is not None:
                 self._guard.hold("lock", self._lock_path)
-                self._guard.start(lambda: self._identity)
+                first = recovered.snapshot.meta if recovered.snapshot else None
+                self._guard.start(lambda: self._identity, first, self._fits)
         except BaseException:
             self._close_files()
             raise
@@ -319,6 +320,8 @@ class LogStore:
                 self._state_file.write(identity, hard_state)
             if runs:
                 wal.append(runs, commit_index)
+                if self._guard is not None:
+                    self._guard.wrote(wal.segments[-1].stop_offset)
 
         self._write_started = self._monotonic()
         done = self._writer.run(self._attempt, persist, True, afterwards=self._prepare)
@@ -515,7 +518,20 @@ class LogStore:
                 count=len(missing),
                 path=missing[-1],
             )
-        return not self._reaches_regular_snapshot()
+        # A new snapshot also replaces an unknown one, which the next start would otherwise use unchecked.
+        adopted, kept = self._guard.adopted_snapshot if self._guard else "", self.snapshots.kept()
+        return adopted > (file_name_of(kept[0].meta) if kept else "") or not self._reaches_regular_snapshot()
+
+    def _fits(self, index: int) -> bool:
+        """
+        Return whether the server can continue in a snapshot directory whose newest snapshot ends at `index`.
+
+        A start would discard the log for a snapshot that is ahead of it. If the snapshot is too old for the log, the
+        server must take a new one, which it can't do while it is closing.
+        """
+        assert self._wal is not None
+        last_index = max(self._wal.segments[-1].last_index, self._wal.segments[-1].header.first_index - 1)
+        return (self.first_index - 1 if self._is_closing else 0) <= index <= last_index
 
     def _reaches_regular_snapshot(self) -> bool:
         kept = [each for each in self.snapshots.kept() if not each.meta.extra]
@@ -606,9 +622,15 @@ class LogStore:
     def _check_at_close(self) -> None:
         """
         Check once more for a replaced directory, and block starts in it, since a restart often follows a replacement.
+
+        After any replacement, also save a backup. By now, the node accepts no commands and takes no snapshots.
         """
-        if not isinstance(self._failure, OutdatedData) and (replaced := self._find_replacement()) is not None:
-            _log.critical("{error}", error=str(replaced))
+        is_known = isinstance(self._failure, OutdatedData)
+        if self._guard is not None and (replaced := self._find_replacement()) is not None:
+            # The node reports this same error once the store is closed.
+            replaced.args = (f"{replaced}{self._guard.save_backup()}",)
+            if not is_known:
+                _log.critical("{error}", error=str(replaced))
 
     def _close_files(self) -> None:
         wal, lock = self._wal, self._lock

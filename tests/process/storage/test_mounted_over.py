@@ -1,14 +1,15 @@
-"""An operator mounts a disk over the data directory of a running server. The servers run the README's plugin."""
+"""An operator mounts over or overwrites the directories of a running server. The servers run the README's plugin."""
 
 from __future__ import annotations
 
 import contextlib
+import os
 import shutil
 import subprocess
 
 import pytest
 
-from tests.support.processes import DEADLINE_S, ROOT, connected, free_ports, terminate, wait_until
+from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, connected, free_ports, run, terminate, wait_until
 from tests.support.real_servers import Server, three_servers
 from tests.support.systems import needs_linux
 
@@ -141,3 +142,57 @@ def test_mounts_and_links_that_keep_the_directory_raise_no_alarm(tmp_path, mount
     assert "replaced" not in output(server)
     server.start(stack)
     assert ticket(server) == 203
+
+
+def test_the_disk_with_the_snapshots_may_be_unmounted_and_mounted_again(tmp_path, mount, stack):
+    small_log = "log_segment_bytes=4 KiB", "snapshot_log_bytes=4 KiB", "log_keep_entries=1"
+    server = one_server(tmp_path, "snapshot_dir=../snapshots", *small_log)
+    snapshots, disk = tmp_path / "snapshots", tmp_path / "disk"
+    snapshots.mkdir()
+    disk.mkdir()
+
+    def newest(directory):
+        return max((each.name for each in directory.glob("*.snapshot")), default="")
+
+    def work():
+        first = min(tmp_path.glob("raft-data/raft.log.0*"))
+        wait_until(lambda: [ticket(server) for _ in range(50)] and not first.exists(), "the log is compacted")
+
+    mount("--bind", disk, snapshots)
+    server.start(stack)
+    ticket(server)
+    work()
+    subprocess.run(["umount", "-l", str(snapshots)], check=True)
+    wait_until(lambda: newest(snapshots), "a snapshot in the mount point")
+    work()
+    last, hidden = ticket(server), newest(snapshots)
+    mount("--bind", disk, snapshots)
+
+    wait_until(lambda: newest(disk) >= hidden, "a new snapshot on the disk")
+    server.kill()
+    server.start(stack)
+    assert ticket(server) == last + 1
+
+
+@pytest.mark.parametrize(("how", "is_stopped"), [("copytruncate", False), ("copytruncate", True), ("cp", False)])
+def test_a_single_server_whose_log_is_overwritten_saves_every_ticket(tmp_path, stack, how, is_stopped):
+    server, data = one_server(tmp_path), tmp_path / "raft-data"
+    server.start(stack)
+    assert [ticket(server) for _ in range(20)][-1] == 20
+    old = shutil.copytree(data, tmp_path / "old", ignore=shutil.ignore_patterns("*.tmp", "snapshots"))
+    assert [ticket(server) for _ in range(5)][-1] == 25
+    if how == "cp":
+        shutil.copytree(old, data, dirs_exist_ok=True)
+    else:
+        os.truncate(next(data.glob("raft.log.0*")), 0)
+    if is_stopped:
+        server.process.terminate()
+
+    assert server.process.wait(DEADLINE_S) == 1 or is_stopped
+    [backup] = tmp_path.glob("raft-data.rescued-*/state.backup")
+    assert str(backup) in output(server) and "Traceback" not in output(server)
+    data.rename(tmp_path / "damaged")
+    done = run([*RAFTCTL, "restore", str(backup), "--config", "raft.conf"], tmp_path, TICKETS)
+    assert done.returncode == 0, done.stderr
+    server.start(stack)
+    assert ticket(server) == 26

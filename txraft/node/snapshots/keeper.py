@@ -3,7 +3,7 @@
 from __future__ import annotations
 
 import dataclasses
-from collections.abc import Callable, Generator, Iterable
+from collections.abc import Callable, Generator, Iterable, Iterator
 from typing import Any
 
 import attrs
@@ -18,11 +18,11 @@ from txraft.core.levels import Level
 from txraft.core.log import Log
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.errors import OutdatedData, SnapshotRefused
+from txraft.errors import OutdatedData, SnapshotRefused, StorageError
 from txraft.interfaces import IPreparedRestore
 from txraft.node.forking import IForker, has_children
 from txraft.node.local_server import LocalServer, Phase
-from txraft.node.machine.state import Restore, State, prepare
+from txraft.node.machine.state import Restore, State, chunks_of, prepare
 from txraft.node.snapshots import policy
 from txraft.node.snapshots.compaction import Compaction
 from txraft.node.snapshots.log_limit import LogGrowth, LogLimit
@@ -42,6 +42,8 @@ APPLY_TIMEOUT_S = 30.0
 
 FETCH_TIMEOUT_S = 300.0
 """How long `SnapshotKeeper.obtain` waits for the leader to take a snapshot and begin to send it, in seconds."""
+
+_Chunks = Callable[[], Iterable[bytes]]
 
 
 @attrs.frozen
@@ -339,6 +341,9 @@ class SnapshotKeeper:
         raft = self._server.live
         if raft is None:
             raise SnapshotRefused("this server is not running")
+        return self._meta(raft, index)
+
+    def _meta(self, raft: Raft, index: int) -> SnapshotMeta:
         # The key-value store's feature level is only visible in its own version, so include that.
         level = Level(max(self._server.found_level, self._state.extras.txraft_level))
         return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
@@ -362,6 +367,36 @@ class SnapshotKeeper:
         if self._server.live is None:
             return succeed(None)
         return self._log_store.restore_files().addCallbacks(take_if, stop_if_replaced)
+
+    def final_state(self) -> tuple[SnapshotMeta, _Chunks, _Chunks] | None:
+        """
+        Prepare a backup of a server that has stopped and can't rely on its files, if it is its cluster's only voter.
+
+        Return the metadata, and functions that return the chunks of the sessions and of the machine. Return None if
+        there are other voters, since they have the data.
+
+        :raises SnapshotRefused: the state must not be saved. The machine may also raise any exception.
+        """
+        server, raft = self._server, self._server.raft
+        if raft is None or (raft.server_id,) not in raft.membership.halves:
+            return None
+        # Any other failure, including that of a database, may have interrupted a command.
+        is_intact = server.failure is None or type(server.failure) in (OutdatedData, StorageError)
+        if not (is_intact and raft.is_restored and server.may_share_state):
+            raise SnapshotRefused("it isn't restored yet, or may be wrong")
+        self.require_savable()
+        # A learner, or this server before a restart, may have acknowledged entries that aren't applied here yet.
+        index = max(raft.applied_index, raft.log.durable_index)
+        for run in raft.log.runs(raft.applied_index + 1, index + 1):
+            self._state.apply(run)
+        self.require_savable()
+        return self._meta(raft, index), self._state.sessions.chunks, self._final_chunks
+
+    def _final_chunks(self) -> Iterator[bytes]:
+        attempt = Attempt(policy.LOST_FILE)
+        yield from attempt.noted(chunks_of(self._state.machine))
+        if not attempt.has_bytes:
+            raise SnapshotRefused("the state machine's `snapshot` has returned no bytes")
 
     # -- snapshots from the leader
 
