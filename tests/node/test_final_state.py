@@ -30,7 +30,8 @@ def final_state(node, error=None):
     return meta.last_index, [*chunks()]
 
 
-def test_entries_that_are_stored_but_not_applied_are_included():
+def behind():
+    """Return a server that has stored a sale, but not applied it, and the number of that sale."""
     world, node = working()
     client = world.client()
     opening = world.begin_sale(client, 1)
@@ -41,11 +42,25 @@ def test_entries_that_are_stored_but_not_applied_are_included():
     world.wait(lambda: node.raft.commit_index > applied_index)
     world.run(1)
     assert node.raft.applied_index == applied_index
+    return node, number
+
+
+def test_entries_that_are_stored_but_not_applied_are_included():
+    node, number = behind()
     # The simulator's witness adds two chunks of its own.
     index, (_, _, *chunks) = final_state(node)
     machine = TypedStateMachine(first.Till)
     machine.restore(chunks)
     assert index == node.raft.commit_index and number in machine.machine.receipts
+
+
+@pytest.mark.parametrize("is_after", [False, True])
+def test_the_state_must_be_savable_before_and_after_those_entries(is_after):
+    node, _ = behind()
+    position = node.machine.position
+    node.snapshots.conditions[rows.UNCONFIRMED] = lambda raft: (node.machine.position != position) == is_after
+    with pytest.raises(SnapshotRefused, match="nothing has confirmed it"):
+        final_state(node)
 
 
 def test_a_server_with_other_voters_needs_no_backup():

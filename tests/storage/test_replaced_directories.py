@@ -509,6 +509,21 @@ def test_an_emptied_log_is_barred_before_the_backup_is_written(make_site, monkey
         site.open()
 
 
+def test_a_new_segment_that_is_emptied_before_its_first_sample_is_noticed(make_site, monkeypatch):
+    monkeypatch.setattr("txraft.storage.replacement.LOG_CHECK_S", 1000)
+    site = make_site()
+    site.write(5, 1000)
+    truncate_log(site)
+    site.write()
+    assert backup_in(site.last_message())
+
+
+def test_a_restore_is_advised_if_deleted_snapshots_were_replaced_by_different_ones(make_site):
+    site, other = make_site(*APART), make_site(*APART, cluster_id="d")
+    replace_directory(site.home / "snapshots", other.home / "snapshots")
+    assert "raftctl restore" in site.last_message()
+
+
 def test_the_backup_is_beside_the_saved_files_of_a_deleted_original(make_site):
     site = make_site()
     replace_directory(site.data, copy_of(site.data))
