@@ -119,7 +119,10 @@ def test_a_call_has_the_arguments_in_order_up_to_the_last_that_was_passed() -> N
         ((), "Shop.buy: missing a required argument: 'thing'"),
         (("nut", 1, 2), "Shop.buy: too many positional arguments"),
         (("nut", "two"), "Shop.buy: Expected `int`, got `str` - at `count`"),
-        ((object(),), "Shop.buy: Encoding objects of type object is unsupported"),
+        (
+            (object(),),
+            "Shop.buy: Encoding objects of type object is unsupported; name the type, or use Any for plain data",
+        ),
     ],
 )
 def test_wrong_arguments_are_refused(args: tuple[Any, ...], why: str) -> None:

@@ -559,7 +559,7 @@ class Unknown(Machine):
         (Twice, "Twice.total: a method has the same name; rename one of them"),
         (WrongValue, "WrongValue.total: Expected `int`, got `str`"),
         (NotDeclared, "NotDeclared.balances has no type, so it isn't part of the state; write its type, such as `"),
-        (Unknown, "Unknown: name 'Missing' is not defined"),
+        (Unknown, "Unknown.total: name 'Missing' is not defined"),
     ],
 )
 def test_a_class_that_cannot_be_served_is_refused(machine: type[Machine], why: str) -> None:

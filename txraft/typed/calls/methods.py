@@ -36,7 +36,8 @@ import msgspec
 
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
 from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, warn_of_changes, warn_of_private
-from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep, plain_date
+from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep, plain_scalar, why_unencodable
+from txraft.typed.values.refusals import why_refused
 from txraft.typed.values.stand_ins import Source, opened
 from txraft.typed.values.types import Description, describe
 from txraft.util.decorators import functions_of, title_of, undecorated
@@ -133,6 +134,8 @@ def _encode_any_call(
             _encode_any_call(method, about, passed, kwargs, is_repeated=True)
             raise
         why = re.sub(r"`\$\[(\d+)\]", lambda found: f"`{about.names[int(found[1]) - 1]}", str(error))
+        if why.startswith("Encoding objects") and (better := why_unencodable(opened(args, scalar=plain_scalar))):
+            why += f";{better.partition(';')[2]}"
         raise TypeError(f"{_name(method)}: {why}") from None
     if about.has_records and not about.equal:
         warn_of_changes(_name(method), codec, call, kind(*args), arrived)
@@ -142,12 +145,12 @@ def _encode_any_call(
 
 
 def _encode_arguments(codec: Codec, call: object) -> bytes:
-    """Encode a call's arguments, converting any subclasses of `date` or `datetime`, such as pendulum's."""
+    """Encode a call's arguments, converting any subclasses of scalar types, such as pendulum's dates."""
     try:
         return codec.encode_exactly(call)
     except TypeError as error:
         raise_if_from_handler(error)
-        return codec.encode_exactly(opened(call, scalar=plain_date))
+        return codec.encode_exactly(opened(call, scalar=plain_scalar))
 
 
 @functools.lru_cache(1024)
@@ -511,7 +514,7 @@ def signature_of(method: Method) -> Signature:
 
     :raises TypeError: a parameter has no type, or one that can't be encoded. The message names the method.
     """
-    as_command = is_command(method)
+    as_command, types = is_command(method), {}
     try:
         if inspect.iscoroutinefunction(method):
             raise TypeError("write `def` instead of `async def`; a machine can't wait for anything")
@@ -542,7 +545,7 @@ def signature_of(method: Method) -> Signature:
     except (TypeError, NameError) as error:
         if title_of(method) != _name(method) and not hasattr(method, "__wrapped__"):
             raise TypeError(f"{title_of(method)}: its decorator lacks @functools.wraps, so {error}") from None
-        raise TypeError(f"{_name(method)}: {error}") from None
+        raise TypeError(why_refused(_name(method), error, types.values())) from None
 
 
 def _unfit_defaults(about: Signature) -> dict[str, str]:

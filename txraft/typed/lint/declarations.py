@@ -1,13 +1,18 @@
-"""Warns about misleading declarations: decorators that hide a method, caches, and defaults of the wrong type."""
+"""
+Warns about misleading declarations: decorators that hide a method, caches, constants that are state, and defaults of
+the wrong type.
+"""
 
 from __future__ import annotations
 
 import ast
 import inspect
+import linecache
+import os.path
 import re
 from collections.abc import Collection, Iterator, Mapping
 from types import FunctionType
-from typing import Any
+from typing import Any, NamedTuple
 
 from msgspec import NODEFAULT
 from msgspec import inspect as kinds
@@ -18,6 +23,8 @@ from txraft.typed.model.machine import BUILTIN_PARTS, ENTRY_ATTRIBUTES, Machine
 from txraft.typed.model.parts import WRAPS, Part, layout_of, why_shadowed
 from txraft.typed.values.encoding import classes_in, parts_of, type_info
 from txraft.typed.values.records import RECORD, family_of, field_types, record_of
+from txraft.user_code.fingerprint import parse
+from txraft.user_code.loaded import globals_of
 from txraft.util.decorators import layers_of, undecorated
 
 _MARKS = {
@@ -40,8 +47,8 @@ _MUTABLE = kinds.ListType | kinds.DictType | kinds.SetType | kinds.ByteArrayType
 
 
 def declaration_warnings(machine: Any) -> list[str]:
-    """Return warnings about hidden methods, caches and mistyped defaults in a valid machine class and its parts."""
-    finders = _wrong_names, _lost_marks, _caches, _unfit_fields
+    """Return warnings about hidden methods, caches, constants and defaults in a valid machine class and its parts."""
+    finders = _wrong_names, _lost_marks, _caches, _stored_constants, _unfit_fields
     parts = layout_of(machine).parts.values()
     return [*dict.fromkeys(warning for part in parts for find in finders for warning in find(part))]
 
@@ -59,6 +66,8 @@ def _wrong_names(part: Part) -> Iterator[str]:
         method: Any = getattr(part.machine, key, None)
         if hasattr(method, "txraft_kind") and (why := why_shadowed(part.machine, key)):
             yield why
+        elif hasattr(method, "txraft_kind") and isinstance(members[key], staticmethod):
+            yield f"{part.machine.__name__}.{key} is called with the machine; remove @staticmethod, and add self"
         elif hasattr(method, "txraft_kind") and method.__name__ not in members:
             yield (
                 f"{part.machine.__name__}.{key} has the name {method.__name__!r} in the log, over HTTP and in "
@@ -159,6 +168,66 @@ def _attributes_used(method: FunctionType, members: Mapping[str, object]) -> Ite
                 inner = undecorated(member := members.get(name))
                 if inner and inner not in functions and not isinstance(member, staticmethod | classmethod):
                     functions.append(inner)
+
+
+# -- constants and variables
+
+
+class Declaration(NamedTuple):
+    """
+    Where the user's source declares a variable.
+
+    :ivar title: the place and the name for messages, such as `bank.py:7: Bank.FEE`.
+    :ivar is_allowed: whether a statement that binds the variable has the comment `ALLOWED`.
+    """
+
+    title: str
+    is_allowed: bool
+
+
+def declaration_of(owner: type | str, name: str) -> Declaration | None:
+    """Find the declaration of a variable in a class, or in the module named `owner`. Return None if it is imported."""
+    module, path = (owner, []) if isinstance(owner, str) else (owner.__module__, owner.__qualname__.split("."))
+    file = globals_of(module).get("__file__") or module
+    lines = linecache.getlines(file, globals_of(module))
+    scope: Any = parse("".join(lines))
+    for step in path:
+        scope = next((node for node in ast.walk(scope) if getattr(node, "name", "") == step), scope)
+    found: list[Any] = [node for node in ast.walk(scope) if name in _names_bound_by(node)]
+    if not found and isinstance(scope, ast.ClassDef):
+        # A command has added the attribute, so its class is the next best place.
+        found = [scope]
+    if found and isinstance(found[0], ast.ImportFrom):
+        return None
+    texts = (lines[node.lineno - 1 : node.lineno if hasattr(node, "body") else node.end_lineno] for node in found)
+    place = os.path.basename(file) + (f":{found[0].lineno}" if found else "")
+    return Declaration(f"{place}: {'.'.join([*path[-1:], name])}", any(ALLOWED in "".join(each) for each in texts))
+
+
+def _names_bound_by(node: ast.AST) -> list[str]:
+    match node:
+        case ast.FunctionDef(name):
+            return [name]
+        case ast.Global(names):
+            return names
+        case ast.ImportFrom(names=aliases):
+            return [each.asname or each.name for each in aliases]
+        case ast.Assign() | ast.AnnAssign():
+            return [it.id for it in ast.walk(node) if isinstance(it, ast.Name) and isinstance(it.ctx, ast.Store)]
+    return []
+
+
+def _stored_constants(part: Part) -> Iterator[str]:
+    """Warn about an attribute that looks like a constant but is state, as in `FEE: int = 5`."""
+    for name in filter(str.isupper, part.attributes):
+        owner = next((each for each in part.machine.__mro__ if name in vars(each)), None)
+        if owner and (declaration := declaration_of(owner, name)) and not declaration.is_allowed:
+            yield (
+                f"{declaration.title} looks like a constant, but is part of the state, so the cluster keeps its stored "
+                "value when you edit that line. If no command changes it, make it a ClassVar, and drop it from stored "
+                f"data by a migration; otherwise keep it, and end the line with `{ALLOWED}`. See "
+                "docs/typed-machine.md#constants-and-other-variables"
+            )
 
 
 # -- defaults

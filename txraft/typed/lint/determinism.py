@@ -187,7 +187,7 @@ def _helpers(functions: list[types.FunctionType]) -> Iterator[types.FunctionType
     """Yield these functions, and each function of the same module that they use, directly or indirectly."""
     for function in functions:
         yield function
-        for name in sorted(_global_names(function.__code__)):
+        for name in sorted(global_names(function.__code__)):
             value = function.__globals__.get(name)
             if inspect.isfunction(value) and value.__module__ == function.__module__:
                 functions += [each for each in _user_functions([value]) if each not in functions]
@@ -232,7 +232,7 @@ def _odd_fields(kind: type, functions: Sequence[types.FunctionType]) -> Iterator
                 f"{type(value).__name__}`, or `{name}: ClassVar` for a constant"
             )
     # Defaults matter only if the machine creates the objects. If clients do, all servers get the same values.
-    if any(kind.__name__ in _global_names(function.__code__) for function in functions):
+    if any(kind.__name__ in global_names(function.__code__) for function in functions):
         for field in fields_of(kind):
             factory: Any = field.factory
             owner = getattr(factory, "__self__", None)
@@ -290,9 +290,10 @@ def _is_installed(function: types.FunctionType) -> bool:
     return bool(spec and spec.has_location and has_libraries(directory_of(spec)))
 
 
-def _global_names(code: types.CodeType) -> set[str]:
+def global_names(code: types.CodeType) -> set[str]:
+    """Return the names of the globals, attributes and imports that code mentions, including its nested functions."""
     inner: list[Any] = [each for each in code.co_consts if isinstance(each, types.CodeType)]
-    return {*code.co_names}.union(*map(_global_names, inner))
+    return {*code.co_names}.union(*map(global_names, inner))
 
 
 def _names(function: types.FunctionType) -> Iterator[tuple[int, str]]:
@@ -386,5 +387,5 @@ def _full_name(value: Any) -> str:
             value = value.resolve()
     if isinstance(value, types.ModuleType):
         return value.__name__
-    named = value if hasattr(value, "__qualname__") else type(value)
+    named = value if hasattr(value, "__qualname__") and hasattr(value, "__module__") else type(value)
     return f"{named.__module__}.{named.__qualname__}"

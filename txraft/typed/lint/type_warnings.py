@@ -19,7 +19,8 @@ from txraft.typed.calls.round_trip import changes
 from txraft.typed.model.machine import BUILTIN_PARTS, has_store, make
 from txraft.typed.model.parts import layout_of, parts_in
 from txraft.typed.model.stores import new_store, store_path
-from txraft.typed.values.encoding import Codec, inner_values, parts_of
+from txraft.typed.values.encoding import Codec, exact, inner_values, parts_of
+from txraft.typed.values.generics import class_of
 from txraft.typed.values.records import field_types
 from txraft.typed.values.substitutes import package_of, substitute_for
 from txraft.typed.values.types import is_inexact
@@ -28,7 +29,7 @@ from txraft.typed.versions.schemas import types_of
 
 def surprises(machine: Any) -> list[str]:
     """Return warnings about misleading types, initial values and SQL in a valid machine class and its parts."""
-    kinds = _changed_values, _ignored_checks, _inexact_steps, _failing_sql, _frozen_dicts
+    kinds = _changed_values, _ignored_checks, _inexact_steps, _exceptions, _failing_sql, _frozen_dicts
     return [*dict.fromkeys(warning for find in kinds for warning in find(machine))]
 
 
@@ -55,7 +56,7 @@ def _changed_values(machine: Any) -> Iterator[str]:
         if part.machine.__module__.startswith(BUILTIN_PARTS):
             continue
         for name, kind in part.attributes.items():
-            codec = Codec(kind)
+            codec = Codec(exact(kind))
             for value in (getattr(part.machine, name, None), getattr(made[path], name)):
                 if value is not None and (change := _change(value, codec)):
                     yield f"{part.title}.{name}: {change}"
@@ -94,7 +95,7 @@ def _inner(values: list[Any]) -> list[Any]:
 def _advice(old: object) -> str:
     if package_of(type(old)) == "collections":
         return substitute_for(type(old))
-    return "make the value match its annotation"
+    return "make the value match its annotation, or assign it in a command"
 
 
 def _inexact_steps(machine: Any) -> Iterator[str]:
@@ -104,17 +105,31 @@ def _inexact_steps(machine: Any) -> Iterator[str]:
     The check can't be made more tolerant: servers apply it when they decode each call, so the results of old entries
     would change.
     """
+    for place, each in _annotated(machine):
+        if isinstance(each, inspect.FloatType) and each.multiple_of and is_inexact(step := each.multiple_of):
+            yield (
+                f"{place}: multiple_of={step} refuses most multiples, since no float is exactly {step}; use an int, "
+                "such as cents, or a Decimal that the command checks"
+            )
+
+
+def _exceptions(machine: Any) -> Iterator[str]:
+    """Warn about a dataclass that is an exception. msgspec decodes it without `args`, so that `str` crashes Python."""
+    for place, each in _annotated(machine):
+        if isinstance(each, inspect.DataclassType) and issubclass(kind := class_of(each.cls), BaseException):
+            yield (
+                f"{place}: {kind.__name__} is also an exception, which can't be stored and arrives incomplete; raise "
+                "it, or use a class that only has fields"
+            )
+
+
+def _annotated(machine: Any) -> Iterator[tuple[str, inspect.Type]]:
+    """Yield each type in the annotations of attributes, parameters and results, at any depth, with its place."""
     for part in layout_of(machine).parts.values():
         places = dict(part.attributes)
         for name, method in part.methods.items():
             places |= {f"{name}({key})": kind for key, kind in _hints(method).items()}
-        for place, kind in places.items():
-            for each in parts_of(kind):
-                if isinstance(each, inspect.FloatType) and each.multiple_of and is_inexact(step := each.multiple_of):
-                    yield (
-                        f"{part.title}.{place}: multiple_of={step} refuses most multiples, since no float is exactly "
-                        f"{step}; use an int, such as cents, or a Decimal that the command checks"
-                    )
+        yield from ((f"{part.title}.{place}", each) for place, kind in places.items() for each in parts_of(kind))
 
 
 def _hints(method: Any) -> dict[str, Any]:

@@ -10,17 +10,20 @@ import itertools
 import typing
 from collections.abc import Callable, Iterator
 from random import Random
+from types import FunctionType, MappingProxyType, NoneType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
 
 import msgspec
 
 from txraft.typed.model.revisions import resolve_name_clashes
 from txraft.typed.model.transactions import Undo
-from txraft.typed.values.encoding import Codec, parts_of, why_unencodable
+from txraft.typed.values.encoding import Codec, inner_values, parts_of, why_unencodable
 from txraft.typed.values.generics import Arguments, arguments_of, class_of, substitute
-from txraft.typed.values.records import is_dataclass
+from txraft.typed.values.records import RECORD, family_of, is_dataclass, record_of
+from txraft.typed.values.refusals import mentions, why_refused
+from txraft.typed.values.stand_ins import stand_in
 from txraft.user_code.loaded import record_imports
-from txraft.util.decorators import undecorated
+from txraft.util.decorators import title_of, undecorated
 from txraft.util.real_time import dt
 
 M = TypeVar("M", bound="Machine")
@@ -32,6 +35,8 @@ EPOCH = dt.datetime(1970, 1, 1, tzinfo=dt.UTC)
 MS = dt.timedelta(milliseconds=1)
 EMPTY: tuple[object, ...] = (None, {}, [], "", 0, False, b"", dt.timedelta())
 """Candidate initial values for an attribute that has no default. The first value that fits its type is used."""
+_IMMUTABLE = NoneType, type, FunctionType, MappingProxyType, dt.tzinfo
+"""The types that suit a constant, although their objects aren't hashed by their value."""
 
 ENTRY_ATTRIBUTES = ("now", "elapsed", "random")
 """The attributes whose values come from the log entry that is being applied. All parts of a machine share them."""
@@ -83,8 +88,9 @@ class Machine:
     """
     The base class of typed state machines.
 
-    Annotated attributes are the replicated state. They start empty, or with the value that the class gives them. The
-    class is instantiated without arguments. In a unit test, create an instance and call its methods directly.
+    Annotated attributes are the replicated state, except for constants, which are `ClassVar` or `Final`. The attributes
+    start empty, or with the value that the class gives them. The class is instantiated without arguments. In a unit
+    test, create an instance and call its methods directly.
 
     An attribute whose type is a machine is a part, with commands, queries, timers and a version of its own.
 
@@ -217,6 +223,8 @@ def query(method: Callable[Concatenate[M, P], R]) -> Callable[Concatenate[Machin
 
 
 def _mark(method: Any, kind: str) -> Any:
+    if isinstance(method, property):
+        raise TypeError(f"{title_of(method)} is a property, so it can't be a @{kind}; remove @property")
     method.txraft_kind = kind
     return method
 
@@ -470,13 +478,34 @@ def _annotations(machine: Any, arguments: dict[type, Arguments]) -> dict[str, An
     try:
         annotations = typing.get_type_hints(machine, include_extras=True)
     except NameError as error:
-        raise TypeError(f"{machine.__name__}: {error}") from None
+        raise TypeError(why_refused(next(mentions([machine], error), machine.__name__), error)) from None
     declaring = {name: each for each in reversed(machine.__mro__) for name in inspect.get_annotations(each)}
     return {
-        name: substitute(kind, arguments.get(declaring[name], {}))
-        for name, kind in annotations.items()
-        if name not in Machine.__annotations__ and typing.ClassVar not in (kind, typing.get_origin(kind))
+        name: kind
+        for name, written in annotations.items()
+        if name not in Machine.__annotations__ and typing.ClassVar not in (written, typing.get_origin(written))
+        for kind in [substitute(written, arguments.get(declaring[name], {}))]
+        if not (_cannot_be_state(kind) and _is_immutable(getattr(machine, name, [])))
     }
+
+
+def _cannot_be_state(kind: Any) -> bool:
+    """
+    Return whether an annotation is `Final`, and so may only declare a constant.
+
+    A `Final` that contains an attrs class is state, because release 0.12 has stored such attributes.
+    """
+    return typing.Final in (kind, typing.get_origin(kind)) and stand_in(kind) is kind
+
+
+def _is_immutable(value: Any) -> bool:
+    kind: Any = type(value)
+    if isinstance(value, tuple | frozenset):
+        return all(map(_is_immutable, value))
+    if family_of(kind) == RECORD:
+        return record_of(kind).is_frozen and all(map(_is_immutable, inner_values([value])))
+    # By convention, only immutable objects are hashed by their value.
+    return kind.__hash__ not in (None, object.__hash__) or isinstance(value, _IMMUTABLE)
 
 
 @functools.cache
@@ -487,14 +516,20 @@ def state_type(machine: Any, is_part: bool = False) -> type[msgspec.Struct]:
     :raises TypeError: an attribute can't be encoded, or has no default. The message names the attribute.
     """
     owner = class_of(machine)
+    attributes = attributes_of(machine, is_part)
     _require_types(owner)
     fields = []
-    for name, kind in attributes_of(machine, is_part).items():
+    for name, kind in attributes.items():
+        if _cannot_be_state(kind):
+            raise TypeError(
+                f"{owner.__name__}.{name} is Final, but has no immutable value in the class; write ClassVar instead if "
+                "it is a constant, or leave out Final if it is state"
+            )
         try:
             _require_no_part(kind)
             fields.append((name, kind, msgspec.field(default_factory=_default(owner, name, kind))))
-        except (TypeError, ValueError) as error:
-            raise TypeError(f"{owner.__name__}.{name}: {error}") from None
+        except (TypeError, ValueError, NameError) as error:
+            raise TypeError(why_refused(f"{owner.__name__}.{name}", error, [kind])) from None
     return msgspec.defstruct(owner.__name__, fields)
 
 

@@ -20,6 +20,7 @@ import attrs
 from txraft.typed.calls.methods import INHERITED_IN, signature_of
 from txraft.typed.model.machine import Machine, attributes_of, extends_builtin_part, part_types, type_arguments
 from txraft.typed.values.generics import class_of, substitute
+from txraft.typed.values.refusals import why_refused
 from txraft.util.decorators import functions_of, undecorated
 
 Method = Callable[..., Any]
@@ -236,7 +237,7 @@ def _named(method: Method, name: str, title: str, arguments: Any) -> Method:
             raise TypeError("write `def` instead of `async def`; a machine can't wait for anything")
         types = typing.get_type_hints(method, include_extras=True)
     except (NameError, TypeError) as error:
-        raise TypeError(f"{title}: {error}") from None
+        raise TypeError(why_refused(title, error)) from None
     named.__name__, named.__qualname__ = name, title
     named.__annotations__ = {key: substitute(kind, arguments) for key, kind in types.items()}
     vars(named)["txraft_original"] = method

@@ -18,6 +18,7 @@ import reprlib
 import sys
 import typing
 from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from enum import Enum
 from itertools import chain, repeat
 from operator import attrgetter
 from types import UnionType
@@ -26,7 +27,15 @@ from typing import Annotated, Any, Literal, Union
 import msgspec
 from msgspec import inspect
 
-from txraft.typed.values.records import fields_of, is_attrs, is_record, names_of, post_init_name, post_init_of
+from txraft.typed.values.records import (
+    field_types,
+    fields_of,
+    is_attrs,
+    is_record,
+    names_of,
+    post_init_name,
+    post_init_of,
+)
 from txraft.typed.values.stand_ins import Source, convert, decoder, describe_original, has_attrs, opened, stand_in
 from txraft.typed.values.substitutes import substitute_for
 from txraft.util.real_time import dt, is_fake, real_class
@@ -52,6 +61,20 @@ def plain_date(value: object) -> object:
     if value == plain:
         return plain
     raise TypeError(f"{value!r} would change as a plain {type(plain).__name__}; round or convert it yourself")
+
+
+def plain_scalar(value: Any) -> object:
+    """
+    Convert an object of a subclass of a scalar type, such as Django's `SafeString`, to that type.
+
+    Return other values unchanged, including enum members and records, which have encodings of their own.
+    """
+    if not (isinstance(value, Enum) or is_record(type(value))):
+        for kind in (str, float, int, bytes):
+            if issubclass(type(value), kind):
+                # The subclass may override this method, as `SafeString.__str__` does.
+                return getattr(kind, f"__{kind.__name__}__")(value)
+    return plain_date(value)
 
 
 def _without_fake(value: object) -> object:
@@ -275,7 +298,8 @@ def exact(kind: Any, keep_ints: bool = True) -> Any:
     if origin in (Annotated, Literal) or not arguments:
         return kind
     arguments = tuple(exact(each, keep_ints) for each in arguments)
-    return Union[arguments] if origin in (Union, UnionType) else origin[arguments]  # noqa: UP007
+    # `Final` and similar forms don't accept a tuple.
+    return (Union if origin is UnionType else origin)[arguments if len(arguments) > 1 else arguments[0]]
 
 
 def _computed_names(kind: Any) -> list[str]:
@@ -309,9 +333,15 @@ def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
         body: dict[str, Any] = {"__module__": kind.__module__, post_init_name(kind): become}
         if not issubclass(kind, msgspec.Struct):
             body["__slots__"] = ()
-        _exact_subclasses[key] = type(kind)(kind.__name__, (kind,), body)
-        # Set the annotations after caching the subclass, since a class may contain itself.
-        fields = typing.get_type_hints(kind, include_extras=True)
+        try:
+            _exact_subclasses[key] = type(kind)(kind.__name__, (kind,), body)
+        except TypeError as error:
+            raise TypeError(
+                f"txraft decodes {kind.__name__} through a subclass, but {error}; allow a subclass without arguments"
+            ) from None
+        # Set the annotations after caching the subclass, since a class may contain itself. Old entries with initial
+        # values must decode as they always have, so only results get the type arguments of a generic base class.
+        fields = typing.get_type_hints(kind, include_extras=True) | ({} if keep_ints else field_types(kind))
         _exact_subclasses[key].__annotations__ = {
             name: exact(each, keep_ints)
             for name, each in fields.items()
@@ -321,6 +351,11 @@ def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
 
 
 _exact_subclasses: dict[tuple[Any, bool], Any] = {}
+
+
+def is_exact_subclass(value: object) -> bool:
+    """Return whether a value is one of the subclasses that `exact` has created. Only msgspec should know them."""
+    return any(value is each for each in _exact_subclasses.values())
 
 
 def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:

@@ -105,7 +105,7 @@ def _stand_in(kind: Any, source: Source) -> Any:
 
 
 def _needs_stand_in(kind: Any, source: Source) -> bool:
-    classes = [*_classes(kind, set(), ())]
+    classes = [*classes_with_fields(kind)]
     # Under freezegun, the annotation "datetime" resolves to a class that msgspec doesn't know.
     if any(map(is_fake, classes)):
         return True
@@ -136,13 +136,14 @@ def has_attrs(kind: Any) -> bool:
     return stand_in(kind, Source.JSON) is not kind
 
 
-def _classes(kind: Any, seen: set[type], aliases: tuple[Any, ...]) -> Iterator[Any]:
+def classes_with_fields(kind: Any, seen: set[type] | None = None, aliases: tuple[Any, ...] = ()) -> Iterator[Any]:
     """
     Yield each class with fields that an annotation contains at any depth, and each fake date class of freezegun.
 
     `aliases` is for detecting recursive aliases. It holds the enclosing type aliases, up to the nearest class with
     fields.
     """
+    seen = set() if seen is None else seen
     origin, arguments = typing.get_origin(kind) or kind, typing.get_args(kind)
     # `get_type_hints` leaves a name unresolved where it appears in its own value.
     if isinstance(kind, typing.ForwardRef) or any(origin is each for each in aliases):
@@ -153,9 +154,9 @@ def _classes(kind: Any, seen: set[type], aliases: tuple[Any, ...]) -> Iterator[A
             "may contain itself"
         )
     for each in () if origin is Literal else arguments[:1] if origin is Annotated else arguments:
-        yield from _classes(each, seen, aliases)
+        yield from classes_with_fields(each, seen, aliases)
     if (meaning := _meaning(origin)) is not None:
-        yield from _classes(meaning, seen, (*aliases, origin))
+        yield from classes_with_fields(meaning, seen, (*aliases, origin))
     elif is_fake(kind):
         yield kind
     elif _has_fields(origin):
@@ -164,7 +165,7 @@ def _classes(kind: Any, seen: set[type], aliases: tuple[Any, ...]) -> Iterator[A
         seen.add(origin)
         for name, each in types.items():
             try:
-                yield from _classes(each, seen, ())
+                yield from classes_with_fields(each, seen)
             except TypeError as error:
                 raise TypeError(f"{origin.__name__}.{name}: {error}") from None
 
