@@ -90,6 +90,13 @@ class MachineExtras:
         logging.
         """
 
+    def check_variables(self) -> None:
+        """
+        Log a warning for each variable of the user's modules and classes that has changed since the first call.
+
+        A restart forgets such a change. This takes too long for a command's path, and never raises an exception.
+        """
+
     def place_of(self, request: bytes) -> tuple[Front, str] | None:
         """
         If `request` is a query that a client watches while queueing for a job or lock, identify its place in the queue.

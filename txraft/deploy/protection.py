@@ -84,6 +84,7 @@ class Protection(Extension):
     # -- events
 
     def start(self, raft: Raft, served_index: int | None) -> None:
+        self._state.extras.check_variables()
         self.deployments.start(raft, served_index)
         if not self.replicas.timed.is_found:
             self.timed_start.warn_of_stub()
@@ -119,6 +120,7 @@ class Protection(Extension):
         if is_check:
             self.replicas.applied(raft, run)
             self.vouching.applied(raft)
+            self._state.extras.check_variables()
         elif self._state.unconfirmed_index:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
         if is_trusted and not is_check and not self.deployments.is_busy:
@@ -201,6 +203,7 @@ class Protection(Extension):
         return self.vouching.request_verification(raft, index)
 
     def before_taking(self, meta: SnapshotMeta) -> None:
+        self._state.extras.check_variables()
         self.verifier.before_snapshot(meta)
 
     def restore_timed(self, raft: Raft, snapshot: Snapshot) -> Deferred[None]:
@@ -255,6 +258,7 @@ class Protection(Extension):
         return Deferred.fromCoroutine(self.stopping.save_state())
 
     def close(self) -> None:
+        self._state.extras.check_variables()
         Deferred.fromCoroutine(self.stopping.record_served())
         self.verifier.stop()
 

@@ -19,6 +19,7 @@ from txraft.typed.counts import RecentTimes
 from txraft.typed.lint.declarations import declaration_warnings
 from txraft.typed.lint.determinism import warnings_about
 from txraft.typed.lint.type_warnings import surprises
+from txraft.typed.lint.variables import variables_of
 from txraft.typed.model.machine import Machine
 from txraft.typed.model.revisions import revision_item
 from txraft.typed.model.stores import fingerprinted
@@ -79,7 +80,7 @@ class TypedPlugin(Plugin, ClassPlugin):
         """Lint the user's state machine class, and return a warning for each likely mistake."""
         try:
             found = warnings_about(self.machine, classes_in(types_of(self.machine)))
-            found += declaration_warnings(self.machine)
+            found += [*declaration_warnings(self.machine), *variables_of(self.machine).registered_subclasses()]
             return [*found, *changed_results(self.machine), *renumbered_enums(self.machine), *surprises(self.machine)]
         except Exception as error:
             # The check looks at the module's globals, and a lazy proxy among them may raise anything.

@@ -46,6 +46,7 @@ from txraft.typed.calls.wire import MAX_RESULT_BYTES
 from txraft.typed.counts import Count
 from txraft.typed.json.json_errors import attributes_as_json
 from txraft.typed.lint.new_fields import incomplete_calls
+from txraft.typed.lint.variables import Summaries, variables_of
 from txraft.typed.model.hooks import REPLICAS
 from txraft.typed.model.machine import ENTRY_ATTRIBUTES, IN_PACK, Machine, has_store, make
 from txraft.typed.model.parts import LEADER, full_name, layout_of, set_state
@@ -63,6 +64,8 @@ from txraft.typed.replica.running import RunningClass, RunningVersion, clear_ent
 from txraft.typed.replica.scheduler import Scheduler
 from txraft.typed.snapshots.digest import METHOD, Fields, digest_of
 from txraft.typed.values.encoding import MAX_DEPTH, Codec, is_deep
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import is_record, record_of
 from txraft.typed.versions.additions import Additions
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Switching
@@ -94,6 +97,7 @@ class TypedStateMachine(MachineExtras):
         also set while only a revision of txraft's parts is pending, which lasts until the last member is upgraded.
     :ivar is_version_pending: whether the running class or one of its parts declares a `version` that isn't active yet.
     :ivar floor: the lower bound for tokens and ids after a restore; see `txraft.typed.versions.token_floor`.
+    :ivar variables: the user's variables outside the state, which commands must not change.
     :ivar transactions: None unless the active version has a `Database`.
     """
 
@@ -118,6 +122,8 @@ class TypedStateMachine(MachineExtras):
 
         :raises TypeError: a method or an attribute has a type that can't be encoded, or there is no method.
         """
+        if is_record(kind := class_of(machine)) and record_of(kind).is_frozen:
+            raise TypeError(f"{kind.__name__} is frozen, but a server must set its attributes; remove its decorator")
         made = make(machine)
         self.bug: tuple[BaseException, list[str]] | None = None
         self.counts: dict[str, Count] = {}
@@ -135,6 +141,8 @@ class TypedStateMachine(MachineExtras):
         methods = (it for kind in classes for part in layout_of(kind).parts.values() for it in part.methods.values())
         if any(about.unfit and about.is_command for about in map(signature_of, methods)):
             self.newest_level = Feature.UNFIT_DEFAULTS
+        self.variables = variables_of(*classes)
+        self._summaries: Summaries = {}
         stored = [*filter(has_store, classes)]
         self.txraft_files = Files(new_store(stored[0])) if stored else None
         self.switching = Switching(self, self._lineage, incomplete_calls)
@@ -411,6 +419,10 @@ class TypedStateMachine(MachineExtras):
 
     def answer_for(self, is_awaited: Callable[[int], bool]) -> None:
         self.bug_log.is_awaited = is_awaited
+
+    def check_variables(self) -> None:
+        for warning in self.variables.changes(self._summaries):
+            self._log.warn("{warning}", warning=warning)
 
     def _refuse(self, data: bytes, error: BaseException, is_unwrapped: bool) -> bytes:
         """Return the encoded error for an undecodable call. It is the same whichever class version this server has."""

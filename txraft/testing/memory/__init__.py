@@ -92,7 +92,7 @@ class InMemory(Generic[M]):
         if duration < dt.timedelta():
             raise ValueError(f"the clock can't go back by {-duration}; pass a duration of 0 or more")
         left_ms = -(-duration // _MS)
-        with self._shared.turn:
+        with self._shared.turn, self._replica.checking_variables():
             self._shared.give_back_prefetched()
             self._replica.advance(0)
             for passed_ms in range(0, left_ms, _YEAR_MS):

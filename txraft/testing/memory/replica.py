@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import threading
 import time
+import warnings
 from collections.abc import Callable, Iterator
 from typing import Any
 
@@ -71,8 +72,9 @@ class Replica:
             return self._command(request) if is_command else self._query(request, seen)
 
     def _command(self, request: bytes) -> bytes | Exception:
-        outcome = self._apply(request)
-        self._settle()
+        with self.checking_variables():
+            outcome = self._apply(request)
+            self._settle()
         try:
             encode_answer(outcome)
         except NotKeepable as why:
@@ -90,6 +92,18 @@ class Replica:
     def _apply(self, entry: bytes) -> bytes:
         self._index += 1
         return self.typed.apply(self._index, [entry], self._began_ms + self._elapsed_ms)[0]
+
+    @contextlib.contextmanager
+    def checking_variables(self) -> Iterator[None]:
+        """Issue a `RuntimeWarning` for each variable outside the state that changes within this block."""
+        before = self.typed.variables.summaries()
+        yield
+        for text in self.typed.variables.changes(before):
+            try:
+                warnings.warn(text, RuntimeWarning, stacklevel=1)
+            except RuntimeWarning as warning:
+                # The change may be harmless, so it must not fail a test that turns warnings into errors.
+                warnings.showwarning(warning, RuntimeWarning, __file__, 0)
 
     # -- time
 

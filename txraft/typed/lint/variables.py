@@ -1,0 +1,233 @@
+"""
+Detects changes to the variables of the user's modules and classes, which no snapshot contains.
+
+There is one rule instead of a list of source patterns: find the variables that a machine's code can reach, summarize
+their values, and compare the summaries later. None of the user's code runs, and no iterator advances. The objects of
+libraries, such as loggers and metrics, count only by their identity.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import functools
+import gc
+import re
+import sys
+import types
+from array import array
+from collections import deque
+from collections.abc import Iterator
+from itertools import chain, count, islice
+from random import Random
+from typing import Any
+
+from txraft.typed.lint.declarations import declaration_of
+from txraft.typed.lint.determinism import ALLOWED, global_names
+from txraft.typed.model.parts import layout_of, types_in
+from txraft.typed.values.encoding import classes_in, is_exact_subclass
+from txraft.typed.values.records import fields_of
+from txraft.user_code.fingerprint import code_of
+from txraft.user_code.loaded import globals_of
+
+MAX_VALUES = 2000
+"""The limit on the values in one variable's summary. Each container may use half of what is left."""
+
+_SCALARS = frozenset({type(None), bool, int, float, str, bytes})
+_CONTAINERS: tuple[Any, ...] = dict, list, tuple, set, frozenset, deque, bytearray, array
+_COUNTDOWNS = frozenset(type(order(each)) for order in (iter, reversed) for each in ([0], (0,), {0: 0}, "a", range(1)))
+"""Iterators that know how many items are left, without asking an object that may be the user's."""
+_OF_PYTHON = frozenset({"builtins", "array", "collections", "functools", "itertools", "queue", "random", "types"})
+"""The modules of Python whose objects hold the user's data."""
+_HOLDS = re.compile(r"__(dict|self|func|closure|defaults|kwdefaults|wrapped)__|cell_contents").fullmatch
+"""Matches the special attributes through which objects, functions and methods refer to the user's data."""
+_is_internal = functools.lru_cache(4096)(re.compile(r"_.*_$|_?txraft|_attrs").match)
+"""Matches the attributes in which Python, enums, attrs and txraft keep their own data."""
+
+Summaries = dict[Any, dict[str, Any]]
+"""
+The summary of each variable, by its owner and its name. An owner is a class, or the name of a module. A summary is None
+while the value is unknown.
+"""
+
+
+class Variables:
+    """
+    The variables outside the state that machine classes use, directly or through other code of the user.
+
+    A variable is reported only once. Comparing never raises an exception, because it must not affect a server.
+    """
+
+    def __init__(self, *machines: Any) -> None:
+        self._machines = machines
+        self._modules: set[str] = set()  # The user's.
+        self._module_count = 0
+        self._globals: dict[str, set[str]] = {}  # The names that the code mentions, by module.
+        self._classes: dict[type, dict[str, object]] = {}  # Each class in use, with its fields' default factories.
+        self._reported: set[tuple[Any, str]] = set()
+
+    def summaries(self) -> Summaries:
+        """Summarize the current value of each variable that hasn't been reported."""
+        found: Summaries = {}
+        with contextlib.suppress(Exception):
+            # A command may have imported a further module.
+            if self._module_count != len(sys.modules):
+                self._module_count = len(sys.modules)
+                self._find()
+            for owner in [*self._globals, *self._classes]:
+                found[owner] = {name: self._summary(value) for name, value in self._variables_of(owner).items()}
+        return found
+
+    def changes(self, before: Summaries) -> list[str]:
+        """Return a warning for each variable that has changed since `before`, and add newly found variables to that."""
+        found = []
+        for owner, summaries in self.summaries().items():
+            earlier = before.setdefault(owner, summaries)
+            for name, summary in summaries.items():
+                # A class's new attribute is a change. A module's new variable may only have been found late.
+                if (old := earlier.get(name, None if type(owner) is str else ())) is None:
+                    earlier[name] = summary
+                elif summary is not None and summary != old:
+                    with contextlib.suppress(Exception):
+                        found += self._report(owner, name)
+        return found
+
+    def registered_subclasses(self) -> Iterator[str]:
+        """Warn about each variable in which an `__init_subclass__` has registered one of txraft's own subclasses."""
+        for owner, summaries in self.summaries().items():
+            for name, summary in summaries.items():
+                kinds = (each[1] for each in summary or () if type(each) is tuple and is_exact_subclass(each[1]))
+                if (kind := next(kinds, None)) and (declaration := declaration_of(owner, name)):
+                    yield (
+                        f"{declaration.title} has a subclass of {kind.__name__} that txraft has created for decoding, "
+                        "and whose objects no snapshot can hold; register the classes with a decorator instead"
+                    )
+
+    def _report(self, owner: Any, name: str) -> list[str]:
+        """Mark a changed variable as reported. Return its warning, unless it is silenced or belongs to a library."""
+        value = self._variables_of(owner).get(name)
+        # An imported variable is reported under the name that its own module declares.
+        modules = sorted(self._modules)
+        aliases = ((each, key) for each in modules for key, it in [*globals_of(each).items()] if it is value)
+        for variable in chain([(owner, name)], aliases):
+            is_new = variable not in self._reported
+            self._reported.add(variable)
+            if (declaration := declaration_of(*variable)) is not None:
+                why = (
+                    "has changed, but isn't part of the state, so a restart forgets the change; declare it as an "
+                    "attribute of the machine, with a type and without ClassVar. If no result depends on it, as with "
+                    f"a cache or a statistic, end that line with `{ALLOWED}`"
+                )
+                return [f"{declaration.title} {why}"] if is_new and not declaration.is_allowed else []
+        return []
+
+    # -- finding the variables
+
+    def _find(self) -> None:
+        """Follow the names in the machines' code, and record each module variable and each class that they lead to."""
+        parts = [part for machine in self._machines for part in layout_of(machine).parts.values()]
+        files = [file for machine in self._machines if (code := code_of(machine)) for file in code.files]
+        names = {*(file.name for file in files), *(part.machine.__module__ for part in parts)}
+        self._modules = {name for name in names if not name.startswith("txraft.")}
+        self._globals, self._classes = {}, {}
+        roots: list[Any] = [kind for part in parts for kind in (part.machine, *classes_in(types_in(part)))]
+        for value in chain.from_iterable(map(self._values, roots)):
+            if self._is_users_function(value):
+                roots += self._follow(value)
+            for kind in (value if issubclass(type(value), type) else type(value)).__mro__:
+                if kind.__module__ in self._modules and kind not in self._classes:
+                    self._classes[kind] = {}
+                    # A struct with an undefined type has no `fields_of`.
+                    with contextlib.suppress(Exception):
+                        self._classes[kind] = {each.name: each.factory for each in fields_of(kind) if each.factory}
+                    roots += [*vars(kind).values(), *self._classes[kind].values()]
+
+    def _follow(self, function: types.FunctionType) -> Iterator[object]:
+        """Record the names that a function mentions, in its own module and in those that it names. Yield new values."""
+        names, space = global_names(function.__code__), function.__globals__
+        imported = [each.__name__ for each in map(space.get, names) if type(each) is types.ModuleType]
+        words = {*".".join([*names, *imported]).split(".")}
+        for module in [space["__name__"], *sorted(each for each in self._modules if each.rpartition(".")[2] in words)]:
+            known = self._globals.setdefault(module, set())
+            yield from map(globals_of(module).get, sorted(names - known))
+            known |= names
+
+    def _is_users_function(self, value: Any) -> bool:
+        return type(value) is types.FunctionType and value.__globals__.get("__name__") in self._modules
+
+    def _variables_of(self, owner: Any) -> dict[str, object]:
+        """Return the current values of the variables of a class or module that haven't been reported."""
+        space = globals_of(owner) if type(owner) is str else vars(owner) | self._classes[owner]
+        names = sorted(self._globals[owner] & space.keys()) if type(owner) is str else space
+        return {name: space[name] for name in names if not _is_internal(name) and (owner, name) not in self._reported}
+
+    # -- summarizing a value
+
+    def _summary(self, value: object) -> object:
+        """Return an object that compares equal to a later summary if the value is unchanged, or None if unknown."""
+        # From Python 3.15 on, a lazy import replaces its variable at the first use.
+        if type(value) is getattr(types, "LazyImportType", None):
+            return None
+        # `==` never reaches the object in a pair: either the ids differ, or it is the same object.
+        return [each if type(each) in _SCALARS else (id(each), each) for each in self._values(value)]
+
+    def _values(self, value: object) -> list[Any]:
+        """Return a value and what it contains, breadth first, up to `MAX_VALUES`. Skip what can't be read."""
+        values = [value]
+        for each in values:
+            if type(each) not in _SCALARS and (limit := (MAX_VALUES - len(values)) // 2):
+                with contextlib.suppress(Exception):
+                    values += islice(self._inside(each), limit)
+        return values
+
+    def _inside(self, value: Any) -> Iterator[Any]:
+        """Iterate over the items and attributes of an object, and numbers that describe its state."""
+        kind = type(value)
+        if issubclass(kind, type | types.ModuleType):
+            return iter(())
+        is_of_python = kind.__module__ in _OF_PYTHON and kind is not types.FunctionType
+        if is_of_python or kind.__module__ in self._modules or self._is_users_function(value):
+            return chain(chain.from_iterable(_attributes_of(value, kind).items()), _items_of(value))
+        # A library's decorator leads to the user's function.
+        return iter([_attributes_of(value, kind).get("__wrapped__")] if callable(value) else ())
+
+
+variables_of = functools.cache(Variables)
+"""Return the `Variables` of these machine classes. All replicas in a process share them, as they do the variables."""
+
+
+def _items_of(value: Any) -> Iterator[Any]:
+    """Iterate over the length and the items of a container, or over the state of an iterator or a random generator."""
+    kind = type(value)
+    if issubclass(kind, _CONTAINERS):
+        # Use the methods of the built-in class, because a subclass may override them.
+        base: Any = next(each for each in _CONTAINERS if issubclass(kind, each))
+        items = chain.from_iterable(dict.items(value)) if base is dict else base.__iter__(value)
+        return chain([base.__len__(value)], items)
+    if issubclass(kind, Random):
+        return iter([hash(Random.getstate(value)[1])])
+    if kind is count and all(type(each) in (int, float, type) for each in gc.get_referents(value)):
+        return iter([repr(value)])
+    if kind is types.MappingProxyType or (kind.__module__ in _OF_PYTHON and hasattr(kind, "__next__")):
+        return iter([kind in _COUNTDOWNS and value.__length_hint__(), *gc.get_referents(value)])
+    return iter(())
+
+
+def _attributes_of(value: object, kind: Any) -> dict[str, object]:
+    """Return the attributes in an object's slots and `__dict__`, without running a property or a `__getattr__`."""
+    found: dict[str, Any] = {}
+    for name, slot in _slots_of(kind).items():
+        # A slot or a closure's cell may be empty.
+        with contextlib.suppress(AttributeError, ValueError):
+            found[name] = slot.__get__(value)
+    found |= found.pop("__dict__", {})
+    return {name: each for name, each in found.items() if not _is_internal(name) or _HOLDS(name)}
+
+
+@functools.lru_cache(1024)
+def _slots_of(kind: type) -> dict[str, Any]:
+    members = {name: each for base in reversed(kind.__mro__) for name, each in vars(base).items()}
+    return {
+        name: each
+        for name, each in members.items()
+        if type(each) is types.MemberDescriptorType or (type(each) is types.GetSetDescriptorType and _HOLDS(name))
+    }
