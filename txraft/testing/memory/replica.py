@@ -23,6 +23,9 @@ from txraft.typed.state_machine import TypedStateMachine
 MAX_ROUNDS = 10_000
 """The limit on wake-ups and leader commands at one point in time, to detect a machine that never settles."""
 
+MAX_VALUES = 200
+"""How many values of each variable are compared around a command. A server compares more, but far less often."""
+
 
 class Replica:
     """
@@ -96,9 +99,9 @@ class Replica:
     @contextlib.contextmanager
     def checking_variables(self) -> Iterator[None]:
         """Issue a `RuntimeWarning` for each variable outside the state that changes within this block."""
-        before = self.typed.variables.summaries()
+        before = self.typed.variables.summaries(MAX_VALUES)
         yield
-        for text in self.typed.variables.changes(before):
+        for text in self.typed.variables.changes(before, MAX_VALUES):
             try:
                 warnings.warn(text, RuntimeWarning, stacklevel=1)
             except RuntimeWarning as warning:

@@ -30,12 +30,14 @@ from txraft.user_code.fingerprint import code_of
 from txraft.user_code.loaded import globals_of
 
 MAX_VALUES = 2000
-"""The limit on the values in one variable's summary. Each container may use half of what is left."""
+"""The default limit on the values in one variable's summary. Each container may use half of what is left."""
 
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _CONTAINERS: tuple[Any, ...] = dict, list, tuple, set, frozenset, deque, bytearray, array
 _COUNTDOWNS = frozenset(type(order(each)) for order in (iter, reversed) for each in ([0], (0,), {0: 0}, "a", range(1)))
 """Iterators that know how many items are left, without asking an object that may be the user's."""
+_LAZY_IMPORT = getattr(types, "LazyImportType", None)
+"""From Python 3.15 on, a variable has a placeholder of this type until its lazy import is first used."""
 _OF_PYTHON = frozenset({"builtins", "array", "collections", "functools", "itertools", "queue", "random", "types"})
 """The modules of Python whose objects hold the user's data."""
 _HOLDS = re.compile(r"__(dict|self|func|closure|defaults|kwdefaults|wrapped)__|cell_contents").fullmatch
@@ -63,10 +65,10 @@ class Variables:
         self._module_count = 0
         self._globals: dict[str, set[str]] = {}  # The names that the code mentions, by module.
         self._classes: dict[type, dict[str, object]] = {}  # Each class in use, with its fields' default factories.
-        self._reported: set[tuple[Any, str]] = set()
+        self._ignored: set[tuple[Any, str]] = set()  # The variables that were reported, and plain methods.
 
-    def summaries(self) -> Summaries:
-        """Summarize the current value of each variable that hasn't been reported."""
+    def summaries(self, limit: int = MAX_VALUES) -> Summaries:
+        """Summarize the current value of each variable that hasn't been reported, in at most `limit` values."""
         found: Summaries = {}
         with contextlib.suppress(Exception):
             # A command may have imported a further module.
@@ -74,13 +76,17 @@ class Variables:
                 self._module_count = len(sys.modules)
                 self._find()
             for owner in [*self._globals, *self._classes]:
-                found[owner] = {name: self._summary(value) for name, value in self._variables_of(owner).items()}
+                found[owner] = {name: self._summary(it, limit) for name, it in self._variables_of(owner).items()}
         return found
 
-    def changes(self, before: Summaries) -> list[str]:
-        """Return a warning for each variable that has changed since `before`, and add newly found variables to that."""
+    def changes(self, before: Summaries, limit: int = MAX_VALUES) -> list[str]:
+        """
+        Return a warning for each variable that has changed since `before`, and add newly found variables to `before`.
+
+        :param limit: the limit with which `before` was made.
+        """
         found = []
-        for owner, summaries in self.summaries().items():
+        for owner, summaries in self.summaries(limit).items():
             earlier = before.setdefault(owner, summaries)
             for name, summary in summaries.items():
                 # A class's new attribute is a change. A module's new variable may only have been found late.
@@ -109,8 +115,8 @@ class Variables:
         modules = sorted(self._modules)
         aliases = ((each, key) for each in modules for key, it in [*globals_of(each).items()] if it is value)
         for variable in chain([(owner, name)], aliases):
-            is_new = variable not in self._reported
-            self._reported.add(variable)
+            is_new = variable not in self._ignored
+            self._ignored.add(variable)
             if (declaration := declaration_of(*variable)) is not None:
                 why = (
                     "has changed, but isn't part of the state, so a restart forgets the change; declare it as an "
@@ -140,6 +146,7 @@ class Variables:
                     with contextlib.suppress(Exception):
                         self._classes[kind] = {each.name: each.factory for each in fields_of(kind) if each.factory}
                     roots += [*vars(kind).values(), *self._classes[kind].values()]
+                    self._ignored |= {(kind, name) for name, each in vars(kind).items() if _is_plain_method(each)}
 
     def _follow(self, function: types.FunctionType) -> Iterator[object]:
         """Record the names that a function mentions, in its own module and in those that it names. Yield new values."""
@@ -155,35 +162,34 @@ class Variables:
         return type(value) is types.FunctionType and value.__globals__.get("__name__") in self._modules
 
     def _variables_of(self, owner: Any) -> dict[str, object]:
-        """Return the current values of the variables of a class or module that haven't been reported."""
+        """Return the current values of the variables of a class or module that aren't ignored."""
         space = globals_of(owner) if type(owner) is str else vars(owner) | self._classes[owner]
         names = sorted(self._globals[owner] & space.keys()) if type(owner) is str else space
-        return {name: space[name] for name in names if not _is_internal(name) and (owner, name) not in self._reported}
+        return {name: space[name] for name in names if not _is_internal(name) and (owner, name) not in self._ignored}
 
     # -- summarizing a value
 
-    def _summary(self, value: object) -> object:
+    def _summary(self, value: object, limit: int) -> object:
         """Return an object that compares equal to a later summary if the value is unchanged, or None if unknown."""
-        # From Python 3.15 on, a lazy import replaces its variable at the first use.
-        if type(value) is getattr(types, "LazyImportType", None):
+        if type(value) is _LAZY_IMPORT:
             return None
         # `==` never reaches the object in a pair: either the ids differ, or it is the same object.
-        return [each if type(each) in _SCALARS else (id(each), each) for each in self._values(value)]
+        return [each if type(each) in _SCALARS else (id(each), each) for each in self._values(value, limit)]
 
-    def _values(self, value: object) -> list[Any]:
-        """Return a value and what it contains, breadth first, up to `MAX_VALUES`. Skip what can't be read."""
+    def _values(self, value: object, limit: int = MAX_VALUES) -> list[Any]:
+        """Return a value and what it contains, breadth first, up to `limit` values. Skip what can't be read."""
         values = [value]
         for each in values:
-            if type(each) not in _SCALARS and (limit := (MAX_VALUES - len(values)) // 2):
+            if type(each) not in _SCALARS and (share := (limit - len(values)) // 2):
                 with contextlib.suppress(Exception):
-                    values += islice(self._inside(each), limit)
+                    values += islice(self._inside(each), share)
         return values
 
     def _inside(self, value: Any) -> Iterator[Any]:
         """Iterate over the items and attributes of an object, and numbers that describe its state."""
         kind = type(value)
-        if issubclass(kind, type | types.ModuleType):
-            return iter(())
+        if kind in _CONTAINERS or issubclass(kind, (type, types.ModuleType)):
+            return _items_of(value)
         is_of_python = kind.__module__ in _OF_PYTHON and kind is not types.FunctionType
         if is_of_python or kind.__module__ in self._modules or self._is_users_function(value):
             return chain(chain.from_iterable(_attributes_of(value, kind).items()), _items_of(value))
@@ -195,12 +201,19 @@ variables_of = functools.cache(Variables)
 """Return the `Variables` of these machine classes. All replicas in a process share them, as they do the variables."""
 
 
+def _is_plain_method(value: Any) -> bool:
+    """Return whether a class's member is a function that holds no data. Skipping those saves most of the time."""
+    if type(value) is not types.FunctionType or set(value.__code__.co_freevars) - {"__class__"}:
+        return False
+    return _SCALARS.issuperset(map(type, [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]))
+
+
 def _items_of(value: Any) -> Iterator[Any]:
     """Iterate over the length and the items of a container, or over the state of an iterator or a random generator."""
     kind = type(value)
     if issubclass(kind, _CONTAINERS):
         # Use the methods of the built-in class, because a subclass may override them.
-        base: Any = next(each for each in _CONTAINERS if issubclass(kind, each))
+        base: Any = kind if kind in _CONTAINERS else next(each for each in _CONTAINERS if issubclass(kind, each))
         items = chain.from_iterable(dict.items(value)) if base is dict else base.__iter__(value)
         return chain([base.__len__(value)], items)
     if issubclass(kind, Random):
