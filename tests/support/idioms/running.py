@@ -11,6 +11,7 @@ import dataclasses
 import enum
 import gc
 import importlib.util
+import inspect
 import json
 import os
 import pathlib
@@ -70,9 +71,9 @@ class Plain:
     """Replaces `Machine` for the oracle. It only gives an empty value to each attribute that has none."""
 
     def __new__(cls):
-        made = super().__new__(cls)
+        made, as_text = super().__new__(cls), {"format": 4} if sys.version_info >= (3, 14) else {}
         for base in cls.__mro__:
-            for name, kind in getattr(base, "__annotations__", {}).items():
+            for name, kind in inspect.get_annotations(base, **as_text).items():
                 if not hasattr(cls, name):
                     found = re.search(r"list|dict|int", str(kind))
                     setattr(made, name, found and getattr(builtins, found[0])())

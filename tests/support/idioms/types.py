@@ -171,7 +171,11 @@ TYPING = {
     "Tuple": Row("Tuple[int, float]", "(1, 2.5)"),
     "tuple of any length": Row("tuple[float, ...]", "(1.5, 2.5)"),
     "empty tuple": Row("tuple[()]", "()"),
-    "unpacked tuple": Row("tuple[int, *tuple[str, ...]]", "(1, 'a', 'b')", told=ALL),
+    "Unpack": Row("tuple[int, Unpack[tuple[str, ...]]]", "(1, 'a', 'b')", told=ALL),
+    # On Python 3.15, msgspec overlooks the star, and then refuses each value for its length, without advice.
+    "unpacked tuple": Row(
+        "tuple[int, *tuple[str, ...]]", "(1, 'a', 'b')", told=ALL, only=ALL if sys.version_info < (3, 15) else ""
+    ),
     "bare list": Row("list", "[1, 'a']"),
     "bare dict": Row("dict", "{'a': 1}"),
     "bare tuple": Row("tuple", "(1, 'a')"),
@@ -209,7 +213,7 @@ TYPING = {
     "attrs P[X]": Row("P[float]", "P(1.5)", "@attrs.define\nclass P[X]:\n    x: X", since=(3, 12)),
     "class P[X: int]": Row("P", "P(1, 2.5)", "@dataclass\nclass P[X: int]:\n    x: X\n    y: float", since=(3, 12)),
     "class P[X = int]": Row("P", "P(1)", "@dataclass\nclass P[X = int]:\n    x: X", since=(3, 13)),
-    "ReadOnly": record("", "x: ReadOnly[float]", "P(x=1.5)", "TypedDict", since=(3, 13)),
+    "ReadOnly": record("", "x: ReadOnly[float]", "P(x=1.5)", "TypedDict", told=ALL, says=r"P\.x", since=(3, 13)),
     "TypeIs": Row("TypeIs[int]", "True", only="result", told=ALL, since=(3, 13)),
     "unquoted later class": record("@dataclass", "x: float\nnext: P | None = None", "P(1.5, P(2.5))", since=(3, 14)),
     "TYPE_CHECKING": Row("'Decimal | None'", "None", "if TYPE_CHECKING:\n    from decimal import Decimal", told=ALL),

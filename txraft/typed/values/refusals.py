@@ -29,6 +29,7 @@ _ADVICE = {
     "`InitVar`": "compute the fields in a classmethod instead",
     "typing.Final": "write the type, as in `Final[int]`",
     "typing.(NoReturn|Never)": "write None",
+    "typing.ReadOnly": "leave out ReadOnly",
     "typing.Self": "name the class",
     "typing.Type(Guard|Is)": "write bool",
     "typing.TypeAlias": "move the alias out of the class",
