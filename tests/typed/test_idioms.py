@@ -17,7 +17,8 @@ BATCHES = [[*PROGRAMS][first : first + 100] for first in range(0, len(PROGRAMS),
 SELECTION = {
     "variables": [
         *("outside: ClassVar dict", "outside: count in a helper", "outside: generator", "outside: factory"),
-        *("outside: imported variable", "outside: import in the command", "harmless: logger"),
+        *("outside: imported variable", "outside: import in the command", "outside: silenced namesake"),
+        *("outside: enum's method", "harmless: logger"),
         *("harmless: combined flags", "harmless: library's table", "harmless: silenced in its own module"),
     ],
     "constants": [
@@ -28,6 +29,7 @@ SELECTION = {
     "advice": [
         *("advice: TC003: attribute", "advice: TC003: method beside a part", "TYPE_CHECKING, field"),
         *("advice: attrs machine", "advice: frozen dataclass machine", "advice: PLR6301: static query"),
+        "advice: frozen base class",
         *("advice: query as a property", "deque, field", "Self in a record, result", "range as Sequence, argument"),
     ],
     "records": [

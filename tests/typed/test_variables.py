@@ -53,6 +53,14 @@ def test_a_test_may_patch_what_the_commands_read(load, recwarn):
     assert recwarn.list == []
 
 
+@pytest.mark.parametrize("make_spy", [lambda calls: calls.append, lambda calls: lambda each: calls.append(each)])
+def test_a_test_may_replace_a_function_with_a_spy(load, recwarn, make_spy):
+    machine, calls = load(bank("audit(amount)", "def audit(amount): pass")), []
+    module_of(machine)["audit"] = make_spy(calls)
+    InMemory(machine).connect().add(5)
+    assert (calls, recwarn.list) == ([5], [])
+
+
 def test_a_timer_and_a_part_are_watched_too(load):
     part = """
     from datetime import timedelta
@@ -122,6 +130,20 @@ def test_the_work_does_not_grow_with_a_constant_table(load, item):
     assert work(50_000) == work(5_000)
 
 
+def test_the_work_does_not_grow_with_an_enum(load):
+    def work(size):
+        watch = Variables(
+            load(bank("Code", f"import enum\nCode = enum.Enum('Code', [f'A{{n}}' for n in range({size})])"))
+        )
+        with counted(lambda frame: "all") as calls:
+            watch.summaries()
+            calls.clear()
+            watch.summaries()
+        return calls["all"]
+
+    assert work(500) == work(5)
+
+
 # -- a server
 
 
@@ -138,6 +160,17 @@ async def test_a_server_warns_once_and_before_the_snapshot(project, load, logged
         server.node.take_snapshot()
         assert [each[: len(FORGETS)] for each in warnings_in(logged)] == [FORGETS]
         await server.call(machine.add, 0)
+    assert len(warnings_in(logged)) == 1
+
+
+@in_asyncio
+async def test_a_server_compares_its_stop_with_its_start(project, load, logged):
+    machine = load(COUNTING)
+    async with project.serving(machine, check_percent=0) as server:
+        await server.call(machine.read)
+    # After this restart, there is neither a check nor a snapshot.
+    async with project.serving(machine, check_percent=0):
+        next(module_of(machine)["ids"])
     assert len(warnings_in(logged)) == 1
 
 

@@ -5,6 +5,7 @@ from __future__ import annotations
 import contextlib
 import inspect
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from dataclasses import FrozenInstanceError
 from time import perf_counter
 from typing import Any
 
@@ -64,8 +65,6 @@ from txraft.typed.replica.running import RunningClass, RunningVersion, clear_ent
 from txraft.typed.replica.scheduler import Scheduler
 from txraft.typed.snapshots.digest import METHOD, Fields, digest_of
 from txraft.typed.values.encoding import MAX_DEPTH, Codec, is_deep
-from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import is_record, record_of
 from txraft.typed.versions.additions import Additions
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Switching
@@ -122,8 +121,6 @@ class TypedStateMachine(MachineExtras):
 
         :raises TypeError: a method or an attribute has a type that can't be encoded, or there is no method.
         """
-        if is_record(kind := class_of(machine)) and record_of(kind).is_frozen:
-            raise TypeError(f"{kind.__name__} is frozen, but a server must set its attributes; remove its decorator")
         made = make(machine)
         self.bug: tuple[BaseException, list[str]] | None = None
         self.counts: dict[str, Count] = {}
@@ -148,7 +145,10 @@ class TypedStateMachine(MachineExtras):
         self.switching = Switching(self, self._lineage, incomplete_calls)
         self.floor = Floor()
         self.txraft_additions = Additions()
-        self._activate(self._start(machine, made), None)
+        try:
+            self._activate(self._start(machine, made), None)
+        except FrozenInstanceError:
+            raise TypeError(f"{self._name} is frozen, but its state must change; remove `frozen=True`") from None
         if layout_of(machine).is_new:
             self._version.validate_class()
 

@@ -24,7 +24,13 @@ class Row(typing.NamedTuple):
 
 def forgets(name, step, body="", setup="", **more):
     """Return a row whose warning must point at the line that ends with `# here`."""
-    return Row(step, body, setup, rf"^{{here}}: {name} has changed, .* a restart forgets .* as an attribute", **more)
+    return Row(
+        step,
+        body,
+        setup,
+        rf"^{{here}}: {name} (holds data that )?has changed, .* a restart forgets .* as an attribute",
+        **more,
+    )
 
 
 ADD = "{0}['a'] = {0}.get('a', 0) + 1\nreturn {0}['a']"
@@ -137,11 +143,15 @@ OUTSIDE = {
         "return HANDLERS['id']()",
         setup=f"_ids = itertools.count()  # here\n{NEXT_ID}\nHANDLERS = {{'id': next_id}}",
     ),
-    "enum member's attribute": forgets(
-        "P.A",
-        "P.A.n += 1\nreturn P.A.n",
-        setup="class P(enum.Enum):\n    A = 1  # here\n    def __init__(self, n): self.n = n",
+    "enum's method": forgets(
+        "_ids",
+        "return P.A.next()",
+        setup="_ids = itertools.count()  # here\nclass P(enum.Enum):\n    A = 1\n    def next(self): return next(_ids)",
     ),
+    "silenced namesake": forgets(
+        "seen", ADD.format("seen"), setup="class Other:\n    seen = {}  # deterministic\nseen = {}  # here"
+    ),
+    "name like those of attrs": forgets("M._attrs", ADD.format("self._attrs"), "_attrs: ClassVar = {}  # here"),
     "factory's lambda": forgets(
         "_ids",
         "return Order().id",
@@ -302,6 +312,7 @@ CONSTANTS = {
     "Final of an empty tuple of them": Row(
         "self.ps += (P(1),)\nreturn show(self.ps)", "ps: Final[tuple[P, ...]] = ()", ATTRS
     ),
+    "Final part": Row("pass", "part: Final[Part]", "class Part(Machine): ...", "M.part: Part is a machine"),
     "Annotated Final": Row(COUNT, "n: Annotated[Final[int], 'a'] = 0"),
 }
 
@@ -333,6 +344,9 @@ ADVICE = {
     ),
     "frozen dataclass machine": Row(
         "return self.n", "n: int = 0", head="@dataclass(frozen=True)\nclass M(Machine):", told="M is frozen"
+    ),
+    "frozen base class": Row(
+        COUNT, "n: int", "@dataclass(frozen=True)\nclass Base:\n    fee: int = 5", head="class M(Base, Machine):"
     ),
     "attrs machine": Row(COUNT, "n: int = 0", head="@attrs.define\nclass M(Machine):", told=NO_SLOTS),
     "attrs machine without slots": Row(COUNT, "n: int = 0", head="@attrs.define(slots=False)\nclass M(Machine):"),

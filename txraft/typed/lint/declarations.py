@@ -179,10 +179,12 @@ class Declaration(NamedTuple):
 
     :ivar title: the place and the name for messages, such as `bank.py:7: Bank.FEE`.
     :ivar is_allowed: whether a statement that binds the variable has the comment `ALLOWED`.
+    :ivar is_function: whether the variable is declared by a `def` without decorators.
     """
 
     title: str
     is_allowed: bool
+    is_function: bool
 
 
 def declaration_of(owner: type | str, name: str) -> Declaration | None:
@@ -193,7 +195,7 @@ def declaration_of(owner: type | str, name: str) -> Declaration | None:
     scope: Any = parse("".join(lines))
     for step in path:
         scope = next((node for node in ast.walk(scope) if getattr(node, "name", "") == step), scope)
-    found: list[Any] = [node for node in ast.walk(scope) if name in _names_bound_by(node)]
+    found: list[Any] = [node for node in _nodes_in(scope) if name in _names_bound_by(node)]
     if not found and isinstance(scope, ast.ClassDef):
         # A command has added the attribute, so its class is the next best place.
         found = [scope]
@@ -201,7 +203,17 @@ def declaration_of(owner: type | str, name: str) -> Declaration | None:
         return None
     texts = (lines[node.lineno - 1 : node.lineno if hasattr(node, "body") else node.end_lineno] for node in found)
     place = os.path.basename(file) + (f":{found[0].lineno}" if found else "")
-    return Declaration(f"{place}: {'.'.join([*path[-1:], name])}", any(ALLOWED in "".join(each) for each in texts))
+    is_function = any(isinstance(node, ast.FunctionDef) and not node.decorator_list for node in found[:1])
+    is_allowed = any(ALLOWED in "".join(each) for each in texts)
+    return Declaration(f"{place}: {'.'.join([*path[-1:], name])}", is_allowed, is_function)
+
+
+def _nodes_in(scope: ast.AST) -> Iterator[ast.AST]:
+    """Yield the nodes of a module or class. Of its functions and classes, yield only the `global` statements."""
+    for node in ast.iter_child_nodes(scope):
+        yield node
+        is_scope = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
+        yield from (each for each in ast.walk(node) if isinstance(each, ast.Global)) if is_scope else _nodes_in(node)
 
 
 def _names_bound_by(node: ast.AST) -> list[str]:

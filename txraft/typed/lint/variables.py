@@ -2,8 +2,8 @@
 Detects changes to the variables of the user's modules and classes, which no snapshot contains.
 
 There is one rule instead of a list of source patterns: find the variables that a machine's code can reach, summarize
-their values, and compare the summaries later. None of the user's code runs, and no iterator advances. The objects of
-libraries, such as loggers and metrics, count only by their identity.
+their values, and compare the summaries later. This calls no method or property of the user's objects, and advances no
+iterator. The objects of libraries, such as loggers and metrics, count only by their identity.
 """
 
 from __future__ import annotations
@@ -17,6 +17,7 @@ import types
 from array import array
 from collections import deque
 from collections.abc import Iterator
+from enum import Enum
 from itertools import chain, count, islice
 from random import Random
 from typing import Any
@@ -32,8 +33,15 @@ from txraft.user_code.loaded import globals_of
 MAX_VALUES = 2000
 """The default limit on the values in one variable's summary. Each container may use half of what is left."""
 
+_FORGOTTEN = (
+    "has changed, but isn't part of the state, so a restart forgets the change; declare it as an attribute of the "
+    f"machine, without ClassVar. If no result depends on it, as with a cache, end that line with `{ALLOWED}`. Before "
+    "you restart a server, see docs/typed-machine.md#constants-and-other-variables"
+)
+
 _SCALARS = frozenset({type(None), bool, int, float, str, bytes})
 _CONTAINERS: tuple[Any, ...] = dict, list, tuple, set, frozenset, deque, bytearray, array
+_PLAIN_CONTAINERS = frozenset(_CONTAINERS)
 _COUNTDOWNS = frozenset(type(order(each)) for order in (iter, reversed) for each in ([0], (0,), {0: 0}, "a", range(1)))
 """Iterators that know how many items are left, without asking an object that may be the user's."""
 _LAZY_IMPORT = getattr(types, "LazyImportType", None)
@@ -42,7 +50,7 @@ _OF_PYTHON = frozenset({"builtins", "array", "collections", "functools", "iterto
 """The modules of Python whose objects hold the user's data."""
 _HOLDS = re.compile(r"__(dict|self|func|closure|defaults|kwdefaults|wrapped)__|cell_contents").fullmatch
 """Matches the special attributes through which objects, functions and methods refer to the user's data."""
-_is_internal = functools.lru_cache(4096)(re.compile(r"_.*_$|_?txraft|_attrs").match)
+_is_internal = functools.lru_cache(4096)(re.compile(r"_.*_$|_?txraft|_attrs_cached_hash").match)
 """Matches the attributes in which Python, enums, attrs and txraft keep their own data."""
 
 Summaries = dict[Any, dict[str, Any]]
@@ -75,7 +83,7 @@ class Variables:
             if self._module_count != len(sys.modules):
                 self._module_count = len(sys.modules)
                 self._find()
-            for owner in [*self._globals, *self._classes]:
+            for owner in [*self._globals, *(each for each in self._classes if not issubclass(each, Enum))]:
                 found[owner] = {name: self._summary(it, limit) for name, it in self._variables_of(owner).items()}
         return found
 
@@ -110,7 +118,7 @@ class Variables:
 
     def _report(self, owner: Any, name: str) -> list[str]:
         """Mark a changed variable as reported. Return its warning, unless it is silenced or belongs to a library."""
-        value = self._variables_of(owner).get(name)
+        value: Any = self._variables_of(owner).get(name)
         # An imported variable is reported under the name that its own module declares.
         modules = sorted(self._modules)
         aliases = ((each, key) for each in modules for key, it in [*globals_of(each).items()] if it is value)
@@ -118,12 +126,11 @@ class Variables:
             is_new = variable not in self._ignored
             self._ignored.add(variable)
             if (declaration := declaration_of(*variable)) is not None:
-                why = (
-                    "has changed, but isn't part of the state, so a restart forgets the change; declare it as an "
-                    "attribute of the machine, with a type and without ClassVar. If no result depends on it, as with "
-                    f"a cache or a statistic, end that line with `{ALLOWED}`"
-                )
-                return [f"{declaration.title} {why}"] if is_new and not declaration.is_allowed else []
+                is_function = type(value) is types.FunctionType
+                # A test may have replaced a function with a spy.
+                is_spy = declaration.is_function and not (is_function and value.__name__ == variable[1])
+                text = f"{declaration.title} {'holds data that ' * is_function}{_FORGOTTEN}"
+                return [text] if is_new and not (declaration.is_allowed or is_spy) else []
         return []
 
     # -- finding the variables
@@ -145,7 +152,8 @@ class Variables:
                     # A struct with an undefined type has no `fields_of`.
                     with contextlib.suppress(Exception):
                         self._classes[kind] = {each.name: each.factory for each in fields_of(kind) if each.factory}
-                    roots += [*vars(kind).values(), *self._classes[kind].values()]
+                    members = (each for each in vars(kind).values() if not issubclass(type(each), Enum))
+                    roots += [*members, *self._classes[kind].values()]
                     self._ignored |= {(kind, name) for name, each in vars(kind).items() if _is_plain_method(each)}
 
     def _follow(self, function: types.FunctionType) -> Iterator[object]:
@@ -188,7 +196,7 @@ class Variables:
     def _inside(self, value: Any) -> Iterator[Any]:
         """Iterate over the items and attributes of an object, and numbers that describe its state."""
         kind = type(value)
-        if kind in _CONTAINERS or issubclass(kind, (type, types.ModuleType)):
+        if kind in _PLAIN_CONTAINERS or issubclass(kind, (type, types.ModuleType)):
             return _items_of(value)
         is_of_python = kind.__module__ in _OF_PYTHON and kind is not types.FunctionType
         if is_of_python or kind.__module__ in self._modules or self._is_users_function(value):
@@ -213,7 +221,7 @@ def _items_of(value: Any) -> Iterator[Any]:
     kind = type(value)
     if issubclass(kind, _CONTAINERS):
         # Use the methods of the built-in class, because a subclass may override them.
-        base: Any = kind if kind in _CONTAINERS else next(each for each in _CONTAINERS if issubclass(kind, each))
+        base: Any = kind if kind in _PLAIN_CONTAINERS else next(each for each in _CONTAINERS if issubclass(kind, each))
         items = chain.from_iterable(dict.items(value)) if base is dict else base.__iter__(value)
         return chain([base.__len__(value)], items)
     if issubclass(kind, Random):

@@ -520,7 +520,7 @@ def state_type(machine: Any, is_part: bool = False) -> type[msgspec.Struct]:
     _require_types(owner)
     fields = []
     for name, kind in attributes.items():
-        if _cannot_be_state(kind):
+        if _cannot_be_state(kind) and not any(map(_is_part, typing.get_args(kind))):
             raise TypeError(
                 f"{owner.__name__}.{name} is Final, but has no immutable value in the class; write ClassVar instead if "
                 "it is a constant, or leave out Final if it is state"
