@@ -131,6 +131,11 @@ class PluginTests(SynchronousTestCase):
         self.assertEqual(find_state_machine("meter").name, "meter")
         self.flushLoggedErrors(ImportError)
 
+    def test_a_broken_file_whose_name_is_only_part_of_a_word_is_unrelated(self) -> None:
+        self.install_beside_broken_file("acmeter-tools", "acme")
+        self.assertEqual(find_state_machine("meter").name, "meter")
+        self.flushLoggedErrors(ImportError)
+
     def test_an_error_blames_a_dot_in_the_name_of_a_plugin_file(self) -> None:
         path = self.install("acme.plugin", "acme")
         self.assertIn(f"{path} has a dot in its name; rename it", self.problem("acme"))

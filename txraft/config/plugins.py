@@ -349,7 +349,9 @@ def _refuse_old_copy(plugin: IStateMachinePlugin) -> None:
     """
     origin = os.path.abspath(_origin(plugin))
     for path, problem in _plugin_files()[1].items():
-        if origin.startswith(path) or path == os.path.join(os.path.dirname(origin), plugin.name):
+        # mail.py is unrelated to mailer-tickets.py.
+        is_prefix = origin.startswith(path) and not origin[len(path) :][:1].isalpha()
+        if is_prefix or path == os.path.join(os.path.dirname(origin), plugin.name):
             raise ConfigError(f"state_machine={plugin.name}: {problem}. Fix that file; {origin} may be an old copy")
 
 
