@@ -204,6 +204,35 @@ def test_a_copy_that_is_only_one_write_behind_is_noticed(make_site, notice):
     assert "because its log was overwritten" in (site.data / BAR).read_text()
 
 
+@pytest.mark.parametrize("notice", [Site.message, lambda site: site.store.close()], ids=["check", "stop"])
+@pytest.mark.parametrize("later", [lambda site: site.write(10, 1000), Site.compact], ids=["needed", "released"])
+@pytest.mark.parametrize("has_records", [True, False])
+def test_a_copy_that_predates_the_current_segment_is_noticed(make_site, notice, later, has_records):
+    site = make_site()
+    if not has_records:
+        site.store._wal.cut()
+    copy = copy_of(site.data)
+    later(site)
+    shutil.copytree(copy, site.data, dirs_exist_ok=True)
+    notice(site)
+    assert "because its log was overwritten" in (site.data / BAR).read_text()
+
+
+@pytest.mark.parametrize("change", ["put back", "emptied"])
+def test_an_earlier_segment_that_is_no_outdated_copy_does_not_stop_the_server(make_site, change):
+    site = make_site()
+    site.write(10, 1000)
+    first = min(site.data.glob("raft.log.0*"))
+    content = first.read_bytes()
+    if change == "put back":
+        first.unlink()
+        site.check()
+    first.write_bytes(content if change == "put back" else b"")
+    site.check()
+    site.compact()
+    assert not (site.data / BAR).exists()
+
+
 def test_no_record_is_taken_for_an_overwritten_log(make_site):
     site = make_site()
     for size in range(1, 5000, 37):
@@ -504,9 +533,19 @@ def test_an_emptied_log_is_barred_before_the_backup_is_written(make_site, monkey
     truncate_log(site)
     site.write(later_writes)
     message = site.last_message(lambda: [b"newest" for _ in site.home.glob(f"*/{BAR}")])
-    assert re.search("don't delete it.*raftctl restore.*a new cluster", message)
+    assert re.search("don't delete them.*raftctl restore.*a new cluster", message)
     with pytest.raises(StorageError, match=str(backup_in(message))):
         site.open()
+
+
+def test_an_incomplete_backup_does_not_have_the_final_name(make_site):
+    def chunks():
+        assert [*site.home.rglob("*.backup")] == []
+        yield b"newest"
+
+    site = make_site()
+    truncate_log(site)
+    assert backup_in(site.last_message(chunks))
 
 
 def test_a_new_segment_that_is_emptied_before_its_first_sample_is_noticed(make_site, monkeypatch):

@@ -40,9 +40,10 @@ _CHUNK_BYTES = 1 << 20
 REMEDY = (
     "Nothing was changed. Don't use this log, or an outdated copy: that can lose acknowledged writes. If you have a "
     "copy of the log and the snapshots from when the server last stopped, restore both. Otherwise, if a majority of "
-    "the servers is running, move the data directory away and add the server to the cluster again. The only server "
-    "of a cluster can instead `raftctl restore` its newest snapshot, which loses all later writes, so keep a copy of "
-    "the directory first. A member of a larger cluster must not do that. See "
+    "the servers is running, move the data directory away and add the server to the cluster again. As a last resort, "
+    "a cluster's only server can `raftctl restore` the backup in a *.rescued-* folder, or else its newest intact "
+    "snapshot, which loses all later writes. Keep a copy of the directory first. A member of a larger cluster must "
+    "not do that. See "
     "docs/lost-servers.md#a-server-has-lost-its-disk"
 )
 
@@ -137,6 +138,24 @@ def is_untouched(files: IFileSystem, log_path: str, sequences: Sequence[int]) ->
         return False
     data, _ = _read(files, segment_path(log_path, 1))
     return len(data) <= layout.HEADER_BYTES
+
+
+def has_unsealed_segment(files: IFileSystem, log_path: str, segments: Sequence[Segment]) -> bool:
+    """
+    Return whether a segment file before the last of `segments`, which are those of an open log, has no seal.
+
+    That is the mark of a copy from the time when that segment was being written. An emptied file doesn't count.
+    Cost: a small read for each of `segments`. A file that the log has already released is read whole.
+    """
+    stops = {each.header.sequence: each.stop_offset for each in segments}
+    for sequence in (each for each in find_segments(files, log_path) if each < segments[-1].header.sequence):
+        path = segment_path(log_path, sequence)
+        with closing_handle(files, files.open(path)) as handle:
+            stop = stops.get(sequence) or max(layout.HEADER_BYTES, len(_read(files, path)[0]) - layout.SEAL_BYTES)
+            header, end = files.pread(handle, 0, layout.HEADER_BYTES), files.pread(handle, stop, layout.SEAL_BYTES)
+        if any(header) and (not any(end) or end.endswith(layout.END_MARK)):
+            return True
+    return False
 
 
 def _read(files: IFileSystem, path: str) -> tuple[bytes, int]:
@@ -264,7 +283,8 @@ class Recovery:
                 f"entries {self._first_index} to {self._base_index} are missing: the log begins at entry "
                 f"{self._base_index + 1}, and no snapshot in snapshot_dir has them"
             )
-            raise DamagedLog(self._segments[0].path, 0, problem, REMEDY)
+            remedy = f"If snapshot_dir has its own disk, undo its last mount or unmount. {REMEDY}"
+            raise DamagedLog(self._segments[0].path, 0, problem, remedy)
 
     def _recover_segment(self, sequence: int, is_last: bool) -> None:
         segment, data = self._open_segment(sequence)

@@ -26,7 +26,7 @@ from __future__ import annotations
 import errno
 import os
 import tempfile
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Sequence
 from contextlib import closing, suppress
 from functools import partial
 from glob import escape, glob
@@ -40,6 +40,7 @@ from txraft.errors import SnapshotRefused, StorageError
 from txraft.seams import Identity
 from txraft.storage import bar
 from txraft.storage.files import FileSystem, Syncs, as_storage_error, closing_handle, directory_of, make_directory
+from txraft.storage.recovery import Segment, has_unsealed_segment
 from txraft.storage.segment import END_MARK, HEADER_BYTES, BadHeader, OtherFormat, SegmentHeader
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, verify
 from txraft.storage.snapshots import SNAPSHOT_NAME, last_entry_of
@@ -62,8 +63,8 @@ _MANUAL = "docs/lost-servers.md#a-directory-was-replaced-under-a-running-server"
 _BACKUP = "state.backup"
 
 _RESTORE_ADVICE = (
-    ". To continue from it, move the damaged directory away, but don't delete it, since the backup may be inside it. "
-    "Then run `raftctl restore` with the backup, which creates a new cluster"
+    " To continue from it, turn off automatic restarts. Move the data directory and the log's files away, but don't "
+    "delete them, since the backup may be among them. Then `raftctl restore` the backup, which creates a new cluster."
 )
 
 _log = Logger()
@@ -121,7 +122,7 @@ class _Pin:
         return not any(os.pread(self.descriptor, HEADER_BYTES, 0))
 
     @property
-    def has_lost_sample(self) -> bool:
+    def has_changed_content(self) -> bool:
         """Whether the segment's bytes have changed, which means that it was overwritten in place, as by `cp`."""
         (offset, data), stop = self._sample, self.stop_offset
         # The sample may be so old that the copy has it, too. Such a copy has only zeros in place of the newest record.
@@ -177,6 +178,7 @@ class DirectoryGuard:
         self.adopted_snapshot = ""
         self._replaced: list[str] = []
         self._is_original_gone = False
+        self._has_outdated_segment = False
         self._folders: dict[str, str] = {}  # The rescue folders, by their parent directories.
 
     def start(self, identity: Callable[[], Identity], first: SnapshotMeta | None, fits: Callable[[int], bool]) -> None:
@@ -234,6 +236,19 @@ class DirectoryGuard:
         """Record where the current segment ends, after a write. This makes no system call."""
         self._held["segment"].stop_offset = stop_offset
 
+    def check_sealed(self, segments: Sequence[Segment]) -> None:
+        """
+        Look for a copy that predates the current segment, and so has left it intact. Call `abandon_replaced` next.
+
+        :param segments: those of the open log.
+        """
+        with suppress(OSError, StorageError):
+            self._has_outdated_segment = has_unsealed_segment(self._files, self._paths.log_file, segments)
+
+    @property
+    def _is_log_overwritten(self) -> bool:
+        return self._has_outdated_segment or self._held["segment"].has_changed_content
+
     def _check(self, path: str) -> None:
         for directory in self._locks:
             if _is_inside(path, directory) and self._is_replaced(directory):
@@ -256,9 +271,10 @@ class DirectoryGuard:
             if directory in self._essential_directories:
                 can_restore = is_own is None and not _names_in(original.descriptor)
             else:
-                name = self.adopted_snapshot = max(filter(SNAPSHOT_NAME.fullmatch, _names_in(directory)), default="")
+                name = max(filter(SNAPSHOT_NAME.fullmatch, _names_in(directory)), default="")
                 is_usable = original.is_deleted or (name != "" and self._fits(last_entry_of(name)[0]))
                 can_restore = is_own is None or (is_own and is_usable)
+                self.adopted_snapshot = name if can_restore else ""
             if can_restore:
                 with suppress(OSError):
                     self._directories[directory] = _Pin(directory)
@@ -268,7 +284,7 @@ class DirectoryGuard:
     def _has_other_files(self, directory: str) -> bool:
         """Return whether the files inside the log's directory were swapped or overwritten, as by `rsync` or `cp`."""
         if (segment := self._held["segment"]).is_in_place:
-            return segment.has_lost_sample
+            return self._is_log_overwritten
         return segment.is_overwritten or self.has_lost_lock or self._has_own_data(directory) is False
 
     def _has_own_data(self, directory: str) -> bool | None:
@@ -287,6 +303,7 @@ class DirectoryGuard:
             if found and _is_inside(found[0], directory) and os.path.exists(found[0]):
                 with suppress(OSError, StorageError, BadHeader, OtherFormat):
                     return is_own(found[0])
+                # After a truncation, an unreadable segment is this server's own, and not somebody else's data.
                 answer = None if self._held["segment"].is_emptied else False
         return answer
 
@@ -348,14 +365,19 @@ class DirectoryGuard:
         return f"{message}Until then, {os.path.join(directory, bar.NAME)} prevents a start. "
 
     def _locate(self, directory: str, state: Callable[[], bytes]) -> tuple[str, str]:
-        """Return two phrases for the error message: where the original directory is now, and how to restore it."""
+        """
+        Find the original of a replaced directory. Record whether it is gone, and save what is left of a deleted one.
+
+        Return two phrases for the error message: where the original is now, and how to restore it.
+        """
         original, segment = self._directories[directory], self._held["segment"]
-        is_overwritten = original.is_in_place and segment.has_lost_sample
+        is_overwritten = original.is_in_place and self._is_log_overwritten
         has_lost_log = _is_inside(segment.path, directory) and segment.is_deleted
         is_deleted = has_lost_log or (directory in self._essential_directories and not _names_in(original.descriptor))
         self._is_original_gone |= is_overwritten or is_deleted or original.is_deleted
         if is_overwritten:
-            return "gone from the disk, because its log was overwritten", "Replace this server if others have the data"
+            where = "gone from the disk, because its log was overwritten, as by cp or logrotate's copytruncate"
+            return where, "If other servers have the data, replace this one"
         if is_deleted:
             try:
                 saved = f"are saved in {self._rescue(directory, partial(self._write_files, state()))}"
@@ -369,36 +391,37 @@ class DirectoryGuard:
             return f"in {path}", "Move the replacement away, and then put the original back"
         return (
             "in the original directory, which is hidden by a new mount, or whose disk was unmounted",
-            f"Put the original mount back (`findmnt -T {directory}` shows the current one), and copy data only while "
-            "the server is stopped",
+            f"Undo the last mount or unmount (`findmnt -T {directory}` shows the current disk), and copy data only "
+            "while the server is stopped",
         )
 
     # -- the rescue folder
 
-    def save_backup(self) -> str:
+    def save_backup(self, message: str) -> str:
         """
         After `abandon_replaced`, write `final_state` into a rescue folder. This blocks until the backup is durable.
 
-        Return the continuation of the error message, which is also added to DO_NOT_START.txt. It is empty if no backup
-        is needed.
+        Return `message`, the result of that call, with a note on the backup if one is needed. The note is also added to
+        DO_NOT_START.txt.
         """
         try:
             if (state := self.final_state()) is None:
-                return ""
+                return message
+            _log.warn("saving a backup of the state, because its files were replaced; don't kill this process")
             path = os.path.join(self._rescue(self._replaced[0], partial(self._write_backup, *state)), _BACKUP)
-            note = f". This server was the only voter, so it has saved a backup of its state in {path}"
+            note = f"This server was the only voter, so it has saved a backup of its state in {path}."
             note += _RESTORE_ADVICE if self._is_original_gone else ""
             _log.warn("saved a backup of the state in {path}", path=path)
         except BaseException as error:
             # The machine may raise anything. Its message may contain user data, so only the log shows that.
             why = error if isinstance(error, SnapshotRefused | StorageError | OSError) else type(error).__name__
-            note = f". This server was the only voter, but no backup of its state could be saved: {why}"
+            note = f"This server was the only voter, but no backup of its state could be saved: {why}."
             _log.error("no backup of the state could be saved: {error!r}", error=error)
         for directory in self._replaced:
             with suppress(OSError, StorageError):
                 if self._has_own_data(directory) is not False:
-                    bar.extend_bar(self._files, self._syncs, directory, note)
-        return note
+                    bar.extend_bar(self._files, self._syncs, directory, f". {note}")
+        return f"{message.removesuffix(f'See {_MANUAL}')}{note} See {_MANUAL}"
 
     def _rescue(self, directory: str, write: Callable[[str], None]) -> str:
         """
@@ -435,11 +458,12 @@ class DirectoryGuard:
                 files.fsync(handle)
 
     def _write_backup(self, meta: SnapshotMeta, sessions: _Chunks, chunks: _Chunks, folder: str) -> None:
-        path = os.path.join(folder, _BACKUP)
+        path = os.path.join(folder, f"{_BACKUP}.tmp")
         try:
             with closing(SnapshotFileWriter(self._files, self._syncs, path, meta)) as file:
                 file.write_all(sessions(), chunks())
             verify(self._files, path)
+            self._files.rename(path, os.path.join(folder, _BACKUP))
         except BaseException:
             # An incomplete file could keep the disk full. The folder is removed only if it is empty.
             with suppress(OSError, StorageError):

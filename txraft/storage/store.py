@@ -581,6 +581,8 @@ class LogStore:
             state = partial(self._state_file.encode, self._identity, self._hard_state)
             # The caller reports the errors of a broken disk.
             with suppress(OSError):
+                if self._wal is not None:
+                    self._guard.check_sealed(self._wal.segments)
                 if message := self._guard.abandon_replaced(state):
                     self._failure = OutdatedData(message)
         return self._failure if isinstance(self._failure, OutdatedData) else None
@@ -628,7 +630,7 @@ class LogStore:
         is_known = isinstance(self._failure, OutdatedData)
         if self._guard is not None and (replaced := self._find_replacement()) is not None:
             # The node reports this same error once the store is closed.
-            replaced.args = (f"{replaced}{self._guard.save_backup()}",)
+            replaced.args = (self._guard.save_backup(str(replaced)),)
             if not is_known:
                 _log.critical("{error}", error=str(replaced))
 

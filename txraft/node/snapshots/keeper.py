@@ -383,7 +383,7 @@ class SnapshotKeeper:
         # Any other failure, including that of a database, may have interrupted a command.
         is_intact = server.failure is None or type(server.failure) in (OutdatedData, StorageError)
         if not (is_intact and raft.is_restored and server.may_share_state):
-            raise SnapshotRefused("it isn't restored yet, or may be wrong")
+            raise SnapshotRefused("the state isn't restored yet, or may be wrong")
         self.require_savable()
         # A learner, or this server before a restart, may have acknowledged entries that aren't applied here yet.
         index = max(raft.applied_index, raft.log.durable_index)
