@@ -32,6 +32,7 @@ from txraft.typed.values.encoding import (
     parts_of,
     sorted_items,
 )
+from txraft.typed.values.generics import arguments_of
 from txraft.typed.values.records import is_record, names_of, post_init_name, post_init_of
 from txraft.typed.values.stand_ins import Source, has_attrs
 from txraft.util.signals import result_or
@@ -241,6 +242,7 @@ class ResultCodec(Codec):
         self._title, self._annotation, self._count = title, kind, 0
         records = [*filter(is_record, classes_in([kind]))]
         self._has_post_init = any(map(post_init_of, records)) and not self._has_attrs
+        self._has_generic_base = any(map(arguments_of, records))
         if self._has_post_init:
             self.decode_plain = self.decode_exactly
         self._wider = {sub: each for each in records for sub in _wider_classes(each, each) if sub not in records}
@@ -253,8 +255,9 @@ class ResultCodec(Codec):
 
     def decode_exactly(self, data: bytes) -> Any:
         value = self._usual.decode_exactly(data)
-        # Decoding via stand-in classes is much slower, so do it only if a `__post_init__` has changed something.
-        if not self._has_post_init or _encodes_as(self._usual, value, data):
+        # Decoding via stand-in classes is much slower, so do it only if a `__post_init__` has changed something, or
+        # if `exact` may have lost the type arguments of a base class.
+        if not self._has_post_init or (not self._has_generic_base and _encodes_as(self._usual, value, data)):
             return value
         # No stand-in class can be built for some records, such as a dataclass whose field is a property.
         with contextlib.suppress(TypeError, ValueError, KeyError, NameError):

@@ -27,15 +27,7 @@ from typing import Annotated, Any, Literal, Union
 import msgspec
 from msgspec import inspect
 
-from txraft.typed.values.records import (
-    field_types,
-    fields_of,
-    is_attrs,
-    is_record,
-    names_of,
-    post_init_name,
-    post_init_of,
-)
+from txraft.typed.values.records import fields_of, is_attrs, is_record, names_of, post_init_name, post_init_of
 from txraft.typed.values.stand_ins import Source, convert, decoder, describe_original, has_attrs, opened, stand_in
 from txraft.typed.values.substitutes import substitute_for
 from txraft.util.real_time import dt, is_fake, real_class
@@ -339,9 +331,9 @@ def _exact_subclass(kind: Any, keep_ints: bool) -> Any:
             raise TypeError(
                 f"txraft decodes {kind.__name__} through a subclass, but {error}; allow a subclass without arguments"
             ) from None
-        # Set the annotations after caching the subclass, since a class may contain itself. Old entries with initial
-        # values must decode as they always have, so only results get the type arguments of a generic base class.
-        fields = typing.get_type_hints(kind, include_extras=True) | ({} if keep_ints else field_types(kind))
+        # Set the annotations after caching the subclass, since a class may contain itself. A generic base class's
+        # type variables stay unresolved, because old entries and outcomes depend on how this subclass decodes.
+        fields = typing.get_type_hints(kind, include_extras=True)
         _exact_subclasses[key].__annotations__ = {
             name: exact(each, keep_ints)
             for name, each in fields.items()
