@@ -233,6 +233,16 @@ def test_an_earlier_segment_that_is_no_outdated_copy_does_not_stop_the_server(ma
     assert not (site.data / BAR).exists()
 
 
+def test_a_snapshot_replaces_an_earlier_segment_that_was_emptied(make_site):
+    site = make_site()
+    site.write(10, 1000)
+    os.truncate(min(site.data.glob("raft.log.0*")), 0)
+    assert site.check() is True
+    site.snapshot()
+    site.write()
+    assert site.last_index_after_restart() == site.last_index
+
+
 def test_no_record_is_taken_for_an_overwritten_log(make_site):
     site = make_site()
     for size in range(1, 5000, 37):

@@ -245,6 +245,17 @@ class DirectoryGuard:
         with suppress(OSError, StorageError):
             self._has_outdated_segment = has_unsealed_segment(self._files, self._paths.log_file, segments)
 
+    def remove_emptied(self, segments: Sequence[Segment]) -> None:
+        """
+        Delete the emptied files among the earlier `segments` of the open log, since they would prevent a start.
+
+        The log then treats them like any deleted segment, and a new snapshot takes their place.
+        """
+        for segment in segments[:-1]:
+            with suppress(OSError, StorageError):
+                if not os.path.getsize(segment.path):
+                    self._files.unlink(segment.path)
+
     @property
     def _is_log_overwritten(self) -> bool:
         return self._has_outdated_segment or self._held["segment"].has_changed_content

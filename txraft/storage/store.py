@@ -499,6 +499,7 @@ class LogStore:
         try:
             if self._guard is not None:
                 self._guard.check_log(self._wal.segments[-1].stop_offset)
+                self._guard.remove_emptied(self._wal.segments)
             self._make_directories()
             missing = self._restore_lock()
             if not self._state_file.exists():
