@@ -7,6 +7,7 @@ from collections import Counter
 from functools import partial
 
 import pytest
+from twisted.internet.task import LoopingCall
 
 from tests.support.client_bank import Bank
 from tests.support.simulated_clients import Network, Site, Watcher
@@ -14,6 +15,7 @@ from txraft.client import stale
 from txraft.client.driver import result_of
 from txraft.client.server_choice import MAX_RETURN_S, STABLE_S
 from txraft.core.change import Change
+from txraft.node.slow_disk import EXPIRY_S
 from txraft.testing.checks.history import HistoryRecorder
 from txraft.testing.checks.linearizability import require_linearizable
 from txraft.testing.checks.models import Counter as CounterModel
@@ -260,6 +262,78 @@ def test_a_client_leaves_a_follower_that_is_behind_until_it_has_caught_up():
     assert crowd.cluster.node(crowd.follower).succession.has_backlog
     assert crowd.reaches([crowd.follower], 10 + RETURN_S)
     assert not crowd.cluster.node(crowd.follower).succession.has_backlog
+
+
+def keep_writing(crowd, pause_s=0.1):
+    writer = crowd.network.client()
+
+    def write():
+        crowd.deposit(writer)
+        crowd.cluster.clock.callLater(pause_s, write)
+
+    write()
+
+
+def set_disks(crowd, seconds, *server_ids):
+    for server_id in server_ids:
+        crowd.cluster.servers[server_id].disk_seconds = lambda: seconds * crowd.network.rng.uniform(0.7, 1.3)
+
+
+@pytest.mark.parametrize("pause_s", [0.05, 1])
+def test_a_client_leaves_a_follower_with_a_slow_disk_until_it_has_recovered(pause_s):
+    crowd = Crowd()
+    crowd.add_at(crowd.follower, f"{crowd.follower}:1,{crowd.third}:1")
+    keep_writing(crowd, pause_s)
+    set_disks(crowd, 0.4, crowd.follower)
+    assert crowd.reaches([crowd.third], 6)
+    assert not crowd.reaches([crowd.follower], 8)
+    set_disks(crowd, 0.001, crowd.follower)
+    assert crowd.reaches([crowd.follower], RETURN_S)
+
+
+def test_a_client_returns_to_a_slow_disk_once_nothing_is_written():
+    crowd = Crowd()
+    crowd.add_at(crowd.follower)
+    set_disks(crowd, 0.4, crowd.follower)
+    writer = crowd.network.client()
+    while crowd.places() == [crowd.follower]:
+        assert crowd.cluster.clock.now < 10
+        crowd.deposit(writer)
+        crowd.cluster.run(0.2)
+    assert crowd.reaches([crowd.follower], EXPIRY_S + RETURN_S)
+
+
+@pytest.mark.parametrize("slow", ["all disks", "two disks", "one sync", "queries"])
+def test_clients_stay_if_their_disk_is_not_persistently_slower_than_the_others(slow):
+    crowd = Crowd()
+    crowd.add_at(crowd.follower)
+    keep_writing(crowd)
+    server = crowd.cluster.servers[crowd.follower]
+    if slow == "queries":
+        set_disks(crowd, 0.005, *crowd.cluster.servers)
+        busy = LoopingCall(server.be_busy, 0.06)
+        busy.clock = server.clock
+        busy.start(0.061)
+    else:
+        slower = {"all disks": crowd.cluster.servers, "two disks": [crowd.follower, crowd.third]}
+        set_disks(crowd, 0.1 if slow == "two disks" else 0.4, *slower.get(slow, [crowd.follower]))
+    if slow == "one sync":
+        crowd.cluster.run(0.5)
+        set_disks(crowd, 0.001, crowd.follower)
+    assert not crowd.cluster.run_until(lambda: server.node.succession.delays_answers, 8)
+    assert crowd.places() == [crowd.follower]
+
+
+def test_a_slow_disk_does_not_keep_clients_at_a_frozen_leader():
+    crowd = Crowd(size=5)
+    keep_writing(crowd)
+    set_disks(crowd, 0.4, crowd.follower)
+    succession = crowd.cluster.node(crowd.follower).succession
+    assert crowd.cluster.run_until(lambda: succession.delays_answers, 5)
+    crowd.add_at(crowd.leader, f"{crowd.leader}:1,{crowd.follower}:1")
+    crowd.network.unreachable = {*crowd.cluster.servers} - {crowd.leader, crowd.follower}
+    freeze(crowd, crowd.leader)
+    assert crowd.reaches([crowd.follower], 2)
 
 
 def test_a_new_client_does_not_wait_for_a_follower_that_only_greets():

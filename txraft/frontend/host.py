@@ -228,9 +228,9 @@ class Host(MultiService):
         inspector = self._node.inspector
         term, address, was_busy, was_stalled = inspector.for_new_clients(_RECENT_STALL_S)
         cluster_id, servers, leader = inspector.client_addresses()
-        # A follower answers from its own state, so a backlog makes it report itself as cut off. A leader keeps its
-        # clients, because no other server stays ahead of it for long.
-        is_cut_off = self.isolation.is_cut_off or (leader != "" and self._node.succession.has_backlog)
+        # A follower answers from its own state, so a backlog or a slow disk makes it report itself as cut off. A leader
+        # keeps its clients, because no other server stays ahead of it for long.
+        is_cut_off = self.isolation.is_cut_off or (leader != "" and self._node.succession.delays_answers)
         return cluster_id, servers, leader, term, address, was_busy, was_stalled, is_cut_off
 
     def elapsed_ms(self) -> int:

@@ -37,6 +37,7 @@ from txraft.node.local_server import LocalServer, Phase, PlannedTransfer
 from txraft.node.machine.applier import Applier
 from txraft.node.machine.state import State
 from txraft.node.reason import Reason
+from txraft.node.slow_disk import SlowDisk
 from txraft.node.slow_leader import REST_S, SlowLeader
 
 CHECK_INTERVAL_S = 0.1
@@ -103,6 +104,7 @@ class Succession:
         self._quarantined = quarantined
         self._transfer = transfer
         self._backlog = Backlog(server, state)
+        self._disk = SlowDisk(server.settings.tick_s)
         self._leader: Leader | None = None
         self._is_leaving = False
         self._takeovers: dict[str, tuple[float, float]] = {}
@@ -126,6 +128,7 @@ class Succession:
         """
         now = self._clock.seconds()
         self._backlog.tick(raft, now)
+        self._disk.tick(raft, now)
         self.speed.tick(raft, is_current=not (self._server.is_replaying or self._backlog.is_behind))
         self.update(raft)
         self._tell(raft, now)
@@ -192,6 +195,11 @@ class Succession:
         """Whether this server is behind, so that an answer would wait long for earlier entries to be applied."""
         raft = self._server.live
         return raft is not None and self._backlog.is_behind and raft.applied_index < known_commit_index(raft)
+
+    @property
+    def delays_answers(self) -> bool:
+        """Whether this server is a follower that answers much later than the leader, due to a backlog or its disk."""
+        return self._leader is None and (self._disk.is_slow or self.has_backlog)
 
     def step_aside(self, why: str) -> None:
         """
