@@ -246,6 +246,13 @@ def test_a_standby_queues_reads_with_a_timeout_and_gives_the_leaders_answers():
     assert {world.outcome(each) for each in reads} == {2}
 
 
+def test_a_standby_relays_requests_with_a_timeout_although_it_has_not_caught_up():
+    world = Rollout()
+    node = world.standby()
+    node._server.is_replaying, node.succession._backlog.tick = True, lambda raft, now: None
+    assert world.outcome(node.propose(b"a", timeout=1)) == 1
+
+
 def test_a_standby_that_may_not_lead_does_not_blame_the_leader_for_its_queue():
     world = Rollout()
     node = world.standby()

@@ -152,17 +152,49 @@ def test_a_spike_on_all_servers_keeps_the_machine_useful_with_short_timeouts(tim
     assert len(errors(during, OutcomeUnknown)) < 0.05 * CAPACITY * 3
 
 
-def test_a_server_that_replays_its_log_says_so():
-    site = Site()
+@pytest.mark.parametrize("restarted", ["follower", "follower without commands", "all"])
+def test_during_a_replay_a_request_waits_for_its_result_or_is_refused_without_running(restarted):
+    site = Site(is_measured=restarted != "follower without commands", forward_timeout=1500)
+    name = site.follower.raft.server_id
+    if restarted == "follower without commands":
+        site.cluster.crash(name, "all")
     site.burst(300)
     site.run(4)
-    site.cluster.crash(name := site.follower.raft.server_id, "all")
-    site.cluster.start(name)
+    for each in site.cluster.ids if restarted == "all" else [name]:
+        if site.cluster.servers[each].node:
+            site.cluster.crash(each, "all")
+        site.cluster.start(each)
     site.run(0.5)
-    outcomes = site.burst(30, timeout=1, node=site.cluster.node(name))
-    site.run(1.1)
-    assert errors(outcomes, Overloaded)
-    assert all("still replaying its log" in str(each) for each in errors(outcomes, Overloaded))
+    node = site.cluster.node(name)
+    hasty, patient = site.burst(30, timeout=1, node=node), site.burst(30, timeout=60, node=node)
+    read = Outcome(node.read(b"", timeout=60))
+    site.run(4)
+    assert ["still replaying its log" in str(each) for each in errors(hasty, Overloaded)] == [True] * 30
+    done = site.cluster.servers[name].machine.done
+    assert [each for each in done if each.isdigit() and int(each) >= 300] == [each.value for each in patient]
+    assert read.value >= 300
+    assert is_at_rest(node) and not node.admission.given_up
+
+
+def test_a_follower_that_lags_admits_only_the_requests_that_it_can_answer_in_time():
+    site = Site()
+    server = site.cluster.servers[site.follower.raft.server_id]
+    server.machine._be_busy = lambda count: server.be_busy(4 * COMMAND_S * count)
+    site.leader.propose_many([site.command() for _ in range(100)])
+    site.run(1.2)
+    [hasty] = site.burst(1, timeout=1.5, node=site.follower)
+    site.run(0.1)
+    [patient] = site.burst(1, timeout=10, node=site.follower)
+    site.run(0.5)
+    assert len(site.done()) == 101
+    site.run(3)
+    assert isinstance(hasty.value, Overloaded) and "too far behind" in str(hasty.value)
+    assert site.done()[100:] == [patient.value]
+
+
+def test_a_server_that_is_not_a_member_refuses_immediately_although_it_has_never_caught_up():
+    site = Site(passive=1, size=2)
+    assert isinstance(Outcome(site.cluster.node("s3").propose(b"a", timeout=5)).value, NotLeader)
 
 
 def test_a_spike_of_reads_keeps_the_machine_useful():

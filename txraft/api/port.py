@@ -25,7 +25,7 @@ from txraft.api.passing import Receiver, StandbyForwarder
 from txraft.api.problems import Kind, Problem
 from txraft.errors import ConfigError, NotLeader, Refusal
 from txraft.frontend import ANYBODY, ConnectionFactory, ConnectionLimits, Host, User
-from txraft.frontend.admission import COMMANDS, QUERIES, Charge, Line, admission_of
+from txraft.frontend.admission import COMMANDS, QUERIES, Charge, Late, Line, admission_of
 from txraft.net.origins import is_our_name, is_same_origin
 from txraft.typed.json.description import MachineInfo, MethodInfo, UnknownMethod, describe_machine, quoted, suggestion
 from txraft.typed.json.identities import identity_of_values
@@ -38,6 +38,13 @@ SMALL_BYTES = 2048
 """
 A request larger than this may take milliseconds to convert, so it is queued in `Turns`, which spreads such work over
 several reactor turns.
+"""
+
+CAUGHT_UP_S = 0.25
+"""
+A request that has waited for this server to catch up is admitted once the server's lag is below this.
+
+Some of its time is gone by then. It is refused after `forward_timeout`, so it never waits much longer than others.
 """
 
 _BROWSER_HEADERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
@@ -128,6 +135,8 @@ class Api:
         self._later = Turns(host).add
         self._admission = admission_of(host)
         self._line = Line(self._admit, _refuse, is_ordered=False)  # All HTTP requests count as one caller.
+        # Requests that arrive while this server is too far behind have their own line, so that they delay no later one.
+        self._parked = Line(self._admit, _refuse, False, None, partial(self._admission.pace.lags_beyond, CAUGHT_UP_S))
         self._about: MachineInfo | None = None
         self._served: dict[frozenset[str], dict[str, MethodInfo]] = {}
         self._documents: dict[tuple[frozenset[str], bool], bytes] = {}
@@ -254,11 +263,21 @@ class Api:
         if method.is_command and (key := key_of(exchange)) is not None:
             keyed = key, identity_of(method, arguments), identity_of_values(method, values)
         admission, kind = self._admission, COMMANDS if method.is_command else QUERIES
-        if charge := admission.enter(kind, admission.times.estimate_us(call)) if exchange.may_wait else admission.free:
+        line, charge = self._line, None
+        if exchange.may_wait and admission.pace.lags_beyond():
+            line = self._parked
+            self._host.reactor.callLater(admission.pace.leader_wait_s, self._expire, exchange)
+        else:
+            charge = admission.enter(kind, admission.times.estimate_us(call)) if exchange.may_wait else admission.free
+        if charge:
             self._submit(exchange, method, user, call, keyed, charge)
         else:
-            exchange.queued_in = self._line, self._host.reactor.seconds()
-            admission.add(self._line, kind, [(exchange, _Call(exchange, method, user, call, keyed), call)])
+            exchange.queued_in = line, self._host.reactor.seconds()
+            admission.add(line, kind, [(exchange, _Call(exchange, method, user, call, keyed), call)])
+
+    def _expire(self, exchange: BaseExchange) -> None:
+        """Refuse a request if it is still waiting for this server to catch up."""
+        self._admission.refuse(self._parked, [exchange], Late(self._admission.pace.why_behind()))
 
     def _admit(self, calls: list[_Call], charge: Charge) -> None:
         """Submit requests that have waited in the admission queue. Recheck their users, which may have changed."""

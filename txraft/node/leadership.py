@@ -103,7 +103,7 @@ class Succession:
         self._clock = server.clock
         self._quarantined = quarantined
         self._transfer = transfer
-        self._backlog = Backlog(server, state)
+        self._backlog = Backlog(server, state, applier)
         self._disk = SlowDisk(server.settings.tick_s)
         self._leader: Leader | None = None
         self._is_leaving = False

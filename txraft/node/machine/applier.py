@@ -64,6 +64,11 @@ class Applier:
         self._busy_s = 0.0
         self.watch: ReplayWatch | None = None
 
+    @property
+    def total_s(self) -> float:
+        """How many seconds all commands since the start have taken."""
+        return self._proposals.meters.applying.sum_s
+
     def take_measurements(self) -> tuple[int, float]:
         """Return how many commands were applied since the last call, and how many seconds they took."""
         measured = (self.command_count, self._busy_s)

@@ -16,6 +16,8 @@ Raft commits much faster than Python applies, and a committed entry can't be dro
    request would be admitted just before its caller times out.
 5. While the last server with the old code transfers its state to a standby, commands wait here and queries overtake
    them. When that server gives up leadership, the commands are refused, and their callers retry them at its successor.
+6. A server answers from its own state. While it is too far behind to do so in time, a command would run, but its caller
+   wouldn't learn that. So the lines of callers that can't move to another server are *blocked* until it has caught up.
 
 Times with `_us` are whole microseconds, so that their sums don't drift.
 """
@@ -91,6 +93,13 @@ class Busy(Overloaded):
     def __init__(self, waited_s: float) -> None:
         why = f"the server has too much work, and this call has waited in its queue for {waited_s:.1f} s"
         Refusal.__init__(self, f"{why}; make fewer calls, or allow more time. `raftctl status` shows the load")
+
+
+class Late(Busy):
+    """A request timed out without any effect, for a reason that may be unrelated to the admission queue."""
+
+    def __init__(self, why: str) -> None:
+        Refusal.__init__(self, f"{why}; try another server, or allow more time. `raftctl why` has the details")
 
 
 class Switching(Busy):
@@ -178,6 +187,7 @@ class Line:
     :param refuse: called to fail requests that were dropped.
     :param is_ordered: whether the requests' order matters. False if they don't all come from one program.
     :param estimate_us: returns the estimated run time of a ticket's `call`. With None, `Admission.times` is used.
+    :param is_blocked: returns whether the requests must wait for this server to catch up, regardless of the budget.
     :ivar used_us: the virtual time at which this line's next turn begins.
     :ivar turn: this line's entry in the heap of turns; None if it has none.
     :ivar claim: how many of the `EXTRA_SHARES` this line asks for.
@@ -192,8 +202,9 @@ class Line:
         refuse: Callable[[list[Any], Refusal], None],
         is_ordered: bool = True,
         estimate_us: Callable[[Any], int] | None = None,
+        is_blocked: Callable[[], bool] = bool,
     ) -> None:
-        self.estimate_us = estimate_us
+        self.estimate_us, self.is_blocked = estimate_us, is_blocked
         self.admit, self.refuse, self.is_ordered = admit, refuse, is_ordered
         self.tickets: OrderedDict[Hashable, Ticket] = OrderedDict()
         self.used_us = 0.0
@@ -245,7 +256,7 @@ class Admission:
         self.lines: dict[Line, None] = {}
         self.given_up = 0
         self.given_up_at = -inf
-        self._clock, self._pace = clock, pace
+        self._clock, self.pace = clock, pace
         self._meters = meters or Meters()
         self._budget_us = BUDGET_US
         self._claims = 0  # The sum of all `Line.claim` values.
@@ -268,12 +279,12 @@ class Admission:
     @property
     def backlog_s(self) -> float:
         """The age, in seconds, of the oldest admitted request that is only waiting for the state machine."""
-        return self._pace.backlog_s()
+        return self.pace.backlog_s()
 
     @property
     def is_switching(self) -> bool:
         """Whether commands are refused because the cluster is switching to changed code. See `Pace.is_switching`."""
-        return self._pace.is_switching()
+        return self.pace.is_switching()
 
     def busiest(self) -> str:
         """Return the name of the method that has recently used the most time, or an empty string."""
@@ -302,7 +313,7 @@ class Admission:
         is_full = load_us[QUERIES] + load_us[COMMANDS] + cost_us > self._budget_us
         if self.lines or (is_full and sum(counts) + count > MIN_ADMITTED):
             return None
-        if kind == COMMANDS and self._pace.is_switching():
+        if kind == COMMANDS and self.pace.is_switching():
             return None
         load_us[kind] += cost_us
         counts[kind] += count
@@ -336,9 +347,9 @@ class Admission:
                 if waited_s >= REORDER_S:
                     line.may_reorder = True
                     line.may_reorder_commands |= ticket.kind == COMMANDS
-                # Without a leader, or while commands are held back, callers time out regardless of load, so that isn't
+                # Without a leader, or while requests are held back, callers time out regardless of load, so that isn't
                 # an overload.
-                if waited_s >= GIVEN_UP_S and not (self._is_held or self._pace.is_leaderless()):
+                if waited_s >= GIVEN_UP_S and not (self._is_held or self.pace.is_leaderless() or line.is_blocked()):
                     self.given_up, self.given_up_at = self.given_up + 1, now
             line.newest_turns += line.may_reorder
         self._reschedule(line)
@@ -442,25 +453,31 @@ class Admission:
             self._refuse_beyond_stop()
         # Raise the budget with the backlog. Otherwise, work that bypasses the queue, here or on another server, would
         # leave the queued callers almost no time.
-        self._budget_us = max(self._usual_budget_us(), int(1e6 * self._pace.share_of_backlog_s()))
-        is_held = self._pace.are_commands_held()
+        self._budget_us = max(self._usual_budget_us(), int(1e6 * self.pace.share_of_backlog_s()))
+        is_held = self.pace.are_commands_held()
         if is_held != self._is_held or len(self._turns) > 2 * len(self.lines) + 100:
             self._is_held = is_held
             self._turns.clear()
             for line in self.lines:
                 self._reschedule(line)
-        if self._pace.is_leaderless():
+        if self.pace.is_leaderless():
             return
         admitted: dict[Line, list[tuple[Ticket, int]]] = {}
+        blocked = []
         while self._turns and self._has_capacity():
             turn = heappop(self._turns)
-            if (line := turn[2]).turn is turn:
+            if (line := turn[2]).turn is turn and line.is_blocked():
+                blocked.append(line)
+            elif line.turn is turn:
                 self._take_turn(line, admitted.setdefault(line, []))
+        for line in blocked:
+            line.used_us = max(line.used_us, self._virtual_us)
+            self._reschedule(line)
         for line, tickets in admitted.items():
             self._admit(line, tickets)
 
     def _usual_budget_us(self) -> int:
-        return BUDGET_US + int(2e6 * self._pace.commit_s())
+        return BUDGET_US + int(2e6 * self.pace.commit_s())
 
     def _has_capacity(self) -> bool:
         if self._is_held:
@@ -513,14 +530,14 @@ class Admission:
         """
         Refuse the requests that couldn't be answered before shutdown, so that their callers can try another server.
         """
-        ahead_us = max(sum(self.load_us), 1e6 * self.backlog_s) + 1e6 * self._pace.commit_s()
+        ahead_us = max(sum(self.load_us), 1e6 * self.backlog_s) + 1e6 * self.pace.commit_s()
         left_us = 1e6 * (self._stop_at - self._clock.seconds()) - ahead_us
-        if self._pace.is_leaderless():
+        if self.pace.is_leaderless():
             left_us = -inf  # A server that is stopping doesn't wait for a new leader.
         for line in [*self.lines]:
             late = []
             for key, ticket in line.tickets.items():
-                if (cost_us := self._cost_us(line, ticket)) <= left_us:
+                if (cost_us := self._cost_us(line, ticket)) <= left_us and not line.is_blocked():
                     left_us -= cost_us
                 else:
                     late.append(key)
@@ -528,12 +545,12 @@ class Admission:
 
     def _expire(self) -> None:
         """Refuse the requests that have waited too long for a leader."""
-        if (refusal := self._pace.refusal()) is None:
+        if (refusal := self.pace.refusal()) is None:
             self._blocked_since = inf
             return
         now = self._clock.seconds()
         self._blocked_since = min(self._blocked_since, now)
-        if self._blocked_since <= (late_at := now - self._pace.leader_wait_s):
+        if self._blocked_since <= (late_at := now - self.pace.leader_wait_s):
             for line in [*self.lines]:
                 if late := [key for key, ticket in line.tickets.items() if ticket.arrived_at <= late_at]:
                     self.refuse(line, late, refusal)

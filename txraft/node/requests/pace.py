@@ -9,6 +9,7 @@ from __future__ import annotations
 from collections import deque
 from math import inf
 
+from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.errors import Refusal
 from txraft.node.local_server import LocalServer
@@ -88,6 +89,21 @@ class Pace:
         confirmed = self._reads.confirmed
         began = self._proposals.oldest_committed(raft.commit_index if raft else 0)
         return max(0.0, self._server.clock.seconds() - min(began, confirmed[0][1].began if confirmed else inf))
+
+    def lags_beyond(self, seconds: float = inf, share: float = 1.0) -> bool:
+        """
+        Return whether this server is so far behind that it would need over `share` of a new request's time to catch up.
+
+        A request has `seconds`, but on a follower at most `forward_timeout`.
+        """
+        server = self._server
+        if not server.lag_s or (raft := server.live) is None:
+            return False
+        return server.lag_s > share * (seconds if isinstance(raft.role, Leader) else min(seconds, self.leader_wait_s))
+
+    def why_behind(self) -> str:
+        """Return the reason for refusing a request that has waited for this server to catch up."""
+        return f"this server is {'still replaying its log' if self._server.is_catching_up else 'too far behind'}"
 
     def share_of_backlog_s(self) -> float:
         """

@@ -6,6 +6,8 @@ Handles a plugin's requests that have a `timeout`. In the admission queue, they 
        │                       └─ at the deadline: `OutcomeUnknown` for a command, `Overloaded` for a read
        └─ shortly before the deadline: `Overloaded`; without a leader, `NotLeader` at the deadline
 
+Requests stay queued while this server replays its log, or is so far behind that it wouldn't answer them in time.
+
 A submitted request keeps its share of the budget until the node answers, even if its caller has timed out or cancelled,
 because the state machine still has to run it.
 """
@@ -28,7 +30,7 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.errors import OutcomeUnknown, Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer
 from txraft.node.meters import Meters
-from txraft.node.requests.admission import COMMANDS, Admission, Busy, Charge, Line
+from txraft.node.requests.admission import COMMANDS, Admission, Busy, Charge, Late, Line
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.pace import Pace
@@ -57,16 +59,12 @@ MARGIN_SHARE, MARGIN_S = 0.1, 0.4
 SLOW_MARGIN_SHARE = 0.5
 """If the admitted work needs a longer margin than `MARGIN_SHARE`, it can grow to this fraction of the timeout."""
 
+LAG_SHARE = 0.7
+"""A server that is behind admits a request only if it expects to catch up within this fraction of the timeout."""
+
 _STOPPING = "this server is stopping"
 _SPARE_ALARMS = 256
 """Finished requests stay in the timeout heap until they outnumber the pending ones by this many."""
-
-
-class Late(Busy):
-    """A request timed out without any effect, for a reason that may be unrelated to the admission queue."""
-
-    def __init__(self, why: str) -> None:
-        Refusal.__init__(self, f"{why}; try another server, or allow more time. `raftctl why` has the details")
 
 
 def seconds_of(timeout: object) -> float:
@@ -181,7 +179,7 @@ class Timeouts:
         self._intake = intake
         self._forwarder = forwarder
         self._times = _RecentTimes(meters)
-        self._line = Line(self._admit, self._refuse, is_ordered=False, estimate_us=self._times.estimate_us)
+        self._line = Line(self._admit, self._refuse, False, self._times.estimate_us, self._is_blocked)
         self._queued = [0, 0]  # The sum of `_Request.size`, by kind.
         self._is_stopping = False
         self._alarms: list[tuple[float, int, _Request]] = []  # A heap, with one entry for each pending request.
@@ -198,7 +196,7 @@ class Timeouts:
         request = _Request(self, kind, items, is_many, forward, timeout_s, self._clock.seconds() + timeout_s)
         if not items:
             request.charge = admission.free
-        elif not self._pace.is_leaderless():
+        elif not (self._pace.is_leaderless() or self._is_blocked(request)):
             request.charge = admission.enter(kind, self._times.estimate_us(request))
         try:
             if request.charge is None:
@@ -235,6 +233,18 @@ class Timeouts:
             self._intake.submit_read(items, longest, request.is_many, waiter)
 
     # -- the queue
+
+    def _is_blocked(self, newest: _Request | None = None) -> bool:
+        """Return whether this server must catch up before it admits even the newest request."""
+        server = self._server
+        if server.is_catching_up:
+            # No estimate is reliable enough here, since the replayed commands may differ greatly in cost. A standby
+            # relays its requests instead, and a server that isn't a member refuses them.
+            return server.may_answer and server.live is not None and not server.live.is_outside
+        if not server.lag_s:
+            return False
+        newest = newest or next((each.request for each in reversed(self._line.tickets.values())), None)
+        return self._pace.lags_beyond(newest.timeout_s if newest else inf, LAG_SHARE)
 
     def _enqueue(self, request: _Request) -> None:
         """
@@ -276,6 +286,8 @@ class Timeouts:
                 # errback may also have cancelled this one.
                 if now >= request.admit_by or request.outcome is None:
                     raise Busy(now - request.deadline + request.timeout_s)
+                if self._server.lag_s and self._pace.lags_beyond(request.deadline - now, LAG_SHARE):
+                    raise Late(self._pace.why_behind())
                 self._pass_to_node(request)
             except Refusal as refusal:
                 request.errback(refusal)
@@ -333,8 +345,8 @@ class Timeouts:
     def _expire(self, request: _Request, now: float) -> None:
         is_queued = request.charge is None
         no_leader = self._pace.refusal() if is_queued else None
-        if is_queued and no_leader is None and self._server.is_replaying:
-            self._admission.refuse(self._line, [request], Late("this server is still replaying its log"))
+        if is_queued and no_leader is None and self._is_blocked(request):
+            self._admission.refuse(self._line, [request], Late(self._pace.why_behind()))
         elif is_queued and no_leader is None:
             self.withdraw(request)
         elif now < request.deadline:

@@ -1,0 +1,44 @@
+"""An HTTP caller at a follower that is behind gets a result or a definite refusal, within `forward_timeout`."""
+
+import pytest
+
+from tests.support.busy_site import BusySite, Mill
+
+
+def post_during(site, seconds):
+    """Send HTTP commands to the follower, ten per second, and return them."""
+    calls = []
+    for _ in range(round(10 * seconds)):
+        calls.append(site.post("note", at=site.follower)[0])
+        site.cluster.run(0.1)
+    return calls
+
+
+@pytest.mark.parametrize("stall_s", [3, 9])
+def test_an_http_caller_gets_its_result_if_a_stall_ends_in_time_and_waits_no_longer_otherwise(stall_s):
+    site = BusySite()
+    server = site.cluster.servers[site.follower]
+    usual, server.disk_seconds = server.disk_seconds, lambda: stall_s
+    calls = post_during(site, 0.1)
+    server.disk_seconds = usual
+    calls += post_during(site, stall_s)
+    site.check()
+    ended = calls[0].began + stall_s
+    assert all(each.is_answered for each in calls if each.began > ended - 4.9)
+    assert max(each.seconds for each in calls) < 5.1
+    assert {each.outcome.args for each in calls[15:] if not each.is_answered} == ({(503,)} if stall_s > 5 else set())
+    assert not site.admission(site.follower).given_up
+
+
+def test_an_http_caller_is_served_by_a_follower_that_stays_behind_by_less_than_forward_timeout():
+    site = BusySite()
+    server, writer = site.cluster.servers[site.follower], site.client()
+    server.machine._seconds = {"note": 0.05}
+    for _ in range(60):
+        site.call(writer, Mill.note)
+    calls = []
+    for _ in range(60):
+        site.call(writer, Mill.note)
+        calls += post_during(site, 0.1)
+    site.check()
+    assert all(each.is_answered for each in calls) and min(each.seconds for each in calls[1:]) > 3
