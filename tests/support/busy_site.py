@@ -54,14 +54,18 @@ class TimedReplica(TypedStateMachine):
         super().__init__(machine)
 
     def _carry_out(self, data, *arguments):
-        self._be_busy(self._seconds.get(name_of_call(data), 0))
+        self._be_busy(self._seconds_of(data))
         return super()._carry_out(data, *arguments)
+
+    def _seconds_of(self, call):
+        """A scout's probe is empty."""
+        return self._seconds.get(name_of_call(call), 0) if call else 0
 
     def call_costs(self):
         return {name: int(self._seconds.get(name, 0) * 1e6) + 1 for name in super().call_costs()}
 
     def estimate_us(self, call):
-        return sum(int(self._seconds.get(name_of_call(each), 0) * 1e6) + 1 for each in calls_in(call) or [call])
+        return sum(int(self._seconds_of(each) * 1e6) + 1 for each in calls_in(call) or [call])
 
     def average_us(self, calls):
         return sum(map(self.estimate_us, calls)) // len(calls)
@@ -145,19 +149,19 @@ class BusySite:
     """Three servers of the mill, with a leader. `calls` has all calls."""
 
     def __init__(self, seed=0, seconds=SECONDS, machine=Mill, has_users=False, **settings):
-        def make(server_id):
-            be_busy = self.cluster.servers[server_id].be_busy if server_id in self.cluster.servers else float
-            return TimedReplica(machine, seconds, be_busy)
-
-        self.cluster = Cluster(seed, machine_of=make, **settings)
+        self.cluster = Cluster(seed, machine_of=lambda name: self.new_machine(name, machine, seconds), **settings)
         self.clock = self.cluster.clock
         self.network = _Network(self.cluster, seed, has_users)
         self.rng = random.Random(seed)
         self.calls = []
         self.cluster.start()
         self.leader = self.cluster.elect().settings.server_id
-        self.follower, self.third = sorted({*self.cluster.servers} - {self.leader})
+        self.follower, self.third = sorted({*self.cluster.founders} - {self.leader})
         self.cluster.run(0.5)
+
+    def new_machine(self, server_id, machine, seconds):
+        be_busy = self.cluster.servers[server_id].be_busy if server_id in self.cluster.servers else float
+        return TimedReplica(machine, seconds, be_busy)
 
     def admission(self, server_id=None):
         return self.cluster.servers[server_id or self.leader].node.admission

@@ -92,6 +92,7 @@ class Network:
     The ports of all servers of a cluster. Clients can't reach the servers in `unreachable`, and their attempts
     to connect to those in `silent` get no answer. `attempts` has the server of each attempt. Those in `frozen`
     accept connections, but their data waits for `thaw`. All data takes `delay_s` longer in each direction.
+    A server advertises its id as its host, unless `hosts` maps another host to it when it starts.
 
     :param has_users: whether clients may have to log in.
     """
@@ -100,6 +101,7 @@ class Network:
         self._has_users = has_users
         self.unreachable: set[str] = set()
         self.silent: set[str] = set()
+        self.hosts: dict[str, str] = {}
         self.attempts: list[str] = []
         self.frozen: set[str] = set()
         self.held: list[Callable[[], None]] = []
@@ -111,7 +113,8 @@ class Network:
         cluster.on_start = self._open_port
 
     def _open_port(self, server: Any) -> None:
-        server.node.advertise(client_address=f"{server.server_id}:1")
+        name = next((host for host, each in self.hosts.items() if each == server.server_id), server.server_id)
+        server.node.advertise(client_address=f"{name}:1")
         kind = Host if Witness.code is not None else PackingHost
         host = kind(server.node, server.clock, ("127.0.0.1", 1, ""))
         self.factories[server.server_id] = listen(host, Replica(server.machine))
@@ -140,6 +143,7 @@ class Network:
         self.attempts.append(host)
         if host in self.silent:
             return
+        host = self.hosts.get(host, host)
         if self.cluster.servers[host].node is None or host in self.unreachable:
             self.cluster.clock.callLater(0.001, link.lost, "Connection refused")
         else:
