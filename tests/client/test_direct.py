@@ -132,9 +132,9 @@ def test_a_server_that_seems_ready_and_refuses_does_not_keep_the_calls_from_the_
 def test_a_client_that_has_left_its_own_server_returns_only_after_a_result():
     choice = ServerChoice("own:1,leader:1", random.Random(0))
     choice.left(now=0)
-    assert not choice.find_better("leader:1", home="own:1", now=1)
+    assert not choice.prefer_home_or_leader("leader:1", home="own:1", now=1)
     choice.moves = 0
-    assert choice.find_better("leader:1", home="own:1", now=1) and choice.next_address(now=1) == "own:1"
+    assert choice.prefer_home_or_leader("leader:1", home="own:1", now=1) and choice.next_address(now=1) == "own:1"
 
 
 def test_calls_wait_until_the_port_accepts_connections():

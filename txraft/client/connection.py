@@ -216,9 +216,9 @@ class ServerConnection:
         if before is None and choice.spreads:
             self._unready_at = now + UNREADY_S
         self.is_lagging = (now >= self._unready_at and welcome.leader != "") or welcome.is_cut_off
-        has_better = choice.find_better(self.address, home(), now)  # This also sets the address to try next.
+        has_better = choice.prefer_home_or_leader(self.address, home(), now)
         if choice.spreads or not needs_leader:
-            has_better = choice.find_own(self.address, welcome, now)
+            has_better = choice.prefer_own(self.address, welcome, now)
         self.wants_better = (has_better or (self.is_lagging and needs_leader)) and not welcome.no_queries
         if not self.wants_better or (before and before.leader != welcome.leader):
             self.scout, self.leave_at = None, inf

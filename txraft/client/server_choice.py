@@ -66,7 +66,8 @@ class ServerChoice:
     One client's knowledge of the servers, and its choice among them. `ClientSettings` explains the arguments.
 
     :ivar members: the members' addresses, as most recently reported by a server.
-    :ivar leader: the address to try next; empty if none is preferred.
+    :ivar preferred: the address to try next, or empty. It is usually the leader's, but may be any that `prefer`,
+        `prefer_home_or_leader` or `prefer_own` has set. The next connection attempt or scout clears it.
     :ivar own: the server to return to, or empty. With `spread`, it is a configured address until a server answers
         there. From then on, it is that server's advertised address, because a name may resolve to several servers.
     :ivar moves: how often the client has left a server since its last result. Set it to 0 at each result.
@@ -82,7 +83,7 @@ class ServerChoice:
         self._encrypts = encrypts
         self.spreads = spreads
         self.own = self._configured[0] if spreads else ""
-        self.cluster_id = self.leader = ""
+        self.cluster_id = self.preferred = ""
         self.members: list[str] = []
         self.moves = 0
         self.connect_at = self.scout_at = -inf
@@ -119,15 +120,15 @@ class ServerChoice:
 
     def next_address(self, now: float) -> str:
         """Choose the server for the next connection attempt, and record the attempt."""
-        leader = self._take_leader(now)
+        preferred = self._take_preferred(now)
         addresses = self._known()
         is_members_turn = self.moves % (GATEWAY_ATTEMPTS + 1) == GATEWAY_ATTEMPTS
         if not is_members_turn and (self._reachable(self.gateways, now) or self._needs_gateway(self._avoided)):
             addresses = [each for each in addresses if each in self._worked or each in self.gateways]
             # Before the first move, another client has chosen the server. See `ClientProtocol.learn_from`.
-            leader = leader if leader in addresses or not self.moves else ""
+            preferred = preferred if preferred in addresses or not self.moves else ""
         listed = self._substitutes(now) if self.moves < len(self._configured) else []
-        return self._next_of([leader] if leader else listed or addresses)
+        return self._next_of([preferred] if preferred else listed or addresses)
 
     def next_witness(self, connected: str, silent: str, now: float) -> str:
         """
@@ -170,13 +171,13 @@ class ServerChoice:
         """
         if now >= self.scout_at + MAX_PAUSE_S:
             self._scouted.clear()
-        is_search = not self.leader
+        is_search = not self.preferred
         # Each gateway gets as many scouts as it may need to reach all members.
         gateways = [each for each in self.gateways if self._scouted[each] < len(self.members)]
         others = [each for each in self._known() if each != connected or each not in self.members]
-        leader = self._take_leader(now)
+        preferred = self._take_preferred(now)
         listed = self._substitutes(now, connected, *self._scouted)
-        address = self._next_of([leader] if leader else listed or self._reachable(gateways, now) or others)
+        address = self._next_of([preferred] if preferred else listed or self._reachable(gateways, now) or others)
         has_tried_all = is_search and {*self.members} <= {connected, address, *self._scouted}
         self.scout_at = now + pause_s(self._rng, _MAX_DOUBLINGS if has_tried_all else self._scouted.total())
         self._scouted[address] += 1
@@ -184,7 +185,7 @@ class ServerChoice:
 
     def next_route(self) -> str:
         """
-        Return the address at which a client with `spread` next tries to reach its preferred server (`own`): either the
+        Return the address at which a client with `spread` next tries to reach its own server (`own`): either the
         advertised or the configured address, at random.
 
         The advertised address may be unreachable, and the configured one may lead to a different server each time.
@@ -194,20 +195,17 @@ class ServerChoice:
     def _known(self) -> list[str]:
         return [*dict.fromkeys([*self.members, *self._configured])]
 
-    def _take_leader(self, now: float) -> str:
-        """
-        Clear `leader`, and return its previous value; or an empty string if that address is currently being avoided.
-        """
-        leader = self.leader
-        self.leader = ""
-        return leader if self._may_try(leader, now) else ""
+    def _take_preferred(self, now: float) -> str:
+        """Clear `preferred`, and return its previous value; or an empty string if that address is being avoided."""
+        address, self.preferred = self.preferred, ""
+        return address if self._may_try(address, now) else ""
 
     def _reachable(self, addresses: list[str], now: float) -> list[str]:
         return [each for each in addresses if self._may_try(each, now)]
 
-    def _may_try(self, leader: str, now: float) -> bool:
+    def _may_try(self, address: str, now: float) -> bool:
         """Return whether the address is non-empty and isn't currently being avoided after a failure."""
-        return leader != "" and now >= self._avoided.get(leader, (0, -inf))[1]
+        return address != "" and now >= self._avoided.get(address, (0, -inf))[1]
 
     def avoid(self, address: str, now: float, avoid_s: float) -> None:
         """
@@ -233,7 +231,7 @@ class ServerChoice:
 
     def prefer(self, address: str) -> None:
         """Try this server next. An empty or invalid address clears the preference."""
-        self.leader = _valid_address(address)
+        self.preferred = _valid_address(address)
 
     def follow(self, leader: str) -> None:
         """Prefer the leader that a server has named, unless this client was created with `spread`."""
@@ -267,27 +265,28 @@ class ServerChoice:
         self.follow(welcome.leader)
         return True
 
-    def find_better(self, address: str, home: str, now: float) -> bool:
+    def prefer_home_or_leader(self, address: str, home: str, now: float) -> bool:
         """
-        Return whether the client should move from the server at `address` to `self.leader`.
+        Prefer this process's embedded server, if there is one, to the leader that `accept` has just recorded. Return
+        whether the client should move to the `preferred` address.
 
-        This may first set `self.leader` to `home`, the address of this process's embedded server. See
-        `ClientProtocol.home`.
+        :param address: the connected server.
+        :param home: see `ClientProtocol.home`.
         """
         # Return to the embedded server only after a result. Otherwise, if it refuses calls, it would get them back
         # before the leader has seen them.
         if home and home != address and not self.moves:
-            self.leader = home
+            self.preferred = home
         # If the leader can't be reached from here, the connected server may still forward requests to it.
         # A tunnel to a follower may have the very address that the leader advertises.
-        return self._may_try(self.leader, now) and address not in (home, self.leader)
+        return self._may_try(self.preferred, now) and address not in (home, self.preferred)
 
-    def find_own(self, address: str, welcome: Welcome, now: float) -> bool:
+    def prefer_own(self, address: str, welcome: Welcome, now: float) -> bool:
         """
-        Return whether to try the client's preferred server (`own`) now, instead of the connected server, which has sent
-        `welcome`.
+        Update `own` and its backoff, and prefer that server unless the client is connected to it. Return whether the
+        client should move there now.
 
-        This also updates `own` and its backoff, and makes it the next address to try.
+        :param address: the connected server, which has sent `welcome`.
         """
         if self.own in (address, welcome.address):
             self.own = self.own if self.spreads else ""
@@ -297,7 +296,7 @@ class ServerChoice:
             self.avoid(self.own, now, MIN_AVOID_S)
         elif self.spreads and self.own not in self.members and self._avoided.get(self.own, (0,))[0] >= MAX_RETURN_S:
             self.own = self._configured[0]  # The server has been replaced, or has a new address.
-        self.leader = self.own or self.leader
+        self.preferred = self.own or self.preferred
         return self._may_try(self.own, now)
 
 
