@@ -28,8 +28,12 @@ def test_a_server_of_another_cluster_or_of_none_at_a_learned_address_gets_no_req
     client.down.add("a:1")
     welcome(client, cluster_id)
     while call not in client.outcomes:
-        assert client.address != "learned:1"
-        client.sleep()
+        if client.address == "learned:1":
+            # A server without a cluster is asked again, because it may be a member that is starting.
+            assert cluster_id == "" and all(isinstance(request, Hello) for request in client.requests)
+            welcome(client, cluster_id)
+        else:
+            client.sleep()
 
 
 @pytest.mark.parametrize("cluster_id", ["ours", None])

@@ -11,7 +11,7 @@ from tests.support.client_bank import Bank
 from tests.support.nodes import stop_serving
 from tests.support.simulated_clients import Network
 from txraft.client.driver import result_of
-from txraft.client.server_choice import ServerChoice
+from txraft.client.server_choice import KnownCluster, ServerChoice
 from txraft.errors import CommandTooLarge, NotAllowed
 from txraft.server.embedded.direct import OwnPort
 from txraft.testing.world.cluster import Cluster
@@ -130,7 +130,7 @@ def test_a_server_that_seems_ready_and_refuses_does_not_keep_the_calls_from_the_
 
 
 def test_a_client_that_has_left_its_own_server_returns_only_after_a_result():
-    choice = ServerChoice("own:1,leader:1", random.Random(0))
+    choice = ServerChoice("own:1,leader:1", KnownCluster(), random.Random(0), encrypts=False, spreads=False)
     choice.left(now=0)
     assert not choice.prefer_home_or_leader("leader:1", home="own:1", now=1)
     choice.moves = 0

@@ -152,6 +152,7 @@ def test_a_further_connection_of_a_client_knows_that_the_gateway_has_worked():
     site.begin_at(site.follower)
     site.close_connections()
     further = site.new_client()
+    further.protocol._choice.cluster = site.client.protocol._choice.cluster
     further.protocol.learn_from(site.client.protocol)
     site.deposit(further)
     assert site.has_deposits(2, 0.1)

@@ -82,7 +82,7 @@ class Background:
     """
     The background thread of one client in one process. Any thread may call its methods. Callbacks must not block.
 
-    :param known: returns one of the client's protocol objects, from which to copy the known servers.
+    :param known: returns one of the client's protocol objects, at whose server the thread's connection starts.
     :ivar keeper: where `txraft.parts.leases` stores its object for this thread.
     :ivar before_stop: coroutine functions that an embedded server awaits before it stops, to give back held jobs.
     """
@@ -193,8 +193,8 @@ class Background:
             _guarded(partial(on_outcome, outcome))
 
         driver = self._driver
-        if driver.link is None and not self._call_count and (known := self._known()).knows_members:
-            driver.protocol.learn_from(known)
+        if driver.link is None and not self._call_count:
+            driver.protocol.learn_from(self._known())
         # The caller has looked the method up already.
         driver.methods[method] = method
         self._call_count += 1

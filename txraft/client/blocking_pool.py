@@ -28,7 +28,7 @@ class BlockingPool:
 
     Each call borrows a connection, with its session. Any thread may use the pool.
 
-    :param known: the client's own protocol object, from which new connections copy the known servers.
+    :param known: the client's own protocol object, at whose server new connections start.
     """
 
     def __init__(self, settings: ClientSettings, known: ClientProtocol) -> None:
@@ -60,8 +60,8 @@ class BlockingPool:
         try:
             yield client
         finally:
-            # Remember the servers that this connection has learned, since the program's own client may never connect.
-            self._known = client.protocol if client.protocol.knows_members else self._known
+            # Start new connections at this one's server, since the program's own client may never connect.
+            self._known = client.protocol
             self._idle.append(client)
             self._keep(0 if self._is_closed else MAX_IDLE)
 

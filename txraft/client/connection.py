@@ -228,7 +228,7 @@ class ServerConnection:
         if welcome.version != VERSION:
             return f"the server speaks version {welcome.version} of the protocol, and this client {VERSION}"
         if not self._choice.accept(address, welcome, now):
-            return f"this server doesn't belong to the cluster {self._choice.cluster_id}"
+            return f"this server doesn't belong to the cluster {self._choice.cluster.cluster_id}"
         return ""
 
     # -- looking for a better server

@@ -25,7 +25,7 @@ from txraft.client.call_table import CallTable
 from txraft.client.calls import COMMAND, QUERY, WATCH, Narrow
 from txraft.client.connection import ServerConnection
 from txraft.client.scout import Scout
-from txraft.client.server_choice import MIN_AVOID_S, REFUSED_S, ServerChoice
+from txraft.client.server_choice import MIN_AVOID_S, REFUSED_S, KnownCluster, ServerChoice
 from txraft.client.silence import Patience
 from txraft.errors import ProtocolError
 from txraft.net.addresses import parse_address
@@ -55,6 +55,7 @@ class ClientSettings:
 
     :ivar tls_dir: an absolute path, because the program may change its working directory.
     :ivar login: the user and the password; empty if the cluster has no users.
+    :ivar cluster: not an argument, but what these connections have learned from the servers.
     :raises TypeError: `spread` isn't a bool, or the user or the password isn't a string.
     """
 
@@ -63,6 +64,7 @@ class ClientSettings:
     tls_dir: str | None = attrs.field(default=None, converter=_absolute)
     login: tuple[str, str] = attrs.field(default=("", ""), converter=_checked_login, repr=False)
     spread: bool = False
+    cluster: KnownCluster = attrs.field(factory=KnownCluster, init=False, eq=False, repr=False)
 
     def __attrs_post_init__(self) -> None:
         if not isinstance(self.spread, bool):
@@ -109,7 +111,8 @@ class ClientProtocol:
         """
         Returns the address of this process's embedded server while it is ready, else "". It is preferred to the leader.
         """
-        self._choice = ServerChoice(settings.servers, rng, settings.tls_dir is not None, settings.spread)
+        encrypts = settings.tls_dir is not None
+        self._choice = ServerChoice(settings.servers, settings.cluster, rng, encrypts, settings.spread)
         self._rng = rng
         self._hello = encode(Hello(VERSION, True, *settings.login, packs=True, scouts=True, withdraws=True))
         self._connection: ServerConnection | None = None
@@ -162,19 +165,13 @@ class ClientProtocol:
         """Whether there is a current connection or connection attempt, for which the driver may report events."""
         return self._connection is not None
 
-    @property
-    def knows_members(self) -> bool:
-        """Whether the client has learned the cluster's members from a server."""
-        return bool(self._choice.members)
-
     def learn_from(self, other: ClientProtocol) -> None:
-        """Copy the known servers from another client of the same cluster, which may be running in another thread."""
+        """Start at the server of another connection of this client, which may be running in another thread."""
         self.calls.numbering = other.calls.numbering
         connection = other._connection
-        self._choice.learn_from(other._choice)
         if connection and (welcome := connection.welcome) and not self._choice.spreads:
-            # Prefer the other client's server, since the leader may be unreachable. But not an embedded server, which
-            # doesn't run while the program blocks.
+            # Prefer the other connection's server, since the leader may be unreachable. But not an embedded server,
+            # which doesn't run while the program blocks.
             is_embedded = other.home is not str
             may_follow = is_embedded or ((scout := connection.scout) and scout.welcome)
             self._choice.prefer(welcome.leader if welcome.leader and may_follow else connection.address)

@@ -22,6 +22,8 @@ from collections.abc import Iterable
 from functools import lru_cache
 from math import inf
 
+import attrs
+
 from txraft.net.addresses import format_address, parse_address
 from txraft.typed.calls.wire import DEFAULT_PORT, Welcome
 
@@ -61,11 +63,49 @@ This is needed because a tunnel still accepts connections when the server behind
 """
 
 
+@attrs.define
+class KnownCluster:
+    """
+    What a client has learned about its cluster. All its connections share this object, so idle ones stay up to date.
+
+    Any thread may use it. It has no lock, which a fork could leave held, so its values are immutable and are replaced
+    by assignment. If two threads race, one update may be lost until the next `Welcome`.
+
+    :ivar members: the members' addresses. An outdated server may have added former members.
+    :ivar former: the addresses that a current server has dropped from `members`.
+    :ivar term: the term of the last `Welcome` that replaced `members`.
+    :ivar worked: the addresses at which a server has answered `Hello`.
+    """
+
+    cluster_id: str = ""
+    term: int = 0
+    members: tuple[str, ...] = ()
+    former: frozenset[str] = frozenset()
+    worked: frozenset[str] = frozenset()
+
+    def learn(self, address: str, welcome: Welcome, members: list[str]) -> None:
+        """Record the `Welcome` from `address`, which names `members`. An outdated server can only add members."""
+        self.worked |= {address}
+        # An earlier term is from a deposed leader, or has waited in an idle socket. Terms are per cluster.
+        min_term = max(self.term, 1) if welcome.cluster_id == self.cluster_id else 1
+        is_current = welcome.term is None or (welcome.term >= min_term and welcome.address in welcome.servers)
+        if members and is_current and not welcome.is_cut_off:
+            self.cluster_id, self.term = welcome.cluster_id or self.cluster_id, welcome.term or 0
+            self.former = self.former.union(self.members).difference(members)
+            self.members = tuple(members)
+        else:
+            self.cluster_id = self.cluster_id or welcome.cluster_id or ""
+            self.members = tuple(dict.fromkeys([*self.members, *members]))
+
+    def forget(self, address: str) -> None:
+        """Remove an address from `members`, because a different cluster has taken it over."""
+        self.members = tuple(each for each in self.members if each != address)
+
+
 class ServerChoice:
     """
-    One client's knowledge of the servers, and its choice among them. `ClientSettings` explains the arguments.
+    One connection's choice among the servers. `ClientSettings` explains the arguments.
 
-    :ivar members: the members' addresses, as most recently reported by a server.
     :ivar preferred: the address to try next, or empty. It is usually the leader's, but may be any that `prefer`,
         `prefer_home_or_leader` or `prefer_own` has set. The next connection attempt or scout clears it.
     :ivar own: the server to return to, or empty. With `spread`, it is a configured address until a server answers
@@ -74,7 +114,7 @@ class ServerChoice:
     :ivar connect_at: the earliest time for the next connection attempt. `scout_at` is the same for the next scout.
     """
 
-    def __init__(self, servers: str, rng: random.Random, encrypts: bool = False, spreads: bool = False) -> None:
+    def __init__(self, servers: str, cluster: KnownCluster, rng: random.Random, encrypts: bool, spreads: bool) -> None:
         if not isinstance(servers, str):
             raise TypeError(f"servers is {servers!r}; use a string, such as '10.0.0.1:29921,10.0.0.2:29921'")
         self._configured = [format_address(*parse_address(each.strip(), DEFAULT_PORT)) for each in servers.split(",")]
@@ -83,20 +123,14 @@ class ServerChoice:
         self._encrypts = encrypts
         self.spreads = spreads
         self.own = self._configured[0] if spreads else ""
-        self.cluster_id = self.preferred = ""
-        self.members: list[str] = []
+        self.cluster = cluster
+        self.preferred = ""
         self.moves = 0
         self.connect_at = self.scout_at = -inf
         self._scouted: Counter[str] = Counter()  # How many scouts each address got in the current burst.
         self._tried: dict[str, int] = {}  # The number of the last attempt, by address.
-        self._worked: set[str] = set()  # The addresses at which a server has answered `Hello`.
         # For each avoided address: the current backoff period, and when it expires.
         self._avoided: dict[str, tuple[float, float]] = {}
-
-    def learn_from(self, other: ServerChoice) -> None:
-        """Copy the cluster id, the members and the working addresses from another client."""
-        self.cluster_id, self.members = other.cluster_id, [*other.members]
-        self._worked |= other._worked
 
     @property
     def gateways(self) -> list[str]:
@@ -106,9 +140,9 @@ class ServerChoice:
         Normally these are the gateways that have worked. If one has worked and no member's address has, they are all
         gateways.
         """
-        others = [each for each in self._configured if self.members and each not in self.members]
-        worked = [each for each in others if each in self._worked]
-        return others if worked and self._worked.isdisjoint(self.members) else worked
+        others = [each for each in self._configured if self.cluster.members and each not in self.cluster.members]
+        worked = [each for each in others if each in self.cluster.worked]
+        return others if worked and self.cluster.worked.isdisjoint(self.cluster.members) else worked
 
     @property
     def has_only_gateways(self) -> bool:
@@ -116,7 +150,7 @@ class ServerChoice:
         Whether the client has reached the cluster only through gateways, such as load balancers, and never at a
         member's own address.
         """
-        return bool(self.gateways) and self._worked.isdisjoint(self.members)
+        return bool(self.gateways) and self.cluster.worked.isdisjoint(self.cluster.members)
 
     def next_address(self, now: float) -> str:
         """Choose the server for the next connection attempt, and record the attempt."""
@@ -124,9 +158,12 @@ class ServerChoice:
         addresses = self._known()
         is_members_turn = self.moves % (GATEWAY_ATTEMPTS + 1) == GATEWAY_ATTEMPTS
         if not is_members_turn and (self._reachable(self.gateways, now) or self._needs_gateway(self._avoided)):
-            addresses = [each for each in addresses if each in self._worked or each in self.gateways]
-            # Before the first move, another client has chosen the server. See `ClientProtocol.learn_from`.
+            addresses = [each for each in addresses if each in self.cluster.worked or each in self.gateways]
+            # Before the first move, another connection has chosen the server. See `ClientProtocol.learn_from`.
             preferred = preferred if preferred in addresses or not self.moves else ""
+        elif not self.moves:
+            # Start where another connection has succeeded, because the other members may be unreachable from here.
+            addresses = [each for each in addresses if each in self.cluster.worked] or addresses
         listed = self._substitutes(now) if self.moves < len(self._configured) else []
         return self._next_of([preferred] if preferred else listed or addresses)
 
@@ -137,8 +174,8 @@ class ServerChoice:
         `connected` is the address at which the client reached the silent server, and `silent` is the address that the
         server advertises.
         """
-        members = [each for each in self.members if each != silent]
-        if self.members and not members:
+        members = [each for each in self.cluster.members if each != silent]
+        if self.cluster.members and not members:
             return ""
         # A gateway may be an alias of the silent server, so prefer the members unless they seem to be unreachable.
         if self._needs_gateway([connected, *(each for each in self._avoided if not self._may_try(each, now))]):
@@ -149,6 +186,7 @@ class ServerChoice:
 
     def _substitutes(self, now: float, *excluded: str) -> list[str]:
         """Return the configured addresses that a client with `spread` should try first; empty for other clients."""
+        excluded = (*excluded, *self.cluster.former)
         return self._reachable([each for each in self._configured if self.spreads and each not in excluded], now)
 
     def _needs_gateway(self, failed: Iterable[str]) -> bool:
@@ -156,7 +194,7 @@ class ServerChoice:
         Return whether to fall back on gateways, such as load balancers. That is the case if there are any, and `failed`
         includes a non-gateway address that has never worked.
         """
-        return bool(self.gateways and {*failed} - self._worked - {*self.gateways})
+        return bool(self.gateways and {*failed} - self.cluster.worked - {*self.gateways})
 
     def _next_of(self, addresses: list[str]) -> str:
         """Return the least recently tried of these addresses, and mark it as the most recently tried."""
@@ -173,12 +211,12 @@ class ServerChoice:
             self._scouted.clear()
         is_search = not self.preferred
         # Each gateway gets as many scouts as it may need to reach all members.
-        gateways = [each for each in self.gateways if self._scouted[each] < len(self.members)]
-        others = [each for each in self._known() if each != connected or each not in self.members]
+        gateways = [each for each in self.gateways if self._scouted[each] < len(self.cluster.members)]
+        others = [each for each in self._known() if each != connected or each not in self.cluster.members]
         preferred = self._take_preferred(now)
         listed = self._substitutes(now, connected, *self._scouted)
         address = self._next_of([preferred] if preferred else listed or self._reachable(gateways, now) or others)
-        has_tried_all = is_search and {*self.members} <= {connected, address, *self._scouted}
+        has_tried_all = is_search and {*self.cluster.members} <= {connected, address, *self._scouted}
         self.scout_at = now + pause_s(self._rng, _MAX_DOUBLINGS if has_tried_all else self._scouted.total())
         self._scouted[address] += 1
         return address
@@ -193,7 +231,7 @@ class ServerChoice:
         return self._next_of([self._rng.choice([self.own, self._configured[0]])])
 
     def _known(self) -> list[str]:
-        return [*dict.fromkeys([*self.members, *self._configured])]
+        return [*dict.fromkeys([*self.cluster.members, *self._configured])]
 
     def _take_preferred(self, now: float) -> str:
         """Clear `preferred`, and return its previous value; or an empty string if that address is being avoided."""
@@ -244,24 +282,25 @@ class ServerChoice:
         Another cluster may have taken over an address that this client only learned from a server. The configured
         addresses are trusted regardless of the cluster id, because a restored or recovered cluster has a new id.
         """
-        if address not in self._configured and self.cluster_id and welcome.cluster_id not in (None, self.cluster_id):
-            self.members = [each for each in self.members if each != address]
+        cluster_id = self.cluster.cluster_id
+        if address not in self._configured and cluster_id and welcome.cluster_id not in (None, cluster_id):
+            if welcome.cluster_id:  # A server without an id may be a member that is starting, or will be added again.
+                self.cluster.forget(address)
             self.avoid(address, now, MIN_AVOID_S)
             return False
-        self.cluster_id = welcome.cluster_id or self.cluster_id
         if self.spreads and address == self.own:
             self.own = _valid_address(welcome.address) or address
         if not (self.spreads and address == self.own):
             self._avoided.pop(address, None)
-        if self._encrypts and not (self._worked or welcome.is_cut_off):
+        if self._encrypts and not (self.cluster.worked or welcome.is_cut_off):
             self.scout_at = now + FIRST_SCOUT_S
-        self._worked.add(address)
         if welcome.address != address:
             # Try the server's advertised address last if this connection fails, since it leads to the same server.
             self._next_of([welcome.address])
-        self.members = list(filter(None, map(_valid_address, welcome.servers)))
+        members = list(filter(None, map(_valid_address, welcome.servers)))
         if self.spreads:
-            self._rng.shuffle(self.members)  # Otherwise, all clients of a failed server would pick the same substitute.
+            self._rng.shuffle(members)  # Otherwise, all clients of a failed server would pick the same substitute.
+        self.cluster.learn(address, welcome, members)
         self.follow(welcome.leader)
         return True
 
@@ -291,10 +330,11 @@ class ServerChoice:
         if self.own in (address, welcome.address):
             self.own = self.own if self.spreads else ""
             return False
+        is_member = self.own in self.cluster.members
         if self.spreads and self.moves:
             # The client has just moved. Start the backoff, whatever the reason was, and let the calls finish here.
             self.avoid(self.own, now, MIN_AVOID_S)
-        elif self.spreads and self.own not in self.members and self._avoided.get(self.own, (0,))[0] >= MAX_RETURN_S:
+        elif self.spreads and not is_member and self._avoided.get(self.own, (0,))[0] >= MAX_RETURN_S:
             self.own = self._configured[0]  # The server has been replaced, or has a new address.
         self.preferred = self.own or self.preferred
         return self._may_try(self.own, now)
