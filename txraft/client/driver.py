@@ -424,14 +424,15 @@ class Driver:
 
 def rotate_addresses(addresses: Sequence[tuple[str, int]], turn: int) -> list[tuple[str, int]]:
     """
-    Return a host's addresses rotated by `turn`, which is the client's attempt counter and starts at a random number.
+    Order a host's addresses for one attempt. `turn` is the client's attempt counter, and starts at a random number.
 
     A host name may resolve to several servers, and a frozen one uses up an attempt's whole timeout. So each attempt
-    starts with a different address.
+    starts with a different address. The others follow in a random order that depends only on `turn`, so that the
+    clients of an address that refuses connections spread evenly over the rest.
     """
     ordered = sorted({*addresses})
-    first = turn % len(ordered)
-    return ordered[first:] + ordered[:first]
+    first = ordered.pop(turn % len(ordered))
+    return [first, *random.Random(turn).sample(ordered, len(ordered))]
 
 
 def begin(
