@@ -64,7 +64,7 @@ class Moved(SynchronousTestCase):
 
 
 class StatedAddresses(SynchronousTestCase):
-    """s1 has moved to "elsewhere", and s4 joins its cluster."""
+    """s1 has moved to "elsewhere", and s4 joins its cluster or has missed the move."""
 
     def setUp(self) -> None:
         self.network = Network()
@@ -114,6 +114,36 @@ class StatedAddresses(SynchronousTestCase):
         four.start(Identity(EPOCH, "s4", 4), lambda sender, messages: None, lambda: None, lambda *_: None)
         self.state("elsewhere")
         self.assertEqual(self.dialled(), {"s1"})
+
+    def member(self) -> Server:
+        four = self.joining(EPOCH)
+        four.transport.set_peers([Contact("s1", "", 1), Contact("s4", "", 4)])
+        return four
+
+    def test_a_member_dials_a_stated_address_only_while_that_server_leads(self) -> None:
+        four = self.member()
+        self.state("elsewhere")
+        for leader_id, address in (None, "s1"), ("s1", "elsewhere"), ("s2", "s1"), ("s1", "elsewhere"), (None, "s1"):
+            four.transport.set_leader(leader_id)
+            self.assertEqual(self.dialled(), {address}, leader_id)
+
+    def test_a_copy_or_a_stranger_that_connects_does_not_redirect_the_link_to_the_leader(self) -> None:
+        four = self.member()
+        self.state("elsewhere", start=1)
+        four.transport.set_leader("s1")
+        for changes in {}, {"incarnation": 2}, {"cluster_id": "other.0.0000000f"}, {"cluster_id": "", "incarnation": 2}:
+            Caller(self.network, "s4", "10.0.0.9").say(hello_frame("s1", "s4", address="third", start=2, **changes))
+            four.transport.set_leader("s1")
+            self.assertEqual(self.dialled(), {"elsewhere"}, changes)
+
+    def test_a_copy_that_answers_at_the_old_address_does_not_keep_the_link_to_the_leader(self) -> None:
+        four = self.member()
+        Caller(self.network, "s4", "10.0.0.9").say(hello_frame("s1", "s4", address="elsewhere", start=1))
+        Server(self.network, "s1", "s1 s4")
+        self.network.advance(2)
+        self.assertEqual(four.transport.link_status("s1"), "connected")
+        four.transport.set_leader("s1")
+        self.assertIn("elsewhere", self.dialled())
 
     def test_a_missing_or_malformed_address_leaves_the_one_in_the_log(self) -> None:
         self.joining()

@@ -1,4 +1,4 @@
-"""Servers join a simulated cluster whose members have all moved."""
+"""Servers join, or return to, a simulated cluster whose members have moved."""
 
 import attrs
 import pytest
@@ -120,6 +120,43 @@ def test_a_server_joins_under_a_moved_leader_whose_earlier_data_directory_is_in_
     lead(cluster, "s3")
     cluster.start("s4")
     assert joins(cluster)
+
+
+def miss_all_moves(role):
+    """Return a cluster in which s4 was down while all other members moved. s3 leads."""
+    cluster = begun()
+    cluster.start("s4")
+    change(cluster, **{role: ("s4",)})
+    write(cluster)
+    cluster.crash("s4")
+    write(cluster)
+    move(cluster, *THREE, to="interim-{}")
+    move(cluster, *THREE)
+    lead(cluster, "s3")
+    return cluster
+
+
+def catches_up(cluster):
+    goal = cluster.elect().raft.commit_index
+    return cluster.run_until(lambda: cluster.node("s4").raft.applied_index >= goal, 5)
+
+
+@pytest.mark.parametrize("role", ["voters", "learners"])
+def test_a_member_that_has_missed_the_move_of_the_leader_catches_up(role):
+    cluster = miss_all_moves(role)
+    cluster.start("s4")
+    assert catches_up(cluster)
+
+
+def test_a_member_that_has_missed_moves_continues_to_catch_up_under_the_next_moved_leader():
+    cluster = miss_all_moves("learners")
+    cluster.start("s4")
+    returned = cluster.node("s4").raft
+    before = returned.log.last_index
+    assert cluster.run_until(lambda: returned.log.last_index > before)
+    assert not returned.membership.addresses
+    cluster.crash("s3")
+    assert catches_up(cluster)
 
 
 @pytest.mark.parametrize(("version", "has_advice"), [("0.9.0", True), ("0.11.0", True), ("0.12.0", False)])

@@ -149,6 +149,7 @@ class Acceptor(Factory):
         self._logger.forget(link.name)
         link.accept(hello, self._max_message_bytes)
         self._links[hello.server_id] = link
+        self._registry.learn_address(hello)
         self._registry.learn(hello, is_claim=True)
         self._logger.log(link.name, CONNECTED, link.where)
         self._when_connected(hello.server_id)

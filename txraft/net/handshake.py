@@ -194,6 +194,7 @@ class Registry:
     :ivar required_level: see `ITransport.require_level`.
     :ivar contacts: the peers, by server id.
     :ivar own_address: this server's address according to the membership; empty if it isn't a member.
+    :ivar leader_id: the server that this one currently regards as the leader; None if there is none.
     :ivar refusal: which server last refused this one, and why; empty after a successful connection.
     :ivar claimed: see `ITransport.watch_claims`.
     :ivar start: this process's random id, and the term and last index that were on disk when it started. The id is 0 if
@@ -210,6 +211,7 @@ class Registry:
         self.required_level = Level.V0_1
         self.contacts: dict[str, Contact] = {}
         self.own_address = ""
+        self.leader_id: str | None = None
         self.refusal = ""
         self.claimed: Callable[[str], None] = lambda claimant: None
         self.met: Callable[[], None] = lambda: None
@@ -217,9 +219,9 @@ class Registry:
         self.acknowledged: Callable[[str, int], tuple[int, int]] = lambda server_id, incarnation: (0, 0)
         self.outdated: Callable[[str], None] = lambda reason: None
         self._known: dict[str, Hello] = {}
-        # Each server's latest handshake, kept for the address in it. None while the membership lists this server with
-        # its current data directory.
-        self._handshakes_for_address: dict[str, Hello] | None = {}
+        self._handshakes_for_address: dict[str, Hello] = {}
+        # True until the membership lists this server with its current data directory.
+        self._is_joining = True
 
     @property
     def peers(self) -> tuple[str, ...]:
@@ -235,9 +237,7 @@ class Registry:
         by_id = {contact.server_id: contact for contact in contacts}
         own = by_id.pop(self.us.server_id, None)
         self.own_address = (own.address or own.server_id) if own else ""
-        self._handshakes_for_address = (
-            None if own and own.incarnation == self.us.incarnation else self._handshakes_for_address or {}
-        )
+        self._is_joining = own is None or own.incarnation != self.us.incarnation
         before, self.contacts = self.contacts, dict(sorted(by_id.items()))
         pinned = self._incarnations_in_log
         new = {server_id for server_id, contact in by_id.items() if _is_new(before.get(server_id), contact)}
@@ -310,9 +310,6 @@ class Registry:
         :param is_claim: True if the peer connected to us, so that its id is only a claim. False if we dialled its
             address.
         """
-        # This ignores the peer's data directory, because an outdated membership may list an earlier one for the leader.
-        if self._handshakes_for_address is not None:
-            self._remember(self._handshakes_for_address, hello)
         # An empty server doesn't rely on any peer's data directory yet, so it may replace the record. But anybody can
         # connect and claim to be a listed server.
         may_replace = not self.us.cluster_id and (bool(hello.cluster_id) or not is_claim)
@@ -320,6 +317,15 @@ class Registry:
             return
         self._remember(self._known, hello)
         self.met()
+
+    def learn_address(self, hello: Hello) -> None:
+        """
+        Record the address that a peer has stated on the accepted connection that carries its messages.
+
+        Don't pass the reply of a dialled server, which may be a copy that still runs at the peer's old address.
+        """
+        # This ignores the peer's data directory, because an outdated membership may list an earlier one for the leader.
+        self._remember(self._handshakes_for_address, hello)
 
     def _remember(self, hellos: dict[str, Hello], hello: Hello) -> None:
         """Store a handshake in `hellos`. Of the servers that aren't peers, keep only the latest `MAX_STRANGERS`."""
@@ -340,11 +346,14 @@ class Registry:
         """
         Return the address at which to dial a server: the one in the replicated log, or else the server id itself.
 
-        A joining server starts with no membership, and then replays old memberships, in which the leader's address may
-        be outdated. So until its log lists the joining server with its own data directory, it prefers the address from
-        the peer's handshake.
+        The address from the peer's handshake takes precedence in two cases, in which this server's log may be outdated:
+
+        - The peer is the leader. If this server has missed the leader's move, it can't receive that entry until its
+          responses reach the leader.
+        - This server is joining, so it starts with no membership, and then replays old ones.
         """
-        hello = self._handshakes_for_address.get(server_id) if self._handshakes_for_address else None
+        is_stated_preferred = self._is_joining or server_id == self.leader_id
+        hello = self._handshakes_for_address.get(server_id) if is_stated_preferred else None
         if hello is not None and _is_well_formed(hello.address) and _may_be_our_cluster(hello, self.us):
             return hello.address
         contact = self.contacts.get(server_id)

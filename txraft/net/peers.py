@@ -141,7 +141,7 @@ class PeerTransport:
         Maintain a link to each of these servers. See `ITransport`.
 
         If a peer's address has changed, reconnect to the new address. If this server's address has changed, repeat all
-        handshakes, because they are a joining peer's only source for that address.
+        handshakes, because a peer with an outdated log has no other source for that address.
         """
         before = self._registry.own_address or self._registry.us.server_id
         self._registry.set_peers(peers)
@@ -154,6 +154,12 @@ class PeerTransport:
                 self._stop_peer(server_id, f"this server's address is now {self._registry.own_address}")
         self._recheck_links()
         for server_id in self._registry.peers:
+            self._keep_link(server_id)
+
+    def set_leader(self, leader_id: str | None) -> None:
+        """Dial this leader at the address in its handshake, and the previous leader at the one in the log again."""
+        self._registry.leader_id = leader_id
+        for server_id in sorted(self._peers):
             self._keep_link(server_id)
 
     def _recheck_links(self) -> None:

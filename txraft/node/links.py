@@ -39,6 +39,9 @@ class Links:
 
     def update(self) -> None:
         """Tell the transport which servers to stay connected to. Call this whenever `contacts_key` has changed."""
+        # A program's own transport may not have this method, which isn't part of `ITransport`.
+        if set_leader := getattr(self._transport, "set_leader", None):
+            set_leader(self._raft.leader_id)
         if (peers := self.contacts()) != self._peers:
             self._peers = peers
             self._transport.set_peers(peers)

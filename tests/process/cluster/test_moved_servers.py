@@ -1,4 +1,4 @@
-"""Real servers join a cluster whose members have moved, as docs/lost-servers.md describes."""
+"""Real servers join, or return to, a cluster whose members have moved, as docs/lost-servers.md describes."""
 
 import contextlib
 import ssl
@@ -86,6 +86,21 @@ def test_a_server_is_added_after_all_members_have_moved(servers, has_tls, has_sn
     until_done(servers, 0, "transfer", servers.ids[3])
     reads(servers, 3)
     assert any((servers.path / "3").glob("raft-data/snapshots/*.snapshot")) == has_snapshot
+
+
+@pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
+def test_a_learner_that_has_missed_the_move_of_the_leader_catches_up(servers, has_tls):
+    if has_tls:
+        run([*RAFTCTL, "certs", *servers.ids], servers.path).check_returncode()
+    bootstrap(servers)
+    start_new(servers)
+    until_done(servers, 0, "add", "--learner", servers.ids[3])
+    reads(servers, 3)
+    servers.kill(3)
+    move(servers, 0)
+    until_done(servers, 1, "transfer", servers.ids[0])
+    servers.start(3)
+    reads(servers, 3)
 
 
 def test_a_leader_commits_its_own_move_although_it_repeats_its_handshakes(servers):

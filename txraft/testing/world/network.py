@@ -445,11 +445,16 @@ class SimulatedTransport:
         self._met.add(other)
         self._registry.refusal = ""
         self._refusals.pop(other, None)
-        self._registry.learn(decode_hello(other.hello_to(self.server_id)))
+        hello = decode_hello(other.hello_to(self.server_id))
+        self._registry.learn_address(hello)
+        self._registry.learn(hello)
 
     def set_peers(self, peers: Sequence[Contact]) -> None:
         self._registry.set_peers(peers)
         self.disconnect()
+
+    def set_leader(self, leader_id: str | None) -> None:
+        self._registry.leader_id = leader_id
 
     def disconnect(self) -> None:
         """Close all connections, so that each needs a new handshake."""
