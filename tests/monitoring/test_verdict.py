@@ -16,6 +16,7 @@ from txraft.monitoring.reports import ServerReport
 from txraft.monitoring.verdict import rough
 from txraft.node.diagnosis.status import Inspector
 from txraft.node.reason import Reason
+from txraft.testing.world.network import NetworkFaults
 
 
 def codes(verdict):
@@ -248,6 +249,33 @@ def test_a_wait_counts_if_it_takes_most_of_the_time(share, state):
     waits.clear()
     cluster.run(6)
     assert cluster.agreed().state == "healthy"
+
+
+def codes_under_writes(cluster, seconds):
+    """Return the codes in the leader's verdicts during this time, in which some entry is always uncommitted."""
+    found = set()
+    cluster.network.faults = NetworkFaults(min_delay_s=0.06, max_delay_s=0.06)
+    for _ in range(round(10 * seconds)):
+        cluster.node(cluster.leader_id).propose(b"x")
+        cluster.run(0.1)
+        found |= {*codes(cluster.verdict(cluster.leader_id))}
+    return found
+
+
+def test_the_wait_for_a_voter_that_was_down_is_not_reported_after_its_return():
+    cluster = Watched()
+    away = cluster.followers[0]
+    cluster.crash(away)
+    assert codes_under_writes(cluster, 8) == {"voters_down"}
+    cluster.start(away)
+    assert "uncommitted" not in codes_under_writes(cluster, 3)
+    assert cluster.agreed().state == "healthy"
+
+
+def test_a_voter_that_answers_but_stores_entries_slowly_is_reported():
+    cluster = Watched()
+    cluster.servers[cluster.followers[0]].disk_seconds = lambda: 0.9
+    assert "uncommitted" in codes_under_writes(cluster, 8)
 
 
 def test_a_check_that_raises_is_logged_once_and_the_reports_go_on(logged):

@@ -12,7 +12,7 @@ from txraft import reason_codes
 from txraft.core.membership import Membership
 from txraft.monitoring import reports
 from txraft.monitoring.reports import Absence, ServerReport
-from txraft.monitoring.verdict import HEALTHY, Verdict, judge, leader_in, rough, voters_down
+from txraft.monitoring.verdict import HEALTHY, Verdict, is_explained_by, judge, leader_in, rough, voters_down
 from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.machine_status import MachineStatus
 from txraft.node.diagnosis.status import LINKED, VOTING
@@ -245,6 +245,8 @@ class Health:
         down = self._down(status, now)
         if status.leader_id is not None:
             reasons += self._slow_reasons(status, down, now)
+        # A reason's grace period must not run out while its server is down, or it would be reported upon the return.
+        reasons = [each for each in reasons if not is_explained_by(each, down)]
         count_clients = self.node.meters.count_clients
         return ServerReport(
             term=status.term,

@@ -90,6 +90,11 @@ def voters_down(own_id: str, reports: Mapping[str, ServerReport]) -> dict[str, A
     return down
 
 
+def is_explained_by(reason: Reason, down: Mapping[str, Absence]) -> bool:
+    """Return whether a reason is only a consequence of its server being down."""
+    return meaning_of(reason.code).is_implied_by_down and reason.server_id in down
+
+
 def _is_hanging_disk(finding: Reason | Problem) -> bool:
     return finding.code == reason_codes.SLOW_DISK and finding.is_out
 
@@ -181,8 +186,7 @@ def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[st
     said: dict[Reason, list[str]] = {}
     for sender, report in sorted(reports.items()):
         for finding in report.findings:
-            is_known = meaning_of(finding.code).is_implied_by_down and finding.server_id in down
-            if not is_known and (sender == own_id or not meaning_of(finding.code).is_local_only):
+            if not is_explained_by(finding, down) and (sender == own_id or not meaning_of(finding.code).is_local_only):
                 # Ignore `private` when merging, since each release marks the private part differently.
                 said.setdefault(attrs.evolve(finding, private=""), []).append(sender)
     # A server's report about itself is more precise than the leader's report about it.
