@@ -312,10 +312,35 @@ def test_a_server_outside_of_the_cluster_is_unavailable_but_logs_no_error(logged
     assert [level for level, _ in verdicts_in(logged)] == ["info", "info", "warn"]
 
 
-def test_a_dead_learner_is_a_problem_but_no_failure():
+def with_learner():
     cluster = Watched(passive=1)
     cluster.node(cluster.leader_id).change_membership(Change(learners=("s4",)))
     cluster.run(2)
+    return cluster
+
+
+def test_a_learner_whose_responses_do_not_reach_the_leader_is_a_problem():
+    cluster = with_learner()
+    cluster.network.cut("s4", cluster.leader_id)
+    cluster.run(5)
+    summary = cluster.verdict(cluster.leader_id).summary
+    assert summary.startswith("Degraded: The learner s4 is down (no answer to the leader).")
+    cluster.network.heal()
+    cluster.run(2)
+    assert "learner_down" not in codes(cluster.verdict(cluster.leader_id))
+
+
+def test_a_learner_with_a_hanging_disk_is_not_reported_as_down():
+    cluster = with_learner()
+    hang_disk(cluster, "s4")
+    # The learner must store the new term before it answers.
+    cluster.node(cluster.leader_id).transfer_leadership(cluster.followers[0])
+    cluster.run(4)
+    assert codes(cluster.verdict(cluster.followers[0])) == ["slow_disk"]
+
+
+def test_a_dead_learner_is_a_problem_but_no_failure():
+    cluster = with_learner()
     cluster.crash("s4")
     cluster.network.partition(["s4"], cluster.ids[:3])
     cluster.run(3)

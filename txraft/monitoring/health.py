@@ -9,6 +9,7 @@ from collections.abc import Callable, Iterable, Iterator, Mapping
 import attrs
 
 from txraft import reason_codes
+from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.monitoring import reports
 from txraft.monitoring.reports import Absence, ServerReport
@@ -301,7 +302,7 @@ class Health:
         elections.
         """
         for member in status.members:
-            if member.link in LINKED or member.server_id in down:
+            if (member.link in LINKED and not self._is_silent_learner(member)) or member.server_id in down:
                 continue
             absence = self._absence(member, 0)
             server_id, why = member.server_id, absence.detail.rstrip(".") or absence.why
@@ -321,6 +322,14 @@ class Health:
             yield Reason(
                 reason_codes.LEADER_CHANGES, f"There were at least {MANY_LEADERS} elections in the last minute."
             )
+
+    def _is_silent_learner(self, member: MemberStatus) -> bool:
+        """Return whether this server leads, and a learner accepts its messages, but nothing arrives in return."""
+        raft = self.node.live_raft()
+        if raft is None or not isinstance(raft.role, Leader) or (member.role, member.link) != ("learner", "connected"):
+            return False
+        # A learner with a hanging disk is silent, too, but it still sends reports that name the cause.
+        return raft.role.is_silent(member.server_id) and member.server_id not in self.notices.heard
 
     def _server(
         self,
