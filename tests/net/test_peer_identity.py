@@ -351,9 +351,22 @@ class Another(SynchronousTestCase):
         self.network.run()
         self.assertEqual(wiped.terms(), [5])
 
+    def test_the_refusal_of_a_wiped_server_ends_as_soon_as_it_is_added_again_but_not_before(self) -> None:
+        one = Server(self.network, "s1")
+        Server(self.network, "s3", cluster_id="", incarnation=9)
+        one.transport.set_peers([Contact("s3", "", 1)])
+        self.network.advance(3)
+        one.transport.set_peers([Contact("s3", "", 1, is_leaving=True)])
+        self.assertIn("'s3' has lost its data", one.transport.link_status("s3"))
+        one.transport.set_peers([Contact("s3")])
+        self.assertEqual(one.transport.link_status("s3"), "connecting")
+        self.network.run()
+        self.assertEqual(one.transport.link_status("s3"), "connected")
+
     def test_a_connected_stranger_that_becomes_a_peer_stays_known(self) -> None:
         one = Server(self.network, "s1")
         Server(self.network, "s3", "s1", incarnation=7)
         self.network.run()
         one.transport.set_peers([Contact("s3")])
         self.assertEqual(one.transport.identities()["s3"].incarnation, 7)
+        self.assertEqual(one.transport.link_status("s3"), "connected")

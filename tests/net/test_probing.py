@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from tests.support.memory_links import Network, Server, log_lines, vote
+from txraft.core.membership import Contact
 from txraft.net.connections import CONNECT_S, HANDSHAKE_S
 
 
@@ -47,6 +48,15 @@ def test_a_probe_asks_again_if_the_peer_has_refused_the_last_attempt():
     assert "belongs to cluster" in probed(network, asker, "s2")
     old.transport.stop()
     Server(network, "s2", cluster_id="", incarnation=2)
+    assert probed(network, asker, "s2") == "reachable"
+
+
+def test_a_wiped_server_is_reachable_while_the_leader_still_expects_its_removed_data_directory():
+    network = Network()
+    asker, _ = Server(network, "s1", "s1"), Server(network, "s2", cluster_id="", incarnation=2)
+    asker.transport.set_peers([Contact("s2", "", 1, is_leaving=True)])
+    network.run()
+    assert "has lost its data" in asker.transport.link_status("s2")
     assert probed(network, asker, "s2") == "reachable"
 
 

@@ -228,11 +228,12 @@ class Registry:
         """The peers' server ids, sorted."""
         return tuple(self.contacts)
 
-    def set_peers(self, contacts: Sequence[Contact]) -> None:
+    def set_peers(self, contacts: Sequence[Contact]) -> set[str]:
         """
         Replace the set of peers, and forget the handshakes of all servers except those that remain peers.
 
         A server that was removed and added again counts as new, so its old data directory is forgotten, too.
+        Returns the ids of the new peers.
         """
         by_id = {contact.server_id: contact for contact in contacts}
         own = by_id.pop(self.us.server_id, None)
@@ -246,6 +247,7 @@ class Registry:
             for server_id, hello in self._known.items()
             if server_id in self.contacts and server_id not in new and not has_different_incarnation(hello, pinned)
         }
+        return new
 
     @property
     def _incarnations_in_log(self) -> dict[str, int]:

@@ -33,7 +33,6 @@ from txraft.net.snapshot_links import AcceptSnapshot, SnapshotTransfer
 from txraft.net.tcp import listen_now
 from txraft.seams import (
     CONNECTING,
-    REFUSED,
     Addresses,
     Identity,
     ISnapshotReader,
@@ -144,7 +143,7 @@ class PeerTransport:
         handshakes, because a peer with an outdated log has no other source for that address.
         """
         before = self._registry.own_address or self._registry.us.server_id
-        self._registry.set_peers(peers)
+        added = self._registry.set_peers(peers)
         if self._acceptor is None:
             return
         for server_id in sorted(self._peers):
@@ -152,6 +151,9 @@ class PeerTransport:
                 self._stop_peer(server_id, NOT_A_MEMBER)
             elif self._registry.own_address not in ("", before):
                 self._stop_peer(server_id, f"this server's address is now {self._registry.own_address}")
+            elif server_id in added and self._peers[server_id].status not in (CONNECTED, CONNECTING):
+                # The last failure predates the addition, such as the refusal of a wiped server that was still listed.
+                self._stop_peer(server_id, "connecting again, since the peer is being added")
         self._recheck_links()
         for server_id in self._registry.peers:
             self._keep_link(server_id)
@@ -250,8 +252,8 @@ class PeerTransport:
         Returns a Deferred of "reachable" or of the reason why not. It never fails, and fires within some seconds.
         """
         peer = self._peers.get(server_id)
-        # A refusal may be out of date: an operator may just have restarted that server with an empty disk.
-        if peer is not None and peer.address == address and not peer.status.startswith(REFUSED):
+        # A refusal by either side may be out of date: an operator may just have wiped or removed that server.
+        if peer is not None and peer.address == address and peer.diagnosis.state is not LinkState.REFUSED:
             # A second connection would replace the link.
             return succeed(REACHABLE if peer.status == CONNECTED else peer.status)
         return probe(self._reactor, lambda: self._client_endpoint(address), self._registry, server_id)
