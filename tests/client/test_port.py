@@ -75,7 +75,7 @@ class Node:
         self.admission = Admission(Clock(), SimpleNamespace(is_switching=bool))
         self.typed_tunnels = SimpleNamespace()
         self.isolation = SimpleNamespace(is_cut_off=False)
-        self.succession = SimpleNamespace(has_backlog=False)
+        self.succession = SimpleNamespace(delays_answers=False)
         self.checks: list[Any] = []
         self.settings = SimpleNamespace(
             max_command_bytes=1000,
