@@ -3,6 +3,7 @@
 import pytest
 
 from tests.support.busy_site import BusySite, Mill
+from txraft.typed.calls.methods import encode_call
 
 
 def post_during(site, seconds):
@@ -42,3 +43,37 @@ def test_an_http_caller_is_served_by_a_follower_that_stays_behind_by_less_than_f
         calls += post_during(site, 0.1)
     site.check()
     assert all(each.is_answered for each in calls) and min(each.seconds for each in calls[1:]) > 3
+
+
+def stalled_site():
+    site = BusySite()
+    site.cluster.servers[site.follower].disk_seconds = lambda: 60
+    site.client()
+    site.cluster.run(2)
+    return site
+
+
+def test_a_caller_that_leaves_a_stalled_server_is_no_sign_of_overload():
+    site = stalled_site()
+    call, _ = site.post("note", close_after_s=3, at=site.follower)
+    site.cluster.run(6)
+    assert call.number not in site.done()
+    assert not site.admission(site.follower).given_up
+
+
+def test_a_stopping_server_refuses_the_calls_that_wait_for_it_to_catch_up():
+    site = stalled_site()
+    [call] = post_during(site, 0.1)
+    drained = []
+    site.admission(site.follower).drain(5, lambda: drained.append(True))
+    site.cluster.run(0.1)
+    assert drained and call.outcome.args == (503,)
+
+
+def test_a_leader_holds_no_call_since_it_has_no_forward_timeout():
+    site = BusySite(seconds={"grind": 0.1})
+    site.cluster.node(site.leader).propose_many([encode_call(Mill.grind, (-each,), {}) for each in range(1, 120)])
+    site.cluster.run(4)
+    call, _ = site.post("note")
+    site.check()
+    assert call.is_answered and call.seconds > 7

@@ -164,11 +164,10 @@ def test_during_a_replay_a_request_waits_for_its_result_or_is_refused_without_ru
         if site.cluster.servers[each].node:
             site.cluster.crash(each, "all")
         site.cluster.start(each)
-    site.run(0.5)
     node = site.cluster.node(name)
     hasty, patient = site.burst(30, timeout=1, node=node), site.burst(30, timeout=60, node=node)
     read = Outcome(node.read(b"", timeout=60))
-    site.run(4)
+    site.run(4.5)
     assert ["still replaying its log" in str(each) for each in errors(hasty, Overloaded)] == [True] * 30
     done = site.cluster.servers[name].machine.done
     assert [each for each in done if each.isdigit() and int(each) >= 300] == [each.value for each in patient]

@@ -61,13 +61,12 @@ class OwnPort:
 
     def _address_if_ready(self) -> str:
         """
-        Return this server's address if it is serving, knows a leader and keeps up with it; otherwise an empty string.
+        Return this server's address if it is serving, knows a leader and has caught up; otherwise an empty string.
         """
         raft = self._node.live_raft()
         if raft is None or raft.leader_id is None or raft.is_outside or self._node.why_not_serving() is not None:
             return ""
-        succession = self._node.succession
-        return self._address if succession.is_ready and not succession.delays_answers else ""
+        return self._address if self._node.succession.is_ready else ""
 
 
 class _Pipe:
