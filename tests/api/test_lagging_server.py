@@ -72,8 +72,10 @@ def test_a_stopping_server_refuses_the_calls_that_wait_for_it_to_catch_up():
 
 def test_a_leader_holds_no_call_since_it_has_no_forward_timeout():
     site = BusySite(seconds={"grind": 0.1})
+    site.finish([site.post("grind")[0]])
     site.cluster.node(site.leader).propose_many([encode_call(Mill.grind, (-each,), {}) for each in range(1, 120)])
     site.cluster.run(4)
+    assert site.cluster.node(site.leader)._server.lag_s > 5
     call, _ = site.post("note")
     site.check()
     assert call.is_answered and call.seconds > 7
