@@ -89,6 +89,20 @@ def test_a_restored_cluster_replaces_the_members_despite_its_lower_term():
         assert (settings.cluster.cluster_id, settings.cluster.members) == ("restored", members)
 
 
+def test_a_restored_cluster_is_accepted_although_the_listed_server_lags():
+    settings, idle, _ = replaced_cluster()
+    welcome(idle, ("a:1", "g:1"), "a:1", 1, "restored", is_cut_off=True)
+    assert (settings.cluster.cluster_id, settings.cluster.members) == ("restored", (*NEW, "a:1", "g:1"))
+
+
+def test_a_replaced_server_is_not_mistaken_for_a_load_balancer_and_tried_first():
+    """Its host may be switched off, so that each attempt takes seconds."""
+    _, _, busy = replaced_cluster()
+    busy.lose()
+    busy.sleep()
+    assert busy.address in NEW[1:]
+
+
 @pytest.mark.parametrize("address", ["c:1", "gateway:1"])
 def test_a_new_connection_starts_at_an_address_that_has_worked(address):
     """For example in a forked child. A firewall may block the other addresses."""

@@ -86,15 +86,15 @@ class KnownCluster:
     def learn(self, address: str, welcome: Welcome, members: list[str]) -> None:
         """Record the `Welcome` from `address`, which names `members`. An outdated server can only add members."""
         self.worked |= {address}
-        # An earlier term is from a deposed leader, or has waited in an idle socket. Terms are per cluster.
-        min_term = max(self.term, 1) if welcome.cluster_id == self.cluster_id else 1
-        is_current = welcome.term is None or (welcome.term >= min_term and welcome.address in welcome.servers)
+        if welcome.cluster_id and welcome.cluster_id != self.cluster_id and (welcome.term != 0 or not self.cluster_id):
+            self.cluster_id, self.term = welcome.cluster_id, 0  # A restored cluster has a new id, and its own terms.
+        # An earlier term is from a deposed leader, or has waited in an idle socket.
+        is_current = welcome.term is None or (welcome.term >= max(self.term, 1) and welcome.address in welcome.servers)
         if members and is_current and not welcome.is_cut_off:
-            self.cluster_id, self.term = welcome.cluster_id or self.cluster_id, welcome.term or 0
+            self.term = welcome.term or 0
             self.former = self.former.union(self.members).difference(members)
             self.members = tuple(members)
         else:
-            self.cluster_id = self.cluster_id or welcome.cluster_id or ""
             self.members = tuple(dict.fromkeys([*self.members, *members]))
 
     def forget(self, address: str) -> None:
@@ -135,12 +135,13 @@ class ServerChoice:
     @property
     def gateways(self) -> list[str]:
         """
-        The usable gateways: configured addresses that aren't a member's, such as load balancers.
+        The usable gateways: configured addresses that never were a member's, such as load balancers.
 
         Normally these are the gateways that have worked. If one has worked and no member's address has, they are all
         gateways.
         """
-        others = [each for each in self._configured if self.cluster.members and each not in self.cluster.members]
+        known = {*self.cluster.members, *self.cluster.former}
+        others = [each for each in self._configured if self.cluster.members and each not in known]
         worked = [each for each in others if each in self.cluster.worked]
         return others if worked and self.cluster.worked.isdisjoint(self.cluster.members) else worked
 
