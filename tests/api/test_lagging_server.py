@@ -45,6 +45,14 @@ def test_an_http_caller_is_served_by_a_follower_that_stays_behind_by_less_than_f
     assert all(each.is_answered for each in calls) and min(each.seconds for each in calls[1:]) > 3
 
 
+def test_a_disk_that_needs_seconds_for_each_sync_does_not_count_as_hung():
+    site = BusySite()
+    site.cluster.servers[site.follower].disk_seconds = lambda: 2
+    calls = post_during(site, 10)
+    site.check()
+    assert all(each.is_answered and each.seconds < 4.1 for each in calls[20:])
+
+
 def stalled_site():
     site = BusySite()
     site.cluster.servers[site.follower].disk_seconds = lambda: 60

@@ -191,6 +191,48 @@ def test_a_follower_that_lags_admits_only_the_requests_that_it_can_answer_in_tim
     assert site.done()[100:] == [patient.value]
 
 
+def keep_behind(site, backlog_s):
+    """Keep this much work in flight, in commands without a timeout."""
+
+    def propose(_=None):
+        site.leader.propose(site.command()).addCallback(propose)
+
+    for _ in range(round(backlog_s / site.seconds)):
+        propose()
+    site.run(3 * backlog_s)
+
+
+@pytest.mark.parametrize(("backlog_s", "timeout"), [(1.6, 2), (4, 60)])
+def test_a_steady_backlog_refuses_no_request_that_has_enough_time(backlog_s, timeout):
+    site = Site(seconds=0.02)
+    keep_behind(site, backlog_s)
+    outcomes = site.offer(lambda: site.follower.propose(site.command(), timeout=timeout), load=0.01, seconds=3)
+    site.run(backlog_s + 0.5)
+    assert [type(each.value) for each in outcomes] == [bytes] * 3
+
+
+def test_requests_with_too_little_time_do_not_block_one_that_has_enough():
+    site = Site(seconds=0.02)
+    keep_behind(site, 1.6)
+    earlier, [patient], later = site.burst(3, timeout=1), site.burst(1, timeout=10), site.burst(3, timeout=1)
+    site.run(2)
+    assert isinstance(patient.value, bytes) and len(errors(earlier + later, Overloaded)) == 6
+
+
+def test_requests_that_have_waited_for_a_follower_are_not_admitted_at_the_last_moment():
+    """The follower underestimates its lag, since the last commands are slower than the first ones."""
+    site = Site(seconds=0.001)
+    server = site.cluster.servers[site.follower.raft.server_id]
+    server.machine._be_busy = lambda count: server.be_busy(0.02 * count)
+    site.leader.propose_many([site.command() for _ in range(450)])
+    site.run(1.5)
+    outcomes = site.burst(10, timeout=60, node=site.follower)
+    site.run(2)
+    server.machine._be_busy = lambda count: server.be_busy(0.024 * count)
+    site.run(9)
+    assert [type(each.value) for each in outcomes] == [bytes] * 10
+
+
 def test_a_server_that_is_not_a_member_refuses_immediately_although_it_has_never_caught_up():
     site = Site(passive=1, size=2)
     assert isinstance(Outcome(site.cluster.node("s3").propose(b"a", timeout=5)).value, NotLeader)

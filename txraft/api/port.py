@@ -44,7 +44,7 @@ CAUGHT_UP_S = 0.25
 """
 A request that has waited for this server to catch up is admitted once the server's lag is below this.
 
-Some of its time is gone by then. It is refused after `forward_timeout`, so it never waits much longer than others.
+A longer lag could outlast the rest of its `forward_timeout`, after which the request is refused.
 """
 
 _BROWSER_HEADERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
@@ -136,7 +136,8 @@ class Api:
         self._admission = admission_of(host)
         self._line = Line(self._admit, _refuse, is_ordered=False)  # All HTTP requests count as one caller.
         # Requests that arrive while this server is too far behind have their own line, so that they delay no later one.
-        self._parked = Line(self._admit, _refuse, False, None, partial(self._admission.pace.lags_beyond, CAUGHT_UP_S))
+        is_behind = partial(self._admission.pace.lags_beyond, CAUGHT_UP_S)
+        self._parked = Line(self._admit, _refuse, is_ordered=False, is_blocked=is_behind)
         self._about: MachineInfo | None = None
         self._served: dict[frozenset[str], dict[str, MethodInfo]] = {}
         self._documents: dict[tuple[frozenset[str], bool], bytes] = {}

@@ -22,20 +22,13 @@ A server counts as behind if it takes longer than this to apply the committed en
 The limit is three election timeouts instead, if that is longer.
 """
 
-STALL_S = 0.25
-"""
-A server that is behind counts as stalled if it applies no entry for this long, although committed ones are waiting.
-
-Its disk may be hung or full, or it may be receiving a snapshot.
-"""
-
 FORECAST_S = 10
 """The length of the window, in seconds, over which progress is measured to estimate the remaining replay time."""
 
 
 class Backlog:
     """
-    Tracks whether this server keeps up with the log. Sets `LocalServer.is_replaying`, `has_caught_up` and `lag_s`.
+    Tracks whether this server keeps up with the log. Sets `LocalServer.is_replaying`, `is_catching_up` and `lag_s`.
 
     Progress is measured in rounds, as a leader does for a new server (thesis §4.2.1). A round ends when the server has
     applied all entries that were committed when the round began.
@@ -45,6 +38,7 @@ class Backlog:
 
     def __init__(self, server: LocalServer, state: State, applier: Applier) -> None:
         self.is_behind = False
+        self._has_caught_up = False
         self._server = server
         self._state = state
         self._applier = applier
@@ -59,8 +53,10 @@ class Backlog:
         self._last_round_s = math.inf
         self._lags: deque[tuple[float, int]] = deque(maxlen=FORECAST_S + 1)
         """Samples of (time, number of unapplied entries), taken once per second during a replay."""
-        self._progress = 0, 0.0
+        self._applied_index, self._progress_at = 0, math.inf
         """The applied index, and since when committed entries have been waiting without any being applied."""
+        self._longest_pause_s = 0.0
+        """The longest such wait that has ended since this server fell behind."""
         self._baseline: tuple[int, float] | None = None
         """The applied index and `Applier.total_s` when this server fell behind; None while it keeps up."""
 
@@ -82,7 +78,7 @@ class Backlog:
             self._measure_lag(raft, now)
         if raft.role.leader_id is None or not raft.is_restored:
             self._round.clear()
-            if not server.has_caught_up:
+            if not self._has_caught_up:
                 self._began_at = now
         elif not self._round:
             self._round.append(Target(known_commit_index(raft), self._began_at))
@@ -90,7 +86,7 @@ class Backlog:
             self._began_at = now
         round_s = now - self._began_at
         self.is_behind |= round_s >= self._limit_s
-        server.is_replaying |= self.is_behind and not server.has_caught_up
+        server.is_replaying |= self.is_behind and not self._has_caught_up
         # Until it has committed an entry of its own term, a new leader doesn't know how much is committed.
         if raft.has_applied_own_term and self._round.advance(raft.applied_index):
             self.is_behind = round_s >= self._limit_s
@@ -98,27 +94,31 @@ class Backlog:
             # a different problem with different remedies.
             if not self.is_behind or round_s >= self._last_round_s:
                 server.is_replaying = False
-                server.has_caught_up = True
+                self._has_caught_up = True
             self._began_at = now
             self._last_round_s = round_s
             self._round.append(Target(known_commit_index(raft), now))
+        server.is_catching_up = self._last_round_s == math.inf
         # Unlike `is_behind`, this doesn't depend on the election timeout, because requests' deadlines don't.
         if (round_s >= BEHIND_S or self._last_round_s >= BEHIND_S) and server.may_answer and not raft.is_outside:
             server.lag_s = self._estimate_lag_s(raft, now)
         else:
-            server.lag_s, self._baseline = 0.0, None
+            server.lag_s, self._baseline, self._longest_pause_s = 0.0, None, 0.0
+            if raft.applied_index != self._applied_index or self._began_at == now:
+                self._applied_index, self._progress_at = raft.applied_index, now
 
     def _estimate_lag_s(self, raft: Raft, now: float) -> float:
         """Return the value for `LocalServer.lag_s`, assuming that the waiting entries cost as much as recent ones."""
         applied_index, total_s = raft.applied_index, self._applier.total_s
         count = max(0, known_commit_index(raft) - applied_index)
-        if self._baseline is None:
-            self._baseline, self._progress = (applied_index, total_s), (applied_index, now)
-        if applied_index != self._progress[0] or not count:
-            self._progress = applied_index, now
-        if now - self._progress[1] >= STALL_S:
+        if applied_index != self._applied_index or not count:
+            self._longest_pause_s = max(self._longest_pause_s, now - self._progress_at)
+            self._applied_index, self._progress_at = applied_index, now
+        if now - self._progress_at >= max(BEHIND_S, 2 * self._longest_pause_s):
+            # The disk is hung or full, or a snapshot is arriving. A merely slow disk has had such pauses before.
             return math.inf
-        return count * (total_s - self._baseline[1]) / max(1, applied_index - self._baseline[0])
+        first_index, first_s = self._baseline = self._baseline or (applied_index, total_s)
+        return count * (total_s - first_s) / max(1, applied_index - first_index)
 
     def _measure_lag(self, raft: Raft, now: float) -> None:
         if raft.leader_id is None or not raft.is_restored:

@@ -129,7 +129,8 @@ class LocalServer:
     :ivar wake: brings the core's timers and clocks up to date, if this server is asleep. See `txraft.node.ticker`.
     :ivar stop_answering: fails the pending reads and watches with a refusal, because the state must not answer them.
     :ivar lease_clock: returns seconds for `Raft.lease_clock_ms`.
-    :ivar has_caught_up: whether this server has caught up with a leader at least once since its start.
+    :ivar is_catching_up: whether this server hasn't yet applied what was committed when it first heard from a
+        leader, after its start or after a new snapshot. Unlike `is_replaying`, this also holds with an empty log.
     :ivar lag_s: the estimated time that this server needs to apply the committed entries, before it can answer a new
         request. It is infinite during a stall, and 0 unless the server is behind and answers from its own state.
     :ivar was_busy_at: when the last slow command ended on this server. With a read lease, slow queries count, too.
@@ -171,7 +172,7 @@ class LocalServer:
         self.must_not_append = False
         self.diversion: Diversion | None = None
         self.is_replaying = False
-        self.has_caught_up = False
+        self.is_catching_up = True
         self.lag_s = 0.0
         self.is_recovering = False
         self.planned_transfer: PlannedTransfer | None = None
@@ -299,11 +300,6 @@ class LocalServer:
         Whether applying is paused until this server's unconfirmed state is compared. That doesn't indicate slowness.
         """
         return self.must_not_lead and self.extension.holds_state()
-
-    @property
-    def is_catching_up(self) -> bool:
-        """Whether this server replays its log, or may have to. One that starts without commands learns that late."""
-        return self.is_replaying or not self.has_caught_up
 
     def running_raft(self, longest: int, needs_state: bool = False) -> Raft:
         """

@@ -40,8 +40,8 @@ class SlowDisk:
         log = raft.log
         # After an election, the quorum may include this disk, and clients must not avoid any server that answers. But a
         # leader that has stepped down because of its disk already knows that the others are faster.
-        is_new_term = raft.role is not self._role and not isinstance(self._role, Leader)
-        if is_new_term or (not self._index and now >= self._last_at + EXPIRY_S):
+        had_election = raft.role is not self._role and not isinstance(self._role, Leader)
+        if had_election or (not self._index and now >= self._last_at + EXPIRY_S):
             self._slow_writes = 0
         if raft.role is not self._role:
             self._role, self._index = raft.role, 0

@@ -202,7 +202,7 @@ class Line:
         refuse: Callable[[list[Any], Refusal], None],
         is_ordered: bool = True,
         estimate_us: Callable[[Any], int] | None = None,
-        is_blocked: Callable[[], bool] = bool,
+        is_blocked: Callable[[], bool] = lambda: False,
     ) -> None:
         self.estimate_us, self.is_blocked = estimate_us, is_blocked
         self.admit, self.refuse, self.is_ordered = admit, refuse, is_ordered
@@ -265,7 +265,7 @@ class Admission:
         self._turns: list[tuple[float, int, Line]] = []
         self._arrivals = count()
         self._is_held = False
-        self._blocked_since = inf
+        self._leaderless_since = inf
         self._timer: IDelayedCall | None = None
         self._is_due = False
         self._stop_at = inf
@@ -423,7 +423,7 @@ class Admission:
     def _reset_when_empty(self) -> None:
         """Reset the scheduler, because the queue has become empty, and complete a pending `drain`."""
         self._turns.clear()
-        self._blocked_since = inf
+        self._leaderless_since = inf
         self._budget_us = self._usual_budget_us()
         self._fill_after(TICK_S)
         if self._on_drained is not None:
@@ -546,11 +546,11 @@ class Admission:
     def _expire(self) -> None:
         """Refuse the requests that have waited too long for a leader."""
         if (refusal := self.pace.refusal()) is None:
-            self._blocked_since = inf
+            self._leaderless_since = inf
             return
         now = self._clock.seconds()
-        self._blocked_since = min(self._blocked_since, now)
-        if self._blocked_since <= (late_at := now - self.pace.leader_wait_s):
+        self._leaderless_since = min(self._leaderless_since, now)
+        if self._leaderless_since <= (late_at := now - self.pace.leader_wait_s):
             for line in [*self.lines]:
                 if late := [key for key, ticket in line.tickets.items() if ticket.arrived_at <= late_at]:
                     self.refuse(line, late, refusal)

@@ -103,7 +103,8 @@ class Pace:
 
     def why_behind(self) -> str:
         """Return the reason for refusing a request that has waited for this server to catch up."""
-        return f"this server is {'still replaying its log' if self._server.is_catching_up else 'too far behind'}"
+        is_replaying = self._server.is_replaying or self._server.is_catching_up
+        return f"this server is {'still replaying its log' if is_replaying else 'too far behind'}"
 
     def share_of_backlog_s(self) -> float:
         """

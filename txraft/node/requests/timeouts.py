@@ -59,8 +59,12 @@ MARGIN_SHARE, MARGIN_S = 0.1, 0.4
 SLOW_MARGIN_SHARE = 0.5
 """If the admitted work needs a longer margin than `MARGIN_SHARE`, it can grow to this fraction of the timeout."""
 
-LAG_SHARE = 0.7
-"""A server that is behind admits a request only if it expects to catch up within this fraction of the timeout."""
+SETTLING_SHARE = 0.7
+"""
+For a while after a server was too far behind for any request, its lag must fit into this fraction of a request's time.
+
+Otherwise, all requests that have waited would be admitted just when the estimate says that they can barely succeed.
+"""
 
 _STOPPING = "this server is stopping"
 _SPARE_ALARMS = 256
@@ -179,7 +183,15 @@ class Timeouts:
         self._intake = intake
         self._forwarder = forwarder
         self._times = _RecentTimes(meters)
-        self._line = Line(self._admit, self._refuse, False, self._times.estimate_us, self._is_blocked)
+        self._line = Line(
+            self._admit,
+            self._refuse,
+            is_ordered=False,
+            estimate_us=self._times.estimate_us,
+            is_blocked=self._is_blocked,
+        )
+        self._last_deadline = -inf  # The latest deadline of any request since the line was last empty.
+        self._settled_at = -inf  # See `SETTLING_SHARE`.
         self._queued = [0, 0]  # The sum of `_Request.size`, by kind.
         self._is_stopping = False
         self._alarms: list[tuple[float, int, _Request]] = []  # A heap, with one entry for each pending request.
@@ -194,9 +206,10 @@ class Timeouts:
         admission = self._admission
         admission.is_used = True
         request = _Request(self, kind, items, is_many, forward, timeout_s, self._clock.seconds() + timeout_s)
+        self._last_deadline = max(request.deadline, self._last_deadline if self._line.tickets else -inf)
         if not items:
             request.charge = admission.free
-        elif not (self._pace.is_leaderless() or self._is_blocked(request)):
+        elif not (self._pace.is_leaderless() or self._is_blocked()):
             request.charge = admission.enter(kind, self._times.estimate_us(request))
         try:
             if request.charge is None:
@@ -234,17 +247,19 @@ class Timeouts:
 
     # -- the queue
 
-    def _is_blocked(self, newest: _Request | None = None) -> bool:
-        """Return whether this server must catch up before it admits even the newest request."""
+    def _is_blocked(self) -> bool:
+        """Return whether this server must catch up before it can answer even the request with the most time left."""
         server = self._server
-        if server.is_catching_up:
-            # No estimate is reliable enough here, since the replayed commands may differ greatly in cost. A standby
-            # relays its requests instead, and a server that isn't a member refuses them.
-            return server.may_answer and server.live is not None and not server.live.is_outside
-        if not server.lag_s:
+        if not (server.is_catching_up or server.lag_s):
             return False
-        newest = newest or next((each.request for each in reversed(self._line.tickets.values())), None)
-        return self._pace.lags_beyond(newest.timeout_s if newest else inf, LAG_SHARE)
+        now = self._clock.seconds()
+        if server.is_catching_up or self._pace.lags_beyond():
+            self._settled_at = now + self._pace.leader_wait_s
+        if server.is_catching_up:
+            # No estimate is reliable yet, since the replayed commands may differ greatly in cost. A standby relays its
+            # requests instead, and a server that isn't a member refuses them.
+            return server.may_answer and server.live is not None and not server.live.is_outside
+        return self._pace.lags_beyond(self._last_deadline - now, SETTLING_SHARE if now < self._settled_at else 1.0)
 
     def _enqueue(self, request: _Request) -> None:
         """
@@ -286,7 +301,7 @@ class Timeouts:
                 # errback may also have cancelled this one.
                 if now >= request.admit_by or request.outcome is None:
                     raise Busy(now - request.deadline + request.timeout_s)
-                if self._server.lag_s and self._pace.lags_beyond(request.deadline - now, LAG_SHARE):
+                if self._pace.lags_beyond(request.deadline - now):
                     raise Late(self._pace.why_behind())
                 self._pass_to_node(request)
             except Refusal as refusal:
@@ -345,7 +360,7 @@ class Timeouts:
     def _expire(self, request: _Request, now: float) -> None:
         is_queued = request.charge is None
         no_leader = self._pace.refusal() if is_queued else None
-        if is_queued and no_leader is None and self._is_blocked(request):
+        if is_queued and no_leader is None and self._is_blocked():
             self._admission.refuse(self._line, [request], Late(self._pace.why_behind()))
         elif is_queued and no_leader is None:
             self.withdraw(request)
