@@ -98,6 +98,7 @@ def test_a_restored_cluster_is_accepted_although_the_listed_server_lags():
 def test_a_replaced_server_is_not_mistaken_for_a_load_balancer_and_tried_first():
     """Its host may be switched off, so that each attempt takes seconds."""
     _, _, busy = replaced_cluster()
+    busy.now += 10
     busy.lose()
     busy.sleep()
     assert busy.address in NEW[1:]

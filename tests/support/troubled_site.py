@@ -13,6 +13,7 @@ from __future__ import annotations
 import random
 from datetime import timedelta
 from functools import partial
+from math import inf
 
 import attrs
 from twisted.internet.defer import Deferred, succeed
@@ -36,8 +37,8 @@ RECOVERY_S = 6
 NORMAL_S = 0.3
 NOTICE_S = 1.5
 """A server may need this long to notice its trouble. The commands that it has admitted by then may have no outcome."""
-FEW = 4
-"""This many later commands of a caller may have no outcome, since a server only estimates how far it is behind."""
+MISJUDGED = 1.5
+"""A server only estimates its lag. It may still admit a command while the lag is this multiple of its time limit."""
 
 PAUSE_S = 0.4
 WRITES_PER_S = 10
@@ -73,12 +74,15 @@ class TroubledSite(BusySite):
     Three servers and a spare one, under steady writes.
 
     :ivar costs: by server, how long each method takes. `grind` is the steady writer's command.
+    :ivar burst: the numbers of the `grind` commands that don't come from the steady writer, whose numbers are negative.
     :ivar changed: the servers whose code isn't the active one, from their next start on.
     """
 
     def __init__(self, role, seed=0, **settings):
         self.costs = {f"s{number}": {} for number in range(1, 5)}
         self.changed, self.callers, self.began = set(), [], None
+        self.burst = set()
+        self._borderline = set()  # The numbers of the commands that `MISJUDGED` excuses.
         super().__init__(seed, machine=Works, has_users=True, passive=1, **settings)
         self.victim = self.leader if role == "leader" else self.follower
         self.server = self.cluster.servers[self.victim]
@@ -168,14 +172,22 @@ class TroubledSite(BusySite):
 
     def _http_call(self):
         if self.server.node is not None and not self.network.http[self.victim].is_finishing:
-            return self.post("note", at=self.victim)[0]
+            return self._note_lag(self.post("note", at=self.victim)[0])
         self._end(call := self._new_call(), ConnectionRefusedError())
         return call
 
     def _plugin_call(self, timeout):
-        call = self._new_call()
+        call = self._note_lag(self._new_call(), timeout)
         proposed = self.propose(self.victim, Works.note, call.number, timeout=timeout)
         proposed.addCallbacks(lambda _: self._end(call, call.number), lambda failure: self._end(call, failure.value))
+        return call
+
+    def _note_lag(self, call, timeout=inf):
+        """Excuse a command if the victim's machine is slow, and its true lag is near the command's time limit."""
+        missed = {*self.done(self.third)} - {*self.done(self.victim)}
+        lag_s = sum(number < 0 or number in self.burst for number in missed) * self.costs[self.victim].get("grind", 0)
+        if 0 < lag_s <= MISJUDGED * min(timeout, self.server.node.settings.forward_timeout / 1000):
+            self._borderline.add(call.number)
         return call
 
     # -- the judge
@@ -203,8 +215,9 @@ class TroubledSite(BusySite):
     def _complaint_of_bound(self, caller):
         later = [each for each in caller.calls if each.began > self.began + NOTICE_S]
         unknown = [each for each in later if each.ended and not (each.is_answered or is_refusal(each.outcome))]
+        unknown = [each for each in unknown if each.number not in self._borderline]
         waiting = [each for each in later if each.ended is None and caller.name != "timeout=60"]
-        if len(unknown) > FEW:
+        if unknown:
             return f"{len(unknown)} of {len(later)} commands have an unknown outcome"
         return "no answer" if waiting else ""
 
@@ -330,7 +343,8 @@ def restart(site, between=lambda: None):
 
 def replaying(site):
     def write():
-        site.wait([site.propose(site.third, Works.grind, site._new_call().number) for _ in range(700)][-1])
+        site.burst = {site._new_call().number for _ in range(700)}
+        site.wait([site.propose(site.third, Works.grind, number) for number in sorted(site.burst)][-1])
         site.costs[site.victim]["grind"] = 0.012
 
     restart(site, write)
