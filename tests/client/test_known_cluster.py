@@ -104,6 +104,17 @@ def test_a_replaced_server_is_not_mistaken_for_a_load_balancer_and_tried_first()
     assert busy.address in NEW[1:]
 
 
+def test_a_former_members_address_that_leads_to_another_server_is_a_load_balancer():
+    settings = ClientSettings("a:1")
+    client = connection(settings)
+    welcome(client, ("a:1",), "a:1", term=1)
+    for _ in range(2):
+        welcome(client, NEW, "d:1", term=2)
+    client.lose()
+    client.sleep()
+    assert client.address == "a:1"
+
+
 @pytest.mark.parametrize("address", ["c:1", "gateway:1"])
 def test_a_new_connection_starts_at_an_address_that_has_worked(address):
     """For example in a forked child. A firewall may block the other addresses."""

@@ -86,6 +86,8 @@ class KnownCluster:
     def learn(self, address: str, welcome: Welcome, members: list[str]) -> None:
         """Record the `Welcome` from `address`, which names `members`. An outdated server can only add members."""
         self.worked |= {address}
+        if welcome.address != address:
+            self.former -= {address}  # A former member's address now leads to another server, as a load balancer does.
         if welcome.cluster_id and welcome.cluster_id != self.cluster_id and (welcome.term != 0 or not self.cluster_id):
             self.cluster_id, self.term = welcome.cluster_id, 0  # A restored cluster has a new id, and its own terms.
         # An earlier term is from a deposed leader, or has waited in an idle socket.
@@ -135,7 +137,7 @@ class ServerChoice:
     @property
     def gateways(self) -> list[str]:
         """
-        The usable gateways: configured addresses that never were a member's, such as load balancers.
+        The usable gateways: configured addresses that aren't a member's or in `former`, such as load balancers.
 
         Normally these are the gateways that have worked. If one has worked and no member's address has, they are all
         gateways.
