@@ -1,5 +1,8 @@
 """An HTTP caller at a follower that is behind gets a result or a definite refusal, within `forward_timeout`."""
 
+import itertools
+import math
+
 import pytest
 
 from tests.support.busy_site import BusySite, Mill
@@ -51,6 +54,26 @@ def test_a_disk_that_needs_seconds_for_each_sync_does_not_count_as_hung():
     calls = post_during(site, 10)
     site.check()
     assert all(each.is_answered and each.seconds < 4.1 for each in calls[20:])
+
+
+def test_a_call_that_has_waited_for_a_stall_needs_no_empty_backlog():
+    site = BusySite(seconds={"grind": 0.05})
+    site.finish([site.post("grind")[0]])
+    numbers = itertools.count(-1, -1)
+
+    def grind(_=None):
+        site.cluster.node(site.leader).propose(encode_call(Mill.grind, (next(numbers),), {})).addCallback(grind)
+
+    for _ in range(24):
+        grind()
+    site.cluster.run(4)
+    node = site.cluster.node(site.follower)
+    server = site.cluster.servers[site.follower]
+    usual, server.disk_seconds = server.disk_seconds, lambda: 2.8
+    assert site.cluster.run_until(lambda: node._server.lag_s == math.inf, 3)
+    server.disk_seconds = usual
+    calls = post_during(site, 0.3)
+    assert all(each.is_answered for each in site.finish(calls))
 
 
 def stalled_site():

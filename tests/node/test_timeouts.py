@@ -191,14 +191,14 @@ def test_a_follower_that_lags_admits_only_the_requests_that_it_can_answer_in_tim
     assert site.done()[100:] == [patient.value]
 
 
+def keep_in_flight(site):
+    site.leader.propose(site.command()).addCallback(lambda _: keep_in_flight(site))
+
+
 def keep_behind(site, backlog_s):
     """Keep this much work in flight, in commands without a timeout."""
-
-    def propose(_=None):
-        site.leader.propose(site.command()).addCallback(propose)
-
     for _ in range(round(backlog_s / site.seconds)):
-        propose()
+        keep_in_flight(site)
     site.run(3 * backlog_s)
 
 
@@ -209,6 +209,17 @@ def test_a_steady_backlog_refuses_no_request_that_has_enough_time(backlog_s, tim
     outcomes = site.offer(lambda: site.follower.propose(site.command(), timeout=timeout), load=0.01, seconds=3)
     site.run(backlog_s + 0.5)
     assert [type(each.value) for each in outcomes] == [bytes] * 3
+
+
+def test_the_estimate_of_a_lag_forgets_commands_that_were_slower():
+    site = Site(seconds=0.1)
+    keep_behind(site, 2)
+    site.run(20)
+    site.seconds = 0.02
+    for _ in range(80):
+        keep_in_flight(site)
+    site.run(7)
+    assert 1.5 < site.follower._server.lag_s < 2.5
 
 
 def test_requests_with_too_little_time_do_not_block_one_that_has_enough():

@@ -40,13 +40,6 @@ A request larger than this may take milliseconds to convert, so it is queued in 
 several reactor turns.
 """
 
-CAUGHT_UP_S = 0.25
-"""
-A request that has waited for this server to catch up is admitted once the server's lag is below this.
-
-A longer lag could outlast the rest of its `forward_timeout`, after which the request is refused.
-"""
-
 _BROWSER_HEADERS = frozenset([b"Origin", b"Sec-Fetch-Site", b"Referer"])
 _READING = (b"GET", b"HEAD")
 
@@ -136,8 +129,7 @@ class Api:
         self._admission = admission_of(host)
         self._line = Line(self._admit, _refuse, is_ordered=False)  # All HTTP requests count as one caller.
         # Requests that arrive while this server is too far behind have their own line, so that they delay no later one.
-        is_behind = partial(self._admission.pace.lags_beyond, CAUGHT_UP_S)
-        self._parked = Line(self._admit, _refuse, is_ordered=False, is_blocked=is_behind)
+        self._parked = Line(self._admit, _refuse, is_ordered=False, is_blocked=self._is_parked_blocked)
         self._about: MachineInfo | None = None
         self._served: dict[frozenset[str], dict[str, MethodInfo]] = {}
         self._documents: dict[tuple[frozenset[str], bool], bytes] = {}
@@ -277,8 +269,18 @@ class Api:
             admission.add(line, kind, [(exchange, _Call(exchange, method, user, call, keyed), call)])
 
     def _expire(self, exchange: BaseExchange) -> None:
-        """Refuse a request if it is still waiting for this server to catch up."""
+        """Refuse a parked request if it still hasn't been admitted, since its `forward_timeout` is over."""
         self._admission.refuse(self._parked, [exchange], Late(self._admission.pace.why_behind()))
+
+    def _is_parked_blocked(self) -> bool:
+        """Return whether this server is too far behind to answer even the newest parked request in time."""
+        newest = next(reversed(self._parked.tickets.values()), None)
+        return self._would_be_late(newest.request.exchange) if newest else self._admission.pace.lags_beyond()
+
+    def _would_be_late(self, exchange: BaseExchange) -> bool:
+        """Return whether a request is parked, and this server's lag exceeds the rest of its `forward_timeout`."""
+        pace, (line, since) = self._admission.pace, exchange.queued_in or (None, 0.0)
+        return line is self._parked and pace.lags_beyond(since + pace.leader_wait_s - self._host.reactor.seconds())
 
     def _admit(self, calls: list[_Call], charge: Charge) -> None:
         """Submit requests that have waited in the admission queue. Recheck their users, which may have changed."""
@@ -286,6 +288,8 @@ class Api:
             own = charge.take_one()
             if (user := self._host.logins.present(each.user)) is None or not user.has_rights_of(each.user):
                 each.exchange.fail(Problem(Kind.LOGIN_NEEDED, "the users have changed; log in again"))
+            elif self._would_be_late(each.exchange):
+                each.exchange.fail(Late(self._admission.pace.why_behind()))
             each.exchange.attempt(self._submit, *each, own)
             if each.exchange.is_over:
                 own.release()

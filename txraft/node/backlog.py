@@ -57,8 +57,8 @@ class Backlog:
         """The applied index, and since when committed entries have been waiting without any being applied."""
         self._longest_pause_s = 0.0
         """The longest such wait that has ended since this server fell behind."""
-        self._baseline: tuple[int, float] | None = None
-        """The applied index and `Applier.total_s` when this server fell behind; None while it keeps up."""
+        self._work: deque[tuple[int, float]] = deque(maxlen=5)
+        """Samples of (applied index, `Applier.total_s`), one per second of commands while this server is behind."""
 
     def start(self, raft: Raft) -> None:
         self._began_at = self._server.clock.seconds()
@@ -73,7 +73,7 @@ class Backlog:
             self._round.clear()
             server.is_replaying = True
             self._lags.clear()
-            self._baseline = None
+            self._work.clear()
         if server.is_replaying:
             self._measure_lag(raft, now)
         if raft.role.leader_id is None or not raft.is_restored:
@@ -103,7 +103,8 @@ class Backlog:
         if (round_s >= BEHIND_S or self._last_round_s >= BEHIND_S) and server.may_answer and not raft.is_outside:
             server.lag_s = self._estimate_lag_s(raft, now)
         else:
-            server.lag_s, self._baseline, self._longest_pause_s = 0.0, None, 0.0
+            server.lag_s = self._longest_pause_s = 0.0
+            self._work.clear()
             if raft.applied_index != self._applied_index or self._began_at == now:
                 self._applied_index, self._progress_at = raft.applied_index, now
 
@@ -117,7 +118,9 @@ class Backlog:
         if now - self._progress_at >= max(BEHIND_S, 2 * self._longest_pause_s):
             # The disk is hung or full, or a snapshot is arriving. A merely slow disk has had such pauses before.
             return math.inf
-        first_index, first_s = self._baseline = self._baseline or (applied_index, total_s)
+        if not self._work or total_s >= self._work[-1][1] + 1:
+            self._work.append((applied_index, total_s))
+        first_index, first_s = self._work[0]
         return count * (total_s - first_s) / max(1, applied_index - first_index)
 
     def _measure_lag(self, raft: Raft, now: float) -> None:

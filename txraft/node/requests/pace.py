@@ -94,7 +94,7 @@ class Pace:
         """
         Return whether this server is so far behind that it would need over `share` of a new request's time to catch up.
 
-        A request has `seconds`, but on a follower at most `forward_timeout`.
+        A request has `seconds`, but on a follower at most `forward_timeout`. So by default, this is false on a leader.
         """
         server = self._server
         if not server.lag_s or (raft := server.live) is None:

@@ -61,9 +61,10 @@ SLOW_MARGIN_SHARE = 0.5
 
 SETTLING_SHARE = 0.7
 """
-For a while after a server was too far behind for any request, its lag must fit into this fraction of a request's time.
+For a while after a server was too far behind for any request, its lag must fit into this fraction of `forward_timeout`.
 
 Otherwise, all requests that have waited would be admitted just when the estimate says that they can barely succeed.
+This applies only to requests that have enough time to wait that long.
 """
 
 _STOPPING = "this server is stopping"
@@ -259,7 +260,8 @@ class Timeouts:
             # No estimate is reliable yet, since the replayed commands may differ greatly in cost. A standby relays its
             # requests instead, and a server that isn't a member refuses them.
             return server.may_answer and server.live is not None and not server.live.is_outside
-        return self._pace.lags_beyond(self._last_deadline - now, SETTLING_SHARE if now < self._settled_at else 1.0)
+        may_settle = now < self._settled_at < self._last_deadline - self._pace.leader_wait_s
+        return self._pace.lags_beyond(self._last_deadline - now, SETTLING_SHARE if may_settle else 1.0)
 
     def _enqueue(self, request: _Request) -> None:
         """
