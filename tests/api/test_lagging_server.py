@@ -57,23 +57,24 @@ def test_a_disk_that_needs_seconds_for_each_sync_does_not_count_as_hung():
 
 
 def test_a_call_that_has_waited_for_a_stall_needs_no_empty_backlog():
+    """Only the calls that have too little time left for that backlog are refused."""
     site = BusySite(seconds={"grind": 0.05})
     site.finish([site.post("grind")[0]])
     numbers = itertools.count(-1, -1)
 
-    def grind(_=None):
-        site.cluster.node(site.leader).propose(encode_call(Mill.grind, (next(numbers),), {})).addCallback(grind)
+    def grind():
+        site.cluster.node(site.leader).propose(encode_call(Mill.grind, (next(numbers),), {}))
+        site.clock.callLater(0.125, grind)
 
-    for _ in range(24):
-        grind()
-    site.cluster.run(4)
+    grind()
     node = site.cluster.node(site.follower)
     server = site.cluster.servers[site.follower]
-    usual, server.disk_seconds = server.disk_seconds, lambda: 2.8
+    usual, server.disk_seconds = server.disk_seconds, lambda: 6
     assert site.cluster.run_until(lambda: node._server.lag_s == math.inf, 3)
     server.disk_seconds = usual
-    calls = post_during(site, 0.3)
-    assert all(each.is_answered for each in site.finish(calls))
+    calls = site.finish(post_during(site, 4.9))
+    assert calls[0].outcome.args == (503,) and all(each.is_answered for each in calls[-18:])
+    assert max(each.seconds for each in calls) < 5.2
 
 
 def stalled_site():

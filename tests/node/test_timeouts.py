@@ -215,9 +215,10 @@ def test_the_estimate_of_a_lag_forgets_commands_that_were_slower():
     site = Site(seconds=0.1)
     keep_behind(site, 2)
     site.run(20)
-    site.seconds = 0.02
     for _ in range(80):
         keep_in_flight(site)
+    site.run(2)
+    site.seconds = 0.02
     site.run(7)
     assert 1.5 < site.follower._server.lag_s < 2.5
 

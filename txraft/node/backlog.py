@@ -115,11 +115,11 @@ class Backlog:
         if applied_index != self._applied_index or not count:
             self._longest_pause_s = max(self._longest_pause_s, now - self._progress_at)
             self._applied_index, self._progress_at = applied_index, now
+        if not self._work or total_s >= self._work[-1][1] + 1:
+            self._work.append((applied_index, total_s))
         if now - self._progress_at >= max(BEHIND_S, 2 * self._longest_pause_s):
             # The disk is hung or full, or a snapshot is arriving. A merely slow disk has had such pauses before.
             return math.inf
-        if not self._work or total_s >= self._work[-1][1] + 1:
-            self._work.append((applied_index, total_s))
         first_index, first_s = self._work[0]
         return count * (total_s - first_s) / max(1, applied_index - first_index)
 
