@@ -5,7 +5,8 @@ Access to the server's admission queue for txraft's built-in ports. `txraft.node
 from __future__ import annotations
 
 from txraft.frontend.host import Host
-from txraft.node.requests.admission import COMMANDS, QUERIES, Admission, Busy, Charge, Late, Line, Switching
+from txraft.node.requests.admission import COMMANDS, QUERIES, Admission, Busy, Charge, Line, Switching
+from txraft.node.requests.timeouts import Late
 
 __all__ = ["COMMANDS", "QUERIES", "Busy", "Charge", "Late", "Line", "Switching", "admission_of"]
 

@@ -95,13 +95,6 @@ class Busy(Overloaded):
         Refusal.__init__(self, f"{why}; make fewer calls, or allow more time. `raftctl status` shows the load")
 
 
-class Late(Busy):
-    """A request timed out without any effect, for a reason that may be unrelated to the admission queue."""
-
-    def __init__(self, why: str) -> None:
-        Refusal.__init__(self, f"{why}; try another server, or allow more time. `raftctl why` has the details")
-
-
 class Switching(Busy):
     """A command was refused without any effect, because the cluster is switching to changed code."""
 

@@ -6,7 +6,8 @@ Handles a plugin's requests that have a `timeout`. In the admission queue, they 
        │                       └─ at the deadline: `OutcomeUnknown` for a command, `Overloaded` for a read
        └─ shortly before the deadline: `Overloaded`; without a leader, `NotLeader` at the deadline
 
-Requests stay queued while this server replays its log, or is so far behind that it wouldn't answer them in time.
+Requests stay queued until this server has applied what it missed before its start, and whenever it is so far behind
+that it wouldn't answer them in time.
 
 A submitted request keeps its share of the budget until the node answers, even if its caller has timed out or cancelled,
 because the state machine still has to run it.
@@ -30,7 +31,7 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.errors import OutcomeUnknown, Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer
 from txraft.node.meters import Meters
-from txraft.node.requests.admission import COMMANDS, Admission, Busy, Charge, Late, Line
+from txraft.node.requests.admission import COMMANDS, Admission, Busy, Charge, Line
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
 from txraft.node.requests.pace import Pace
@@ -70,6 +71,13 @@ This applies only to requests that have enough time to wait that long.
 _STOPPING = "this server is stopping"
 _SPARE_ALARMS = 256
 """Finished requests stay in the timeout heap until they outnumber the pending ones by this many."""
+
+
+class Late(Busy):
+    """A request timed out without any effect, for a reason that may be unrelated to the admission queue."""
+
+    def __init__(self, why: str) -> None:
+        Refusal.__init__(self, f"{why}; try another server, or allow more time. `raftctl why` has the details")
 
 
 def seconds_of(timeout: object) -> float:
