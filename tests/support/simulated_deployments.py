@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+from unittest import mock
 
 import attrs
 from twisted.internet.defer import CancelledError, Deferred
@@ -19,6 +20,7 @@ from txraft.deploy.replay_job import ISourceArchive
 from txraft.deploy.same_state import control_result
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import SnapshotWay
+from txraft.node import RaftNode
 from txraft.sessions.active_code import CodeId
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
@@ -205,12 +207,15 @@ class World:
         self.codes[name] = code or self.codes[name]
         self.cluster.servers[name].machine_id = self.machine_id(self.codes[name])
         usual, self.cluster.settings = self.cluster.settings, self.cluster.settings | settings
-        self.cluster.start(name)
+        kept, start_service = self.kept.setdefault(name, KeptCode(self, name)), RaftNode.startService
+
+        def start_as_assembled(node):
+            node.kept_code, node.evidence.store = kept, self.notes.setdefault(name, Notes())
+            start_service(node)
+
+        with mock.patch.object(RaftNode, "startService", start_as_assembled):
+            self.cluster.start(name)
         self.cluster.settings = usual
-        kept = self.node(name).replays.archive = self.kept.setdefault(name, KeptCode(self, name))
-        evidence = self.node(name).evidence
-        evidence.store = self.notes.setdefault(name, Notes())
-        evidence.start(self.node(name).raft)
         if self.has_copies:
             kept.copies[self.key_of(name)] = self.codes[name]
 
