@@ -288,9 +288,9 @@ def test_an_equal_digest_drops_what_a_standby_has_written_for_calls_of_the_old_c
     world.sell(1)
     world.kill("s1")
     world.start("s1", unguarded)
-    world.wait(lambda: replica(world, "s1").machine.total and world.node("s1")._state.unconfirmed)
+    world.wait(lambda: replica(world, "s1").machine.total and world.node("s1")._state.provenance.unconfirmed)
     replica(world, "s1").machine.large = 7
-    world.wait(lambda: not world.node("s1")._state.unconfirmed)
+    world.wait(lambda: not world.node("s1")._state.provenance.unconfirmed)
     assert replica(world, "s1").machine.large == 0
 
 

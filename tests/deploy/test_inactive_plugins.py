@@ -113,9 +113,12 @@ def test_an_equal_digest_confirms_no_state_with_skipped_commands():
     world.sell(5000, "s2")
     state = world.node("s1")._state
     world.wait(lambda: state.failure)
-    first_index = state.unconfirmed_index
+    first_index = state.provenance.unconfirmed_index
     world.wait(lambda: world.node("s1").replicas.own.confirmation.index > first_index)
-    assert (world.node("s1").replicas.own.confirmation.is_equal, state.unconfirmed_index) == (True, first_index)
+    assert (world.node("s1").replicas.own.confirmation.is_equal, state.provenance.unconfirmed_index) == (
+        True,
+        first_index,
+    )
 
 
 def test_the_active_code_that_raises_still_stops_its_server():

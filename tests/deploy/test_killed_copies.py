@@ -53,7 +53,7 @@ def copy_until(world, step):
         "sending": lambda: has_run("transfer", SUCCESSOR, 0.7),
         "stored": lambda: successor.snapshots.newest_index >= last._state.changed_index,
         "restoring": lambda: has_run("restore", SUCCESSOR, 3),
-        "restored": lambda: not successor._state.unconfirmed,
+        "restored": lambda: not successor._state.provenance.unconfirmed,
         "checked": lambda: has_run("digest", SUCCESSOR, 0) or not world.has_digests,
         "transferred": lambda: successor.raft.leader_id == SUCCESSOR,
     }

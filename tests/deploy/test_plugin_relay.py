@@ -205,7 +205,7 @@ def test_a_state_that_is_known_to_be_wrong_gives_no_result():
     node = world.cluster.node(world.a)
     node.snapshots.receiver.is_wanted = lambda offer: False
     world.cluster.servers[world.a].machine.total = 7
-    node._state.mark_unconfirmed(1, Unconfirmed.DIGEST)
+    node._state.verification.applied_unconfirmed(1, Unconfirmed.DIGEST)
     node.deployments.evaluate(node.raft)
     calls = [node.propose(b"a"), node.propose(b"lazy"), node.read(b"lazy")]
     assert [type(world.outcome(each)) for each in calls] == [int, OutcomeUnknown, Quarantined]

@@ -342,7 +342,7 @@ def test_the_operator_can_accept_a_state_that_only_its_snapshot_leaves_unconfirm
     node = world.node("s1")
     world.wait(lambda: node.raft.is_restored)
     # As after a claim of entries that this snapshot has.
-    node._state.mark_unconfirmed(node._state.origin, Unconfirmed.SOURCE)
+    node._state.verification.applied_unconfirmed(node._state.origin, Unconfirmed.SOURCE)
     assert world.sell(0) == 5020
 
 

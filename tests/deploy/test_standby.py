@@ -62,7 +62,7 @@ def test_a_transfer_to_an_unconfirmed_server_is_refused_for_now():
     name = next(each for each in world.ids if world.node(each) is not world.cluster.leader())
     node = world.node(name)
     node.snapshots.receiver.is_wanted = lambda offer: False
-    node._state.mark_unconfirmed(1, Unconfirmed.DIGEST)
+    node._state.verification.applied_unconfirmed(1, Unconfirmed.DIGEST)
     node.deployments.evaluate(node.raft)
     world.run(1)
     refusal = transfer(world, name)

@@ -74,7 +74,7 @@ def test_a_server_refuses_clients_from_the_very_entry_at_which_its_replay_differ
 
     def look(run, results):
         """A plugin's callback may read the machine here, in the middle of a slice."""
-        seen.append((node._state.is_trusted, node._server.refuses_clients))
+        seen.append((node._state.verification.is_trusted, node._server.refuses_clients))
         answer(run, results)
 
     node._proposals.answer = look

@@ -73,7 +73,7 @@ def test_each_entry_gives_the_same_result_and_the_same_state(tmp_path, name, sta
     expected = {index: step for index, step in FACTS[name]["steps"].items() if int(index) > start}
     assert [*steps.items()] == [*expected.items()]
     assert state.machine.machine.contents() == FACTS[name]["contents"]
-    assert state.is_trusted
+    assert state.verification.is_trusted
     assert digests(state) == FACTS[name]["digests"], "servers of 0.4 compare their replicas with ours"
 
 
@@ -82,7 +82,7 @@ def test_a_replay_of_the_first_codes_entries_by_the_second_code_stays_unconfirme
     unpack(DATA / "deployed.tar.xz", tmp_path, start)
     _, state = replay(tmp_path / "data", class_of("deployed"))
     assert state.machine.machine.contents() != FACTS["deployed"]["contents"]
-    assert not state.is_trusted
+    assert not state.verification.is_trusted
 
 
 def test_the_note_of_a_clean_stop_is_read(tmp_path):

@@ -51,7 +51,7 @@ def test_each_entry_gives_the_same_result_and_the_same_state(tmp_path, name, sta
     steps, state = replay(tmp_path / "data", module_of(name).Yard)
     assert [*steps.items()] == [(index, step) for index, step in FACTS[name]["steps"].items() if int(index) > start]
     assert state.machine.machine.contents() == FACTS[name]["contents"]
-    assert state.is_trusted
+    assert state.verification.is_trusted
     assert digests(state) == FACTS[name]["digests"], "servers of 0.5 compare their replicas with ours"
 
 

@@ -52,7 +52,9 @@ def test_each_entry_gives_the_same_result_and_the_same_state(replayed, name, sta
     assert [*steps.items()] == [(index, step) for index, step in facts["steps"].items() if int(index) > start]
     assert state.machine.machine.contents() == facts["contents"]
     # Python's minor version and the machine's libraries count as code. These versions wrote the files.
-    assert state.is_trusted == (sys.version_info[:2] == (3, 11) and importlib.metadata.version("attrs") == "26.1.0")
+    assert state.verification.is_trusted == (
+        sys.version_info[:2] == (3, 11) and importlib.metadata.version("attrs") == "26.1.0"
+    )
     assert digests(state) == facts["digests"], "servers of 0.6 compare their replicas with ours"
     assert state.machine.exact_digest(lambda count: None).hex() == facts["exact"]
 

@@ -59,7 +59,7 @@ def test_each_entry_gives_the_same_result_and_the_same_state(tmp_path, monkeypat
     assert state.machine.machine.contents() == FACTS["contents"]
     assert any("notes" in each for each in scripted_in(state.machine.active.schemas["db"]).dropped)
     # Python's minor version counts as code, and 3.11 wrote these files.
-    assert state.is_trusted == (sys.version_info[:2] == (3, 11))
+    assert state.verification.is_trusted == (sys.version_info[:2] == (3, 11))
     assert digests(state) == FACTS["digests"], "servers of 0.7 compare their replicas with ours"
     assert state.machine.exact_digest(lambda count: None).hex() == FACTS["exact"]
 

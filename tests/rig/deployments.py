@@ -179,7 +179,7 @@ class Trial:
             world.codes[name].__name__,
             sorted(world.kept[name].copies),
             world.active(name),
-            state.unconfirmed.name,
+            state.provenance.unconfirmed.name,
             state.failure is None,
             raft.leader_id == name,
             sorted({code for index, code in self.answered if index > node.snapshots.newest_index}),

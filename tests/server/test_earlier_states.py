@@ -51,7 +51,7 @@ def recorded(monkeypatch):
     def record(state, run, is_late=None):
         results = apply(state, run, is_late)
         # Before the first version is active, the state is the initial one of whichever class reads it.
-        if state.is_trusted and not state.ignored and state.extras.versions():
+        if state.verification.is_trusted and not state.ignored and state.extras.versions():
             index = run.first_index + len(results) - 1 if results else run.last_index
             found[index] = values_of(state.machine._machine.machine)
         return results

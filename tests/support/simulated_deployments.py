@@ -157,7 +157,7 @@ class World:
         self.cluster.record.is_replayed = lambda position, chunks: self.snapshots.append(chunks) or True
         same_table = self.cluster.record.require_table
         self.cluster.record.require_table = lambda *facts: (
-            self.node(facts[-1])._state.unconfirmed_index or same_table(*facts)
+            self.node(facts[-1])._state.provenance.unconfirmed_index or same_table(*facts)
         )
         self.cluster.record.compares = self.has_digests
         self.network = self.connect_clients(seed)

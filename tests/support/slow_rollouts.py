@@ -205,7 +205,7 @@ class _Observer:
             count = len(self._machine.machine.receipts)
             results += apply(index, [command], time_ms)
             self._rollout.index_of_sale |= dict.fromkeys([*self._machine.machine.receipts][count:], index)
-            if self._node._proposals.is_awaited(index) and self._node._state.is_trusted:
+            if self._node._proposals.is_awaited(index) and self._node._state.verification.is_trusted:
                 self._show(index)
         return results
 

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Sequence
 from typing import Any
 
 from twisted.internet.defer import Deferred
@@ -24,12 +24,13 @@ from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, re
 from txraft.deploy.rules.facts import Facts, Unconfirmed, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
-from txraft.deploy.rules.snapshots import NEW_CODE
+from txraft.deploy.rules.snapshots import CONFIRMATION, NEW_CODE
 from txraft.deploy.rules.switch import MAY, Step
 from txraft.deploy.standby import SnapshotRequests, StandbyComparison
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
+from txraft.deploy.verification import Effect, TakeSnapshot, WithholdDigest
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.errors import ChangeRefused
 from txraft.node.forking import IForker
@@ -91,7 +92,7 @@ class Deployments:
         """
         self.verifier = verifier = ReplayVerifier(server, state)
         self.replicas = replicas = Replicas(server, state, store, snapshots, upgrades, forker, propose, verifier, self)
-        self.replays = Replays(server, state, store, snapshots, verifier, replicas.digester, self.warn)
+        self.replays = Replays(server, state, store, snapshots, verifier, replicas.digester, self.warn, self.execute)
         self.is_busy = False
         self.has_minority_code = False
         self._is_old_cluster = False
@@ -100,6 +101,7 @@ class Deployments:
         self._server = server
         self._clock = server.clock
         self._state = state
+        self._verification = state.verification
         self._snapshots = snapshots
         self._upgrades = upgrades
         self._table = state.sessions.comparisons
@@ -148,7 +150,7 @@ class Deployments:
         Whether to stop applying entries during a shutdown: the state is still confirmed, but this server's code isn't
         the active code, so further entries could make the state wrong.
         """
-        return self.hand_over.is_leaving and self._state.has_inactive_code and not self._state.unconfirmed
+        return self.hand_over.is_leaving and self._state.has_inactive_code and not self._state.provenance.unconfirmed
 
     @property
     def served_index(self) -> int:
@@ -157,7 +159,7 @@ class Deployments:
         have been seen.
         """
         raft = self._server.raft
-        is_serving = raft is not None and raft.is_restored and self._state.is_trusted
+        is_serving = raft is not None and raft.is_restored and self._state.verification.is_trusted
         applied_index = raft.applied_index if raft is not None and is_serving else 0
         # The snapshot taken at a clean stop may include entries that no client has seen. They count as served, since
         # other servers may receive that snapshot.
@@ -208,9 +210,11 @@ class Deployments:
             code=state.code_id,
             has_inactive_code=state.has_inactive_code,
             has_failed=state.failure is not None,
-            unconfirmed=state.unconfirmed,
-            unconfirmed_index=state.unconfirmed_index,
-            verdict=self.verifier.verdict(raft, self.replays.is_random) if state.unconfirmed else Verdict.UNPROVEN,
+            unconfirmed=state.provenance.unconfirmed,
+            unconfirmed_index=state.provenance.unconfirmed_index,
+            verdict=self.verifier.verdict(raft, self.replays.is_random)
+            if state.provenance.unconfirmed
+            else Verdict.UNPROVEN,
             dispute=state.dispute,
             tentative_index=self.verifier.tentative_index,
             changed_index=state.changed_index,
@@ -228,7 +232,8 @@ class Deployments:
             is_copying=self.hand_over.is_copying,
             may_accept=self._override.may_accept,
             accepted_entry=self._override.accepted_entry,
-            has_waited=waited_s >= recovery.wait_s(self.replays.progress, state.unconfirmed, self._table.code),
+            has_waited=waited_s
+            >= recovery.wait_s(self.replays.progress, state.provenance.unconfirmed, self._table.code),
             has_short_wait_expired=waited_s >= recovery.RESULTS_WAIT_S,
             has_digests=self._has_digests,
             can_compare=self.comparison.can_compare,
@@ -253,7 +258,7 @@ class Deployments:
         Whether a migration has just switched this server to the new class, while the log still has the old code as
         active.
         """
-        has_inactive_code = self._state.has_inactive_code and not self._state.unconfirmed
+        has_inactive_code = self._state.has_inactive_code and not self._state.provenance.unconfirmed
         return has_inactive_code and self._served_under is not None and self._served_under is self._table.code
 
     def verified_replicas(self, raft: Raft) -> list[str]:
@@ -297,7 +302,9 @@ class Deployments:
         active = self._table.code
         if active is None or not active.counts_files:
             return False
-        return not (self._state.is_trusted and all(each.serves for each in self.statuses.others(raft).values()))
+        return not (
+            self._state.verification.is_trusted and all(each.serves for each in self.statuses.others(raft).values())
+        )
 
     def has_standby(self, raft: Raft) -> bool:
         """Return whether a peer runs code other than the active code, or needs a snapshot to confirm its state."""
@@ -362,6 +369,16 @@ class Deployments:
 
     # -- what this server may do
 
+    def execute(self, effects: Sequence[Effect]) -> None:
+        """Execute the effects of an event of `Verification`."""
+        self._state.execute(effects)
+        for effect in effects:
+            match effect:
+                case TakeSnapshot() if self._snapshots.is_due:
+                    self._snapshots.begin(CONFIRMATION)
+                case WithholdDigest(found):
+                    self.replicas.own.withhold(found)
+
     @property
     def has_trust_changed(self) -> bool:
         """Whether `evaluate` must be called, because `TrackedState.trust` has changed since its last call."""
@@ -409,9 +426,9 @@ class Deployments:
         leader = raft.role if isinstance(raft.role, Leader) else None
         self._evaluated_trust = state.trust
         self._table_check.require_fit(raft, facts)
-        if not state.unconfirmed:
+        if not state.provenance.unconfirmed:
             self.replays.forget()
-        if state.is_trusted:
+        if state.verification.is_trusted:
             if self._served_under is not None and self._served_under != facts.active:
                 # More files may be tracked now than under txraft 0.6. Take a snapshot, because a replay of older
                 # entries wouldn't have the old content of those files.
@@ -434,7 +451,9 @@ class Deployments:
         self.is_busy = not may.serve or (server.must_not_append and leader is not None)
         # Don't take a snapshot after a replay that differs only in results, because a restart in the old environment
         # can still restore the original results.
-        self._needs_snapshot |= state.has_inactive_code or state.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
+        self._needs_snapshot |= (
+            state.has_inactive_code or state.provenance.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
+        )
         if server.refuses_clients and not was_on_standby:
             server.stop_answering(server.extension.refusal(raft))
         if was_held and not server.must_not_append:
@@ -466,7 +485,8 @@ class Deployments:
             self.verifier.record_verified(leader.raft.applied_index)
         if step is Step.GO_ON:
             self.warn(texts.CAUSES.get(facts.unconfirmed, texts.OTHER_REPLAY))
-            self.replicas.keep_state(leader.raft)
+            self.execute(self._verification.overridden(leader.raft.applied_index))
+            self.replicas.restored(leader.raft)
             return
         if step is Step.ADD_VERSIONS:
             self._upgrades.append_versions(leader)
@@ -527,7 +547,7 @@ class Deployments:
         raft = self._server.raft
         if raft is None or self._table.code is None or self._awaits_own_entry(raft):
             return None
-        own = [raft.server_id] if self._state.is_trusted or self._has_migrated else []
+        own = [raft.server_id] if self._state.verification.is_trusted or self._has_migrated else []
         return own + peer_status.serving(self.statuses.others(raft).items())
 
     def confirmed(self) -> Collection[str] | None:
@@ -538,7 +558,7 @@ class Deployments:
         raft = self._server.raft
         if raft is None or self._table.code is None:
             return None
-        return self.verified_replicas(raft) + ([] if self._state.unconfirmed else [raft.server_id])
+        return self.verified_replicas(raft) + ([] if self._state.provenance.unconfirmed else [raft.server_id])
 
     def with_majority(self) -> Collection[str] | None:
         """
@@ -590,7 +610,8 @@ class Deployments:
             self.replicas.quarantine.restore_confirmed(raft)
         self._check_tentative(raft)
         facts = self.facts(raft)
-        if recovery.accepts_equal_state(facts) and state.accept_equal_state():
+        if recovery.accepts_equal_state(facts):
+            self.execute(self._verification.equal_state_accepted())
             facts = self.facts(raft)
         self._enforce_stage(raft, facts)
         self._settle_mismatch(facts)
@@ -606,11 +627,13 @@ class Deployments:
         self.has_minority_code = self.has_minority_code and peer_codes.is_in_minority(facts)
         if active is not None:
             self._upgrades.found(active.level)
-        if self._needs_snapshot and state.is_trusted and not self._server.is_replaying:
+        if self._needs_snapshot and state.verification.is_trusted and not self._server.is_replaying:
             self._needs_snapshot = False
             if state.changed_index:
                 self._snapshots.begin(NEW_CODE)
-        all_serve = facts.is_current and state.is_trusted and all(each.serves for each in facts.others.values())
+        all_serve = (
+            facts.is_current and state.verification.is_trusted and all(each.serves for each in facts.others.values())
+        )
         if all_serve and (active or not facts.has_digests):
             self._due_at = self._clock.seconds() + IDLE_POLL_S
         return facts

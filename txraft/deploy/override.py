@@ -64,7 +64,7 @@ class Override:
         # can't tell whether another server is answering clients.
         if not facts.is_current:
             return False
-        if (self._state.is_trusted or peer_codes.is_served(facts)) and not recovery.is_disputed(facts):
+        if (self._state.verification.is_trusted or peer_codes.is_served(facts)) and not recovery.is_disputed(facts):
             # New commands may arrive now, but `accept_changed_code` was meant only for the entries from before the
             # start.
             self._accepted_index = 0

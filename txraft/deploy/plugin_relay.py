@@ -422,7 +422,7 @@ class PluginRelay:
         items = call.request.items
         results = [*map(self._decoded, reply.results or ())]
         # If this server runs the active code and its state is still unconfirmed, its replay was wrong.
-        is_fit = (state.has_inactive_code or state.is_trusted) and not self._server.restrictions
+        is_fit = (state.has_inactive_code or state.verification.is_trusted) and not self._server.restrictions
         has_own = is_fit and state.failure is None and raft.is_restored and reply.index <= raft.applied_index
         for number, result in enumerate(results):
             if isinstance(result, CannotTravel) and not has_own:

@@ -64,7 +64,7 @@ class Probation:
         """
         state = self._state
         verifier = self._verifier
-        has_differed = not state.is_trusted or verifier.has_differed
+        has_differed = not state.verification.is_trusted or verifier.has_differed
         if has_differed or verifier.is_verifying or raft.term <= self._last_entry[0]:
             return
         # If there was an earlier election, it may have followed a start in the wrong environment, whose digests and
@@ -98,7 +98,7 @@ class Probation:
         if self._server.is_replaying or raft.leader_id is None or not raft.has_applied_own_term:
             return
         self._was_standby |= self._state.has_inactive_code
-        if not self._state.is_trusted:
+        if not self._state.verification.is_trusted:
             return
         now = self._server.clock.seconds()
         if self._ends_at is None:

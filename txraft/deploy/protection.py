@@ -115,13 +115,13 @@ class Protection(Extension):
                 self.verifier.is_starting = False
         if self.verifier.is_enabled:
             self.verifier.applied(raft, run)
-        is_trusted = self._state.is_trusted
+        is_trusted = self._state.verification.is_trusted
         is_check = run.kind is _CHECK
         if is_check:
             self.replicas.applied(raft, run)
             self.vouching.applied(raft)
             self._state.extras.check_variables()
-        elif self._state.unconfirmed_index:
+        elif self._state.provenance.unconfirmed_index:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
         if is_trusted and not is_check and not self.deployments.is_busy:
             return False
@@ -177,14 +177,14 @@ class Protection(Extension):
         timed = self.replicas.timed
         return {
             rows.REBUILDING: lambda _: self.replicas.quarantine.rebuild_index,
-            rows.UNCONFIRMED: lambda _: state.unconfirmed_index,
+            rows.UNCONFIRMED: lambda _: state.provenance.unconfirmed_index,
             # While a replay is being verified, snapshots are refused anyway, so skip the search of the remaining log.
             rows.AWAITS_OTHER_CODE: lambda raft: not self.verifier.is_verifying and awaits_other_code(raft, state),
             rows.OTHER_FORMAT: lambda raft: not deployments.may_write_snapshot(raft),
             rows.BEFORE_SKIPPED: lambda raft: raft.applied_index < self.timed_start.skipped_index,
             rows.KEEPS_WRITES: lambda _: state.keeps_writes,
             rows.UNVERIFIED_REPLAY: lambda raft: self.verifier.is_verifying or deployments.awaits_evidence(raft),
-            rows.UNTRUSTED: lambda _: not state.is_trusted or server.is_quarantined,
+            rows.UNTRUSTED: lambda _: not state.verification.is_trusted or server.is_quarantined,
             rows.INACTIVE_PLUGIN: lambda _: state.has_inactive_plugin,
             rows.QUARANTINED: lambda _: not server.may_share_state,
             rows.STOPPING: lambda _: deployments.hand_over.is_leaving,

@@ -130,14 +130,14 @@ def replay(state: TrackedState, request: ReplayRequest, runs: Iterable[EntryRun]
     for run in _cut(runs, state.checksums):
         state.apply(run)
         alive()
-        if state.unconfirmed is Unconfirmed.LIBRARIES:
-            raise WrongVersion(f"other libraries were installed at entry {state.unconfirmed_index}")
+        if state.provenance.unconfirmed is Unconfirmed.LIBRARIES:
+            raise WrongVersion(f"other libraries were installed at entry {state.provenance.unconfirmed_index}")
         if request.expected is not None and run.first_index <= request.expected.index <= run.last_index:
             _require_digest(state, request.expected, alive)
         if state.checksums.stops[:1] == [run.last_index]:
             _require_checksums(state, request)
-    if state.unconfirmed_index:
-        raise WrongVersion(f"it doesn't hold the code that was active at entry {state.unconfirmed_index}")
+    if state.provenance.unconfirmed_index:
+        raise WrongVersion(f"it doesn't hold the code that was active at entry {state.provenance.unconfirmed_index}")
 
 
 def first_state(

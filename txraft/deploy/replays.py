@@ -17,7 +17,7 @@ may show that the server can keep the state from its own replay.
 
 from __future__ import annotations
 
-from collections.abc import Callable
+from collections.abc import Callable, Sequence
 from enum import Enum
 from typing import Any
 
@@ -37,6 +37,7 @@ from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.rules.facts import Replay, Unconfirmed
 from txraft.deploy.rules.own_code import id_of, lacks_evidence
 from txraft.deploy.tracked_state import TrackedState
+from txraft.deploy.verification import Effect
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
@@ -81,6 +82,7 @@ class Replays:
         verifier: ReplayVerifier,
         digester: Digester,
         warn: Callable[[str], None],
+        execute: Callable[[Sequence[Effect]], None],
     ) -> None:
         """
         `warn` is called with a message for the operator if a replay succeeds only under relaxed rules (`Tolerance`).
@@ -91,6 +93,7 @@ class Replays:
         self.is_random = False
         self._is_tested = False
         self._warn = warn
+        self._execute = execute
         self._verifier = verifier
         self._digester = digester
         self._controlled: ControlResult | None = None
@@ -123,7 +126,7 @@ class Replays:
         state = self._state
         if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
             return Replay.RUNNING
-        if not (state.unconfirmed and self._can_help) or self.archive is None:
+        if not (state.provenance.unconfirmed and self._can_help) or self.archive is None:
             return Replay.NO
         if self._tolerance is not Tolerance.NONE:
             return Replay.OTHER_RESULTS if self._tolerance is Tolerance.RESULTS else Replay.LACKS_LIBRARIES
@@ -133,8 +136,8 @@ class Replays:
     def _can_help(self) -> bool:
         """Whether a replay in a child process could repair this server's state, or explain why it differs."""
         state = self._state
-        if state.unconfirmed is not Unconfirmed.DIGEST:
-            return state.unconfirmed >= Unconfirmed.FILES
+        if state.provenance.unconfirmed is not Unconfirmed.DIGEST:
+            return state.provenance.unconfirmed >= Unconfirmed.FILES
         return state.other_state is not None and bool(state.activations) and not self._is_tested
 
     @property
@@ -163,7 +166,7 @@ class Replays:
             return
         if state.has_inactive_code and active != self._probed[0]:
             self._begin_probe(active)
-        if not state.unconfirmed and self.archive is not None:
+        if not state.provenance.unconfirmed and self.archive is not None:
             self._prune(raft, self.archive, active)
 
     def forget(self) -> None:
@@ -246,7 +249,11 @@ class Replays:
         if first_index <= max(raft.log.base_index, state.origin):
             self.problem = "this server has lost its newest snapshot"
             return
-        if state.unconfirmed is Unconfirmed.DIGEST and (found := state.other_state) and self.archive is not None:
+        if (
+            state.provenance.unconfirmed is Unconfirmed.DIGEST
+            and (found := state.other_state)
+            and self.archive is not None
+        ):
             self._begin_randomness_test(self._control(raft, self.archive, snapshot, found.last_index), found)
             return
         code, ends = _first_source(self._codes_from(self._first_change(raft, first_index)))
@@ -335,7 +342,7 @@ class Replays:
         if (code := self._codes_from(first_index)[0]).has_source(id_of(state.code, code)):
             # This server's own code was active here, so it hasn't tracked at which entries timers changed the state.
             return first_index
-        unconfirmed_index = max(first_index, state.unconfirmed_index)
+        unconfirmed_index = max(first_index, state.provenance.unconfirmed_index)
         runs = raft.log.runs(first_index, unconfirmed_index)
         calls = (run.first_index for run in runs if run.kind in (EntryKind.COMMAND, EntryKind.SESSION))
         return next(calls, unconfirmed_index)
@@ -347,7 +354,7 @@ class Replays:
             _log.info(
                 "the source archive computes the same state as the installed code, so this server keeps its state"
             )
-            self._state.confirm(request.meta.last_index)
+            self._execute(self._state.verification.child_matched(request.meta.last_index))
         if not isinstance(outcome, Failure):
             self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
             if tolerance is not Tolerance.NONE:
@@ -379,7 +386,7 @@ class Replays:
             # A server has applied this entry successfully before. So the child behaves differently, and its earlier
             # results can't be trusted either.
             return
-        if self._state.unconfirmed_index < index:
+        if self._state.provenance.unconfirmed_index < index:
             self.problem = ""
             self._stop_index = index
         else:

@@ -66,7 +66,7 @@ class Reporter:
             return Quarantined(None, why=why, advice="try again when it has restarted")
         leader = self._server.not_leader(raft)
         why = "this server is on standby during a deployment"
-        if self._state.unconfirmed and not self._state.has_inactive_code:
+        if self._state.provenance.unconfirmed and not self._state.has_inactive_code:
             why = "this server's state isn't confirmed yet"
         if leader.leader_id is None:
             return Quarantined(
@@ -206,7 +206,7 @@ class Reporter:
         return "" if additions is None or (active and active.versions) else str(additions.early_write)
 
     def _why_not_serving(self, raft: Raft, facts: Facts) -> Reason | None:
-        if self._state.is_trusted or facts.has_migrated or facts.active is None:
+        if self._state.verification.is_trusted or facts.has_migrated or facts.active is None:
             return None
         if (failure := self._state.failure) and (facts.has_inactive_code or not peer_codes.is_served(facts)):
             return texts.failed(facts, texts.changes(self._state.code, facts.active), failure)
@@ -249,7 +249,7 @@ class Reporter:
         now = self._clock.seconds()
         if server.is_replaying or server.phase is not Phase.RUNNING or raft.leader_id is None:
             return
-        if self._state.is_trusted and (active is not self._announced or self._last_reason[0]):
+        if self._state.verification.is_trusted and (active is not self._announced or self._last_reason[0]):
             if active is not None and self._last_reason[0]:
                 _log.info("this server's code {code} is active", code=active.fingerprint)
             self._announced = active

@@ -65,7 +65,10 @@ async def comparer(state: TrackedState, snapshot: Snapshot, forker: IForker | No
     # state anyway.
     if IComparedMachine.providedBy(machine) or IPreparedRestore.providedBy(machine):
         return None
-    if state.unconfirmed in (Unconfirmed.NONE, Unconfirmed.SKIPPED) or state.changed_index > snapshot.meta.last_index:
+    if (
+        state.provenance.unconfirmed in (Unconfirmed.NONE, Unconfirmed.SKIPPED)
+        or state.changed_index > snapshot.meta.last_index
+    ):
         return None
     try:
         if snapshot.size <= INLINE_BYTES:

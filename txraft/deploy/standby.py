@@ -59,7 +59,7 @@ class StandbyComparison:
         nothing.
         """
         state = self._state
-        is_differing = bool(state.unconfirmed) and self._own.confirmation.result is Result.DIFFERS
+        is_differing = bool(state.provenance.unconfirmed) and self._own.confirmation.result is Result.DIFFERS
         is_differing |= self.replaced_difference is not None
         return is_differing and state.has_inactive_code and not self.takes_snapshot
 
@@ -88,7 +88,7 @@ class StandbyComparison:
         Record whether this server, on new code, has caught up and then passed a comparison with its peers' states.
         """
         state = self._state
-        if not state.unconfirmed and self._own.confirmation.result is Result.DIFFERS:
+        if not state.provenance.unconfirmed and self._own.confirmation.result is Result.DIFFERS:
             self._own.forget_confirmation()
         last = self._own.confirmation
         self._is_new &= not self.was_compared
@@ -96,7 +96,7 @@ class StandbyComparison:
             self.was_compared = False
         elif state.has_inactive_code and not self._server.is_replaying:
             is_live = last.is_live and last.result in (Result.EQUAL, Result.INCOMPARABLE)
-            self.was_compared |= is_live or not state.unconfirmed or not self.can_compare
+            self.was_compared |= is_live or not state.provenance.unconfirmed or not self.can_compare
 
     def update_standby_time(self, facts: Facts) -> None:
         """
@@ -156,4 +156,6 @@ class SnapshotRequests:
             self.wanted_index = 0
         elif self.wanted_index <= (kept_index := max(state.origin, self._snapshots.newest_index)):
             # Keep this index until a snapshot arrives. If it grew with each command, no snapshot would be new enough.
-            self.wanted_index = max(state.changed_index, state.unconfirmed_index, self._asked_index, kept_index + 1)
+            self.wanted_index = max(
+                state.changed_index, state.provenance.unconfirmed_index, self._asked_index, kept_index + 1
+            )

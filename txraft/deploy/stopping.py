@@ -77,7 +77,8 @@ class Stopping:
             await self._until(lambda: False, 2 * settings.heartbeat_rate / 1000)
         last_index = raft.log.last_index
         await self._until(
-            lambda: raft.applied_index >= last_index or not state.is_trusted, raft.liveness.longest_timeout_s()
+            lambda: raft.applied_index >= last_index or not state.verification.is_trusted,
+            raft.liveness.longest_timeout_s(),
         )
         try:
             await self.take_final_snapshot(raft)

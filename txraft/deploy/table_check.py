@@ -42,7 +42,7 @@ class TableCheck:
             return
         # New code may produce different rows from old commands, and an SQL script may fail on those. So wait for a
         # confirmed state.
-        is_unsure = self._state.unconfirmed and self._extras.has_failed_script
+        is_unsure = self._state.provenance.unconfirmed and self._extras.has_failed_script
         if not is_unsure or next_step(facts) is not Step.NOTHING:
             raise WrongVersion(self._extras.table_refusal)
 

@@ -2,12 +2,12 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Collection
+from collections.abc import Callable, Collection, Iterable
 
 from txraft.deploy.checksums import Mismatch, ResultChecksums
 from txraft.deploy.rules import own_code
 from txraft.deploy.rules.facts import Unconfirmed
-from txraft.deploy.rules.own_code import UnconfirmedRange
+from txraft.deploy.verification import BecameEqual, Effect, Verification
 from txraft.errors import MachineError
 from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import State
@@ -26,9 +26,8 @@ class TrackedState(State):
 
     :ivar code: the user's code that applies the next entry; None if the machine is built into txraft, or has no source.
     :ivar has_inactive_code: whether `code` differs from the active code.
-    :ivar unconfirmed: why the state may differ from what the active code computes; `NONE` if it is confirmed.
-    :ivar unconfirmed_index: the first entry that may have been applied wrongly; 0 if there is none.
-    :ivar is_trusted: whether `code` is the active code, and the state is confirmed.
+    :ivar verification: whether the state is correct. The hooks below pass it the events of the log.
+    :ivar provenance: the record of `verification` that says from which entry on the state may be wrong.
     :ivar activations: each version of the code that has been active since the restored snapshot, oldest first.
     :ivar ignored: the kinds of difference from the active code to ignore. Set only for a replay in a child process.
     :ivar checksums: the checksums of the results of applied calls.
@@ -59,9 +58,7 @@ class TrackedState(State):
         """
         super().__init__(machine, sessions)
         self.code = self._code = code
-        self.unconfirmed_index = 0
         self.unchecked_index = 0
-        self.unconfirmed = Unconfirmed.NONE
         self.activations = list[Activate]()
         self.other_state: Mismatch | None = None
         self.dispute: Mismatch | None = None
@@ -71,13 +68,9 @@ class TrackedState(State):
         self._difference = Unconfirmed.NONE
         """How `code` differs from the active code."""
         self._compared: tuple[Code | None, Activate | None] = None, None
-        self._since_equal = UnconfirmedRange()
-        """
-        The entries that may have been applied wrongly since the state last matched a trusted peer's regular digest.
-        That digest ignores dict order, so a match doesn't fully confirm the state.
-        """
         self.has_inactive_code = False
-        self.is_trusted = True
+        self.verification = Verification(self)
+        self.provenance = self.verification.provenance
         self.extras.defer_table_check()
         self.checksums = ResultChecksums(self.extras.outcomes)
         self.stops = self.checksums.stops
@@ -119,7 +112,7 @@ class TrackedState(State):
         Whether this server must get its snapshots from the leader: its code isn't the active code, and either its state
         may be wrong, or the active code may be unable to read its snapshots.
         """
-        return self.has_inactive_plugin or (self.has_inactive_code and bool(self.unconfirmed))
+        return self.has_inactive_plugin or (self.has_inactive_code and bool(self.provenance.unconfirmed))
 
     @property
     def has_new_versions(self) -> bool:
@@ -161,10 +154,10 @@ class TrackedState(State):
         if self._compared[0] is not self.code or self._compared[1] is not active:
             self._compared = self.code, active
             self._difference = own_code.difference_from(active, self.code_id, self.ignored)
+            self.has_inactive_code = bool(self._difference)
+            self.verification.code_changed()
             self.run(extra_records.set, own_code.extra_records_under(active))
-        self.has_inactive_code = bool(self._difference)
-        self.is_trusted = not (self.has_inactive_code or self.unconfirmed)
-        if self.is_trusted:
+        if self.verification.is_trusted:
             self.failure = None
         if additions is None:
             return
@@ -180,7 +173,7 @@ class TrackedState(State):
         """
         An opaque value for change detection. It changes whenever `is_trusted` does, or the reason why that is false.
         """
-        return self.has_inactive_code, self.unconfirmed, self.dispute
+        return self.has_inactive_code, self.provenance.unconfirmed, self.dispute
 
     @property
     def position(self) -> tuple[int, int]:
@@ -192,65 +185,27 @@ class TrackedState(State):
         findings = self._comparisons.last
         return findings.agreed.get(server_id, Point()).index if findings is not None else 0
 
-    @property
-    def unequal_index(self) -> int:
-        """The first entry that may have been applied wrongly since the state last matched a trusted peer's; or 0."""
-        return self._since_equal.first_index
-
-    @property
-    def is_equal(self) -> bool:
-        """Whether the state is known to be right, apart from what `==` ignores, such as the order of a dict."""
-        return not self._since_equal.cause
-
     def is_confirmed_by(self, snapshot_index: int) -> bool:
         """
         Return whether restoring the snapshot that ends at `snapshot_index` would replace this unconfirmed state with a
         confirmed one.
         """
-        return own_code.is_confirmed_by(snapshot_index, self.unconfirmed_index, self.origin)
+        return own_code.is_confirmed_by(snapshot_index, self.provenance.unconfirmed_index, self.origin)
 
-    def mark_equal(self, index: int) -> None:
-        """Record that the state at entry `index` is `==` to a trusted peer's. The order of dicts may still differ."""
-        if self._since_equal.cause is Unconfirmed.SKIPPED:
-            # Even if the digests are equal, the sessions are missing the results of the skipped commands.
-            return
-        self._since_equal = UnconfirmedRange()
-        self.other_state = None
-        self.dispute = None
-        self.checksums.forget(self.changed_index, index)
-        if not self.keeps_writes:
-            self._drop_writes()
+    def execute(self, effects: Iterable[Effect]) -> None:
+        """Execute the effects of an event on the state itself. `Deployments.execute` handles the others."""
+        for effect in effects:
+            if isinstance(effect, BecameEqual):
+                self.other_state = None
+                self.dispute = None
+                self.checksums.forget(self.changed_index, effect.index)
+                if not self.keeps_writes:
+                    self._drop_writes()
+        self._update_code()
 
     def _drop_writes(self) -> None:
         if (additions := self.extras.txraft_additions) is not None and additions.is_protected:
             self.run(additions.drop_writes)
-
-    def accept_equal_state(self) -> bool:
-        """
-        Confirm the state up to the last entry at which it was `==` to a trusted peer's, even if the order of dicts
-        differed.
-
-        Return whether this has confirmed any further entries.
-        """
-        before = self.unconfirmed_index
-        self.unconfirmed, self.unconfirmed_index = self._since_equal
-        self._update_code()
-        return self.unconfirmed_index != before
-
-    def confirm(self, index: int) -> None:
-        """Mark the state as known to be right up to `index`, the entry that was just applied."""
-        self.mark_equal(index)
-        self.accept_equal_state()
-
-    def mark_unconfirmed(self, index: int, cause: Unconfirmed) -> None:
-        """
-        Record that the state may be wrong from entry `index` on, so that it is neither shown to clients nor
-        snapshotted.
-        """
-        known = UnconfirmedRange(self.unconfirmed, self.unconfirmed_index)
-        self.unconfirmed, self.unconfirmed_index = known.including(index, cause)
-        self._since_equal = self._since_equal.including(index, cause)
-        self.is_trusted = False
 
     def mark_disputed(self, found: Mismatch) -> None:
         """
@@ -269,17 +224,16 @@ class TrackedState(State):
         additions = self.extras.txraft_additions
         self.activations = [] if active is None else [active]
         self._drop_writes()
-        self._since_equal = UnconfirmedRange()
-        self.confirm(self.origin)
+        self.execute(self.verification.restored())
         self.checksums.restored(self.origin)
         if self.origin >= self.unchecked_index:
             self.unchecked_index = 0
         if additions and own_code.may_lack_writes(active, self.has_inactive_code, additions.lacked_fields):
-            self.mark_unconfirmed(self.origin, Unconfirmed.SOURCE)
+            self.verification.applied_unconfirmed(self.origin, Unconfirmed.SOURCE)
 
     def _before_change(self, first_index: int) -> None:
         if self.has_inactive_code:
-            self.mark_unconfirmed(first_index, self._difference)
+            self.verification.applied_unconfirmed(first_index, self._difference)
 
     def _after_commands(self, first_index: int) -> None:
         had_inactive_code = self.has_inactive_code
@@ -288,7 +242,7 @@ class TrackedState(State):
         # The entry that switches a typed machine to another class runs no command. So inactive code has applied a
         # command only if the code was inactive both before and after.
         if had_inactive_code and self.has_inactive_code:
-            self.mark_unconfirmed(first_index, self._difference)
+            self.verification.applied_unconfirmed(first_index, self._difference)
 
     def _skip(self, first_index: int, error: MachineError) -> None:
         if self.failure is None:
@@ -296,7 +250,7 @@ class TrackedState(State):
                 raise error
             self.failure = error
             self._on_failure(error)
-        self.mark_unconfirmed(first_index, Unconfirmed.SKIPPED)
+        self.verification.applied_unconfirmed(first_index, Unconfirmed.SKIPPED)
 
     def _apply_check(self, at: Point, data: bytes) -> None:
         before = self._comparisons.code
@@ -307,7 +261,7 @@ class TrackedState(State):
             # Protection was turned off, so every server's state is trusted from now on. A state that has skipped
             # commands would never be repaired, so raise its failure.
             self.activations = []
-            self.confirm(at.index)
+            self.execute(self.verification.activated(at.index, None))
             if self.failure is not None:
                 raise self.failure
         if active is not before or ((last := self._comparisons.last) and last.current.at.index == at.index):
@@ -322,11 +276,7 @@ class TrackedState(State):
         if not is_first and self.extras.txraft_files is not None:
             self.extras.txraft_files.on_switch(self.activations[-1].modules, code.modules)
         self.activations.append(code)
-        if code.covers(self.unconfirmed_index):
-            self.confirm(index)
-        elif code.covers(self.unequal_index):
-            self.mark_equal(index)
-        self._update_code()
+        self.execute(self.verification.activated(index, code))
         found = own_code.unconfirmed_by(code, index, is_first, self._difference, self.origin, self.changed_index)
         if found.cause:
-            self.mark_unconfirmed(found.first_index, found.cause)
+            self.verification.applied_unconfirmed(found.first_index, found.cause)

@@ -155,13 +155,15 @@ class ReplayVerifier:
         found = self.difference(raft)
         if found is not None and found.is_of_state:
             return Verdict.RANDOM if is_random and not found.is_of_exceptions else Verdict.WRONG
-        if state.dispute is not None and state.unconfirmed is Unconfirmed.DIGEST:
+        if state.dispute is not None and state.provenance.unconfirmed is Unconfirmed.DIGEST:
             return Verdict.WRONG
         if found is not None:
             return Verdict.OTHER_RESULTS
         ranges = (self._checksums.overlap(each).entries for each in self.expected(raft))
-        is_covered = any(state.unequal_index in each and state.changed_index in each for each in ranges)
-        has_results = max(state.origin, state.extras.last_none_index) < state.unequal_index
+        is_covered = any(
+            state.provenance.unequal.first_index in each and state.changed_index in each for each in ranges
+        )
+        has_results = max(state.origin, state.extras.last_none_index) < state.provenance.unequal.first_index
         return Verdict.SAME_OUTCOMES if is_covered and has_results else Verdict.UNPROVEN
 
     def check_tentative(self, raft: Raft, disputes: Iterable[Mismatch]) -> None:
@@ -172,7 +174,12 @@ class ReplayVerifier:
             such a range unless it is verified, since it may have made the same mistake.
         """
         state = self._state
-        if state.unconfirmed > Unconfirmed.DIGEST or state.dispute or self.is_verifying or not state.activations:
+        if (
+            state.provenance.unconfirmed > Unconfirmed.DIGEST
+            or state.dispute
+            or self.is_verifying
+            or not state.activations
+        ):
             return
         for entries, found in map(self._checksums.overlap, self.expected(raft)):
             if found is not None and found.is_of_state:
@@ -186,7 +193,7 @@ class ReplayVerifier:
     def _reject(self, found: Mismatch) -> None:
         self.record_own_mismatch(found)
         self._state.mark_disputed(found)
-        self._state.mark_unconfirmed(found.last_index, Unconfirmed.DIGEST)
+        self._state.verification.applied_unconfirmed(found.last_index, Unconfirmed.DIGEST)
 
     def record_own_mismatch(self, found: Mismatch) -> None:
         """Log and remember that this server's replay differs from what it computed before its restart."""
@@ -214,7 +221,7 @@ class ReplayVerifier:
         Whether this server's replay gave different results than clients got before the restart, and the cluster has
         kept the resulting state anyway.
         """
-        return self._wrong_origin == self._state.origin and self._state.is_equal
+        return self._wrong_origin == self._state.origin and not self._state.provenance.unequal.cause
 
     def settle(self) -> None:
         """Forget that a replay has differed. Call this once the state is repaired, or the operator is warned."""
@@ -242,7 +249,9 @@ class ReplayVerifier:
         found = self._checksums.compare()
         is_worse = found is not None and found.is_of_state and state.dispute is None
         # Changed code is expected to produce different outcomes, so reject only the active code's replay.
-        if found is not None and (state.is_equal or (is_worse and state.unconfirmed is Unconfirmed.DIGEST)):
+        if found is not None and (
+            not state.provenance.unequal.cause or (is_worse and state.provenance.unconfirmed is Unconfirmed.DIGEST)
+        ):
             self._reject(found)
         if not self._checksums.stops:
             self._prune()
@@ -261,13 +270,13 @@ class ReplayVerifier:
     def _write(self, term: int, index: int) -> None:
         state = self._state
         is_tentative = self.is_starting and self.tentative_index
-        if state.unconfirmed or state.unchecked_index or is_tentative or not self._server.may_share_state:
+        if state.provenance.unconfirmed or state.unchecked_index or is_tentative or not self._server.may_share_state:
             self._checksums.remember(index)
             return
         record = self._own = self._checksums.export(self._server.identity.cluster_id, term, index)
         if self.store is not None:
             self.store.write(OWN, encode(record))
-        if self.is_rolling and state.is_trusted:
+        if self.is_rolling and state.verification.is_trusted:
             self._notices.send(record)
 
     def tell(self, raft: Raft, peers: Collection[str], is_rolling: bool, is_current: bool) -> None:
@@ -281,7 +290,7 @@ class ReplayVerifier:
         :param is_current: whether this server has applied an entry of its leader's term.
         """
         self.is_rolling = is_rolling
-        if self._state.unconfirmed:
+        if self._state.provenance.unconfirmed:
             self.unproven = self.unproven[0], _NO_END
         elif is_current and self.unproven[1] == _NO_END:
             self.unproven = self.unproven[0], raft.applied_index
@@ -297,7 +306,9 @@ class ReplayVerifier:
         Only the peers in `asking` are compared again. The others keep their old value, because each change of this
         result causes a status message to all peers.
         """
-        for sender, record in self._notices.fresh().items() if asking and not self._state.unconfirmed else ():
+        for sender, record in (
+            self._notices.fresh().items() if asking and not self._state.provenance.unconfirmed else ()
+        ):
             if sender in asking and self._checksums.agrees_with(record):
                 self._agrees = self._agrees | {sender: record.index}
         return self._agrees

@@ -94,7 +94,7 @@ class Replicas:
         Whether this server's state may be wrong, because changed code computed it, or its replay didn't match the
         original run.
         """
-        return bool(self._state.unconfirmed)
+        return bool(self._state.provenance.unconfirmed)
 
     @property
     def findings(self) -> Findings | None:
@@ -129,7 +129,9 @@ class Replicas:
         """
         self.quarantine.update(raft)
         # After a recovery, the cluster has a new id. The digests recorded under the old id can still confirm a replay.
-        findings = self._table.last if self._state.unconfirmed or self._state.unchecked_index else self.findings
+        findings = (
+            self._table.last if self._state.provenance.unconfirmed or self._state.unchecked_index else self.findings
+        )
         if findings is not None:
             self.scans.applied(findings, is_check=findings.current.at.index >= run.first_index)
         if findings is not None and findings.current.at.index >= run.first_index:
@@ -206,13 +208,6 @@ class Replicas:
         return findings.sources if is_decided else None
 
     # -- deployments
-
-    def keep_state(self, raft: Raft) -> None:
-        """
-        Accept this server's state although nothing has verified it, and have it compared with the other replicas again.
-        """
-        self._state.confirm(raft.applied_index)
-        self.restored(raft)
 
     def share(self, wanted: Mapping[str, int]) -> None:
         """
@@ -292,7 +287,7 @@ class Replicas:
         except Refusal as refusal:
             return fail(refusal)
         if why := self.checks.why_not(raft, self.findings) or (
-            _UNCONFIRMED_LEADER if self._state.unconfirmed_index else ""
+            _UNCONFIRMED_LEADER if self._state.provenance.unconfirmed_index else ""
         ):
             return fail(CheckRefused(f"the replicas can't be compared: {why}"))
         findings, active = self.findings, self._table.code
@@ -328,7 +323,7 @@ class Replicas:
         findings = self.findings
         if server_id not in members:
             raise CheckRefused(f"{server_id} is not a member of this cluster; the members are {', '.join(members)}")
-        if self._state.unconfirmed_index:
+        if self._state.provenance.unconfirmed_index:
             raise CheckRefused(_UNCONFIRMED_LEADER)
         if findings is not None and server_id in findings.changed:
             if keep:

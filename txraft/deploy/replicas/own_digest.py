@@ -43,7 +43,6 @@ from txraft.deploy.replicas.scans import Scans
 from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.replicas.view import DeploymentView
 from txraft.deploy.rules.facts import Unconfirmed
-from txraft.deploy.rules.snapshots import CONFIRMATION
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer
@@ -147,7 +146,9 @@ class OwnDigest:
         if self._may_have_missed_check(raft, findings):
             self._state.unchecked_index = index
         is_replayed = index == self._state.unchecked_index and self._table.code is not None
-        has_differed = self._state.unconfirmed > Unconfirmed.DIGEST and self.confirmation.result is Result.DIFFERS
+        has_differed = (
+            self._state.provenance.unconfirmed > Unconfirmed.DIGEST and self.confirmation.result is Result.DIFFERS
+        )
         if findings.current.check.attempt:
             self.digesting = self._timed.hash_at(raft, findings.current)
             self.digesting.addCallbacks(partial(self._hashed, index), lambda failure: failure.trap(CancelledError))
@@ -158,7 +159,7 @@ class OwnDigest:
             # the transfer.
             self.report = self.new_report(index, problem=_UNCONFIRMED, changed_parts=self.confirmation.parts)
         elif is_replayed or self._needs_digest(raft, findings):
-            if is_replayed or self._state.unconfirmed_index:
+            if is_replayed or self._state.provenance.unconfirmed_index:
                 self.confirming = Confirmation(index, is_live=not self._server.is_replaying)
             self._digest(raft, findings.current, self._must_scan(raft, findings.current))
             self.confirm(raft)  # Ignore the result: the deployment is re-evaluated after each check anyway.
@@ -186,10 +187,14 @@ class OwnDigest:
         has_replayed = self._verifier.is_starting and state.changed_index
         if not has_replayed or self._digester.machine is None or state.unchecked_index:
             return False
-        return state.unconfirmed <= Unconfirmed.DIGEST and not state.dispute and should_compute_digest(raft, findings)
+        return (
+            state.provenance.unconfirmed <= Unconfirmed.DIGEST
+            and not state.dispute
+            and should_compute_digest(raft, findings)
+        )
 
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
-        if self._state.unconfirmed_index:
+        if self._state.provenance.unconfirmed_index:
             return should_compute_digest(raft, findings)
         # Skip a check if a later one is in the log. Otherwise a server that is replaying or catching up would hash its
         # state many times.
@@ -199,7 +204,7 @@ class OwnDigest:
     def _digest(self, raft: Raft, round_: Round, scans: bool) -> None:
         machine, index = self._digester.machine, round_.at.index
         self.uses_sums = self._scans.has_running_sums and not scans
-        if machine is None and not self._state.is_trusted:
+        if machine is None and not self._state.verification.is_trusted:
             self.report = self.new_report(index, problem=NO_DIGEST)
             return
         new_bytes = raft.log.bytes_between(max(self._digested_index, raft.log.base_index) + 1, index + 1)
@@ -320,7 +325,7 @@ class OwnDigest:
         is_waiting = self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
         state = self._state
         verified = self._deployment.verified_replicas(raft)
-        found = confirm(raft, findings, own, verified, is_waiting and bool(state.unconfirmed))
+        found = confirm(raft, findings, own, verified, is_waiting and bool(state.provenance.unconfirmed))
         if found is None:
             return False
         may_be_wrong_sum = found.result is Result.DIFFERS and self.uses_sums and not self._has_scanned
@@ -336,36 +341,23 @@ class OwnDigest:
         if own.index >= state.unchecked_index:
             state.unchecked_index = 0
         differs = found.result is Result.DIFFERS
-        if differs:
-            if not state.unconfirmed:
-                # Request a new check before a snapshot. The check shows whether the other servers have the same wrong
-                # state.
-                found = attrs.evolve(found, result=Result.NO_REFERENCE)
-            state.mark_unconfirmed(own.index, Unconfirmed.DIGEST)
-        if not state.unconfirmed:
-            return False
-        self._settle(raft, own, found, begun.is_live)
-        return differs or found.result is Result.EQUAL
+        if differs or state.provenance.unconfirmed:
+            # A replay compares at the newest check, unless a switch follows. If that comparison was slow, count it as
+            # live, so that it isn't repeated.
+            is_recent = self.is_slow and not any(isinstance(entry, Activate) for _, entry in unapplied(raft))
+            # Request a new check before a snapshot. It shows whether the other servers have the same wrong state.
+            result = found.result if state.provenance.unconfirmed else Result.NO_REFERENCE
+            self.confirmation = attrs.evolve(found, result=result, is_live=begun.is_live or is_recent)
+        was_unconfirmed = bool(state.provenance.unconfirmed)
+        self._deployment.execute(state.verification.digest_compared(found, raft.applied_index))
+        return differs or (was_unconfirmed and found.result is Result.EQUAL)
 
-    def _settle(self, raft: Raft, own: Report, found: Confirmation, is_live: bool) -> None:
-        """
-        Record the result of comparing this server's unconfirmed state. If the state is equal, confirm it. Otherwise,
-        remove the hashes from the report `own` that must not be used to confirm other servers.
-        """
-        state = self._state
-        # A replay compares at the newest check, unless a switch follows. If that comparison was slow, count it as live,
-        # so that it isn't repeated.
-        is_recent = self.is_slow and not any(isinstance(entry, Activate) for _, entry in unapplied(raft))
-        self.confirmation = attrs.evolve(found, is_live=is_live or is_recent)
+    def withhold(self, found: Confirmation) -> None:
+        """Remove the hashes that the comparison `found` hasn't confirmed from this server's report."""
+        if (own := self.report) is None:
+            return
         if found.is_equal:
-            state.mark_equal(raft.applied_index)
-        if found.result is Result.EQUAL:
-            state.confirm(raft.applied_index)
-            if self._snapshots.is_due:
-                self._snapshots.begin(CONFIRMATION)
-        elif found.is_equal:
-            # The states are `==`, so the regular digest may be reported. But omit the exact digest, which must not be
-            # used to confirm another server.
+            # The states are `==`, so only the exact digest may be wrong.
             self.report = msgspec.structs.replace(own, exact=msgspec.UNSET)
         else:
             parts = found.parts or msgspec.UNSET
@@ -377,7 +369,11 @@ class OwnDigest:
         hashes in the log. `found` is the result of the comparison with the trusted hashes.
         """
         state = self._state
-        is_replay = own.index == state.unchecked_index and state.unconfirmed <= Unconfirmed.DIGEST and not own.problem
+        is_replay = (
+            own.index == state.unchecked_index
+            and state.provenance.unconfirmed <= Unconfirmed.DIGEST
+            and not own.problem
+        )
         if is_replay and found.is_equal:
             self._verifier.record_verified(own.index)
         earlier = [self._earlier] if self._earlier is not None and self._earlier.index == own.index else []

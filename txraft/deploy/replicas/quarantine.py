@@ -132,7 +132,9 @@ class Quarantine:
         ]
         alarm = self._own_alarm
         # Don't save a state that is merely unconfirmed, since no client has seen it.
-        if (alarm is None and not indexes) or (self._state.unconfirmed_index and not (alarm and alarm.parts)):
+        if (alarm is None and not indexes) or (
+            self._state.provenance.unconfirmed_index and not (alarm and alarm.parts)
+        ):
             return succeed(None)
         return self.rebuilder.save(offer, max(indexes, default=self.rebuild_index))
 
@@ -142,7 +144,9 @@ class Quarantine:
         with the old code.
         """
         if not self.rebuild_index:
-            self.rebuilder.advance(raft, self._state.unconfirmed_index, lambda: bool(self._state.unconfirmed))
+            self.rebuilder.advance(
+                raft, self._state.provenance.unconfirmed_index, lambda: bool(self._state.provenance.unconfirmed)
+            )
 
     def reasons(self) -> Iterator[Reason]:
         """Yield a message for operators if a disk error delays this server's rebuild, or if it may have failed."""

@@ -184,7 +184,7 @@ class TimedChecks:
         is_due = now >= max(self._due_at, self._checked_at + pause_s)
         repetition = findings.next_attempt if findings else 0
         attempt = repetition if repetition and not self._deployment.is_rolling(raft) else int(is_due)
-        may_check = self._state.is_trusted and not self._is_stopping
+        may_check = self._state.verification.is_trusted and not self._is_stopping
         return attempt if attempt and may_check and not self.awaits_peer(raft) else 0
 
     def _must_repeat_comparison(self, raft: Raft, findings: Findings) -> bool:

@@ -1,15 +1,18 @@
-"""The interface through which the replica comparison reads the status of a deployment."""
+"""The interface through which the replica comparison reaches the deployment."""
 
 from __future__ import annotations
 
-from collections.abc import Collection
+from collections.abc import Collection, Sequence
 from typing import Protocol
 
 from txraft.core.raft import Raft
+from txraft.deploy.verification import Effect
 
 
 class DeploymentView(Protocol):
-    """The read-only subset of `Deployments` that this package uses. The methods are documented on that class."""
+    """The subset of `Deployments` that this package uses. The methods are documented on that class."""
+
+    def execute(self, effects: Sequence[Effect]) -> None: ...
 
     def verified_replicas(self, raft: Raft) -> Collection[str]: ...
 
