@@ -96,9 +96,9 @@ def test_a_server_without_checksums_says_from_its_start_that_it_has_a_digest_to_
     world.notes.clear()
     for name in world.ids:
         world.start(name)
-        assert world.node(name).evidence.is_verifying
+        assert world.node(name)._state.verification.is_verifying
     world.check(priced)
-    assert not any(world.node(name).evidence.is_verifying for name in world.ids)
+    assert not any(world.node(name)._state.verification.is_verifying for name in world.ids)
 
 
 def test_followers_that_never_saw_the_last_outcome_do_not_silence_the_alarm():

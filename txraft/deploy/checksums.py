@@ -126,16 +126,22 @@ class ResultChecksums:
     Detects a wrong replay of the log, by comparing running checksums of the commands' results with stored ones.
 
     :ivar stops: the log indexes that have a stored checksum, in order. Stop applying at each, and call `compare`.
+    :ivar stored: the last record that was exported, or loaded from disk; None if there is none.
     """
 
     def __init__(self, read: Callable[[], Sums | None]) -> None:
         self.is_kept = read() is not None
         self.stops: list[int] = []
+        self.stored: Checkpoints | None = None
         self._read = read
         self._expected: Sequence[Checkpoints] = ()
         self._sums_at: dict[int, Sums] = {}
         self._recent: deque[tuple[int, Sums]] = deque(maxlen=RECENT_RUNS)
         self.add_checkpoint(0)
+
+    def load(self, data: bytes) -> None:
+        """Load the record that this server stored before its restart."""
+        self.stored = decode(data)
 
     def expect(self, records: Sequence[Checkpoints]) -> None:
         """Set the stored checksums that the coming replay must reproduce. Call this before the state is restored."""
@@ -204,7 +210,8 @@ class ResultChecksums:
         raised, results = sums = self._read() or (0, 0)
         self._recent.append((index, sums))
         self._expected = ()
-        return Checkpoints(cluster_id, term, index, {**self._sums_at, index: (raised & _MASK, results & _MASK)})
+        self.stored = Checkpoints(cluster_id, term, index, {**self._sums_at, index: (raised & _MASK, results & _MASK)})
+        return self.stored
 
     def agrees_with(self, record: Checkpoints) -> bool:
         """Return whether this server has computed the same checksums as a peer's record. False if that is unknown."""

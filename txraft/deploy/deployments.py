@@ -14,24 +14,23 @@ from txraft.core.levels import Feature, Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
+from txraft.deploy.checksums import verifiable_index
 from txraft.deploy.hand_over import HandOver
 from txraft.deploy.override import Override
-from txraft.deploy.probation import Probation
 from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.replicas.confirmation import Result, unapplied
+from txraft.deploy.replicas.confirmation import Result, last_own_digest, unapplied
 from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, recovery, switch
 from txraft.deploy.rules.facts import Facts, Unconfirmed, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
-from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.rules.snapshots import CONFIRMATION, NEW_CODE
 from txraft.deploy.rules.switch import MAY, Step
 from txraft.deploy.standby import SnapshotRequests, StandbyComparison
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
-from txraft.deploy.verification import Effect, TakeSnapshot, WithholdDigest
-from txraft.deploy.verifier import ReplayVerifier
+from txraft.deploy.verification import Effect, LogMismatch, TakeSnapshot, WarnOperator, WithholdDigest
+from txraft.deploy.verifier import ReplayVerifier, log_mismatch
 from txraft.errors import ChangeRefused
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
@@ -90,9 +89,9 @@ class Deployments:
         :param has_unappended: returns whether accepted commands are still waiting to be appended to the log
             (`Intake.has_unappended`).
         """
-        self.verifier = verifier = ReplayVerifier(server, state)
-        self.replicas = replicas = Replicas(server, state, store, snapshots, upgrades, forker, propose, verifier, self)
-        self.replays = Replays(server, state, store, snapshots, verifier, replicas.digester, self.warn, self.execute)
+        self.verifier = verifier = ReplayVerifier(server, state, self.execute)
+        self.replicas = replicas = Replicas(server, state, store, snapshots, upgrades, forker, propose, self)
+        self.replays = Replays(server, state, store, snapshots, verifier, replicas.digester, self.execute)
         self.is_busy = False
         self.has_minority_code = False
         self._is_old_cluster = False
@@ -114,13 +113,12 @@ class Deployments:
         self._due_at = 0.0
         self._served_under: Activate | None = None
         self._table_check = TableCheck(state)
-        self.probation = Probation(server, state, verifier, self.statuses)
         self._appended: tuple[Leader | None, int] = None, 0
         """The `Leader` role in which this server last appended a deployment entry, and that entry's index."""
         self._needs_snapshot = False
         self.changed_past = ""
         self._evaluated_trust: object = None
-        """`TrackedState.trust` at the last evaluation."""
+        """`Verification.trust` at the last evaluation."""
         self.removable_snapshot: Callable[[], str] = lambda: ""
 
     @property
@@ -159,7 +157,7 @@ class Deployments:
         have been seen.
         """
         raft = self._server.raft
-        is_serving = raft is not None and raft.is_restored and self._state.verification.is_trusted
+        is_serving = raft is not None and raft.is_restored and self._verification.is_trusted
         applied_index = raft.applied_index if raft is not None and is_serving else 0
         # The snapshot taken at a clean stop may include entries that no client has seen. They count as served, since
         # other servers may receive that snapshot.
@@ -175,10 +173,19 @@ class Deployments:
         self._override.start(raft.log.last_index)
         self.comparison.start(raft.log.last_index)
         self._upgrades.start(raft)
+        own_report = None
         if self.is_enabled:
-            self.replicas.start(raft)
+            own_report = last_own_digest(raft)
+            self.replicas.timed.start(raft)
         self.verifier.start(raft)
-        self.probation.start(raft)
+        digest_index = own_report.index if own_report is not None else 0
+        evidence_index = verifiable_index(self.verifier.expected(raft), raft.applied_index, digest_index)
+        self._verification.started(
+            (raft.log.last_term, raft.log.last_index),
+            own_report,
+            evidence_index if self._state.code is not None else None,
+            self._state.has_users_code,
+        )
         self.evaluate(raft)
 
     # -- inputs of the rules
@@ -212,11 +219,9 @@ class Deployments:
             has_failed=state.failure is not None,
             unconfirmed=state.provenance.unconfirmed,
             unconfirmed_index=state.provenance.unconfirmed_index,
-            verdict=self.verifier.verdict(raft, self.replays.is_random)
-            if state.provenance.unconfirmed
-            else Verdict.UNPROVEN,
-            dispute=state.dispute,
-            tentative_index=self.verifier.tentative_index,
+            verdict=self._verdict(raft) if state.provenance.unconfirmed else Verdict.UNPROVEN,
+            dispute=self._verification.replay.dispute,
+            tentative_index=self._verification.tentative_index,
             changed_index=state.changed_index,
             awaits_versions=state.awaits_versions,
             has_new_versions=state.has_new_versions,
@@ -240,6 +245,10 @@ class Deployments:
             opts_out=self.is_wanted is False,
             is_unmarked=self._is_undecided and not _has_history(raft),
         )
+
+    def _verdict(self, raft: Raft) -> Verdict:
+        overlaps = self.verifier.overlaps(raft)
+        return self._verification.verdict(overlaps, self.replays.is_random, self._state.extras.last_none_index)
 
     def _peers_up(self, raft: Raft) -> list[str]:
         """
@@ -302,9 +311,7 @@ class Deployments:
         active = self._table.code
         if active is None or not active.counts_files:
             return False
-        return not (
-            self._state.verification.is_trusted and all(each.serves for each in self.statuses.others(raft).values())
-        )
+        return not (self._verification.is_trusted and all(each.serves for each in self.statuses.others(raft).values()))
 
     def has_standby(self, raft: Raft) -> bool:
         """Return whether a peer runs code other than the active code, or needs a snapshot to confirm its state."""
@@ -340,13 +347,13 @@ class Deployments:
             has_copy=has_copy,
             may_replay=recovery.may_replay(facts),
             lacks_room=not raft.has_space,
-            unproven=self.verifier.unproven,
+            unproven=self._verification.replay.unverified,
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
             has_host_files=self.comparison.has_host_files(facts),
-            is_verifying=self.verifier.is_verifying,
+            is_verifying=self._verification.is_verifying,
             dispute=facts.dispute if recovery.is_disputed(facts) else None,
             has_failed=facts.has_failed,
-            is_on_probation=self.probation.is_on,
+            is_on_probation=self._verification.replay.probation is not None,
             is_hashing=self.replicas.own.is_hashing,
             is_restoring=has_right_snapshot and not self.replicas.quarantine.rebuilder.problem,
         )
@@ -378,11 +385,17 @@ class Deployments:
                     self._snapshots.begin(CONFIRMATION)
                 case WithholdDigest(found):
                     self.replicas.own.withhold(found)
+                case LogMismatch(mismatch):
+                    log_mismatch(mismatch)
+                case WarnOperator(cause, mismatch):
+                    changes = texts.changes(self._state.code, self._table.code) if self._table.code else ""
+                    self.changed_past = texts.changed_past(cause, changes, mismatch, self.removable_snapshot())
+                    _log.error("{sentence}", sentence=self.changed_past)
 
     @property
     def has_trust_changed(self) -> bool:
-        """Whether `evaluate` must be called, because `TrackedState.trust` has changed since its last call."""
-        return self._state.trust != self._evaluated_trust
+        """Whether `evaluate` must be called, because `Verification.trust` has changed since its last call."""
+        return self._verification.trust != self._evaluated_trust
 
     def evaluate(self, raft: Raft) -> None:
         """
@@ -401,9 +414,9 @@ class Deployments:
             self._stop_enforcing(raft)
 
     def _check_tentative(self, raft: Raft) -> None:
-        if self.verifier.tentative_index:
-            others = self.statuses.others(raft).values()
-            self.verifier.check_tentative(raft, [each.dispute for each in others if each.dispute])
+        if self._verification.tentative_index:
+            disputes = [each.dispute for each in self.statuses.others(raft).values() if each.dispute]
+            self.execute(self._verification.peer_checksums_compared(self.verifier.overlaps(raft), disputes))
 
     def _stop_enforcing(self, raft: Raft) -> None:
         """Lift all deployment restrictions, since the log shows that this cluster doesn't track code changes."""
@@ -424,11 +437,11 @@ class Deployments:
         server = self._server
         state = self._state
         leader = raft.role if isinstance(raft.role, Leader) else None
-        self._evaluated_trust = state.trust
+        self._evaluated_trust = self._verification.trust
         self._table_check.require_fit(raft, facts)
         if not state.provenance.unconfirmed:
             self.replays.forget()
-        if state.verification.is_trusted:
+        if self._verification.is_trusted:
             if self._served_under is not None and self._served_under != facts.active:
                 # More files may be tracked now than under txraft 0.6. Take a snapshot, because a replay of older
                 # entries wouldn't have the old content of those files.
@@ -451,9 +464,7 @@ class Deployments:
         self.is_busy = not may.serve or (server.must_not_append and leader is not None)
         # Don't take a snapshot after a replay that differs only in results, because a restart in the old environment
         # can still restore the original results.
-        self._needs_snapshot |= (
-            state.has_inactive_code or state.provenance.unconfirmed > Unconfirmed.DIGEST or bool(state.dispute)
-        )
+        self._needs_snapshot |= state.has_inactive_code or not self._verification.is_undisputed_replay
         if server.refuses_clients and not was_on_standby:
             server.stop_answering(server.extension.refusal(raft))
         if was_held and not server.must_not_append:
@@ -479,12 +490,7 @@ class Deployments:
         next_index = leader.raft.log.last_index + 1
         if step in (Step.NOTHING, Step.SHARE_STATE) or not leader.may_append:
             return
-        reason = recovery.override_reason(facts) if facts.unconfirmed else None
-        if reason not in (None, OverrideReason.UNSERVED):
-            # Mark the state as verified, so that the followers adopt it even if their own checksums contradict it.
-            self.verifier.record_verified(leader.raft.applied_index)
         if step is Step.GO_ON:
-            self.warn(texts.CAUSES.get(facts.unconfirmed, texts.OTHER_REPLAY))
             self.execute(self._verification.overridden(leader.raft.applied_index))
             self.replicas.restored(leader.raft)
             return
@@ -495,10 +501,7 @@ class Deployments:
                 _log.warn("from now on, this plugin's deployments are unprotected; see docs/deploy.md#plugins")
             leader.append_unreserved(EntryKind.CHECK, encode(NoActiveCode(next_index if facts.active else 1)))
         elif step is Step.CLAIM:
-            if reason is OverrideReason.NO_EVIDENCE:
-                self.warn(texts.CAUSES.get(facts.unconfirmed, texts.NO_REPLAY))
-            elif reason is OverrideReason.SAME_OUTCOMES:
-                self.warn(texts.SAME_OUTCOMES)
+            self.execute(self._verification.claimed(leader.raft.applied_index, recovery.override_reason(facts)))
             self._activate(leader, facts, facts.unconfirmed_index)
         elif facts.active is None:
             self._activate(leader, facts, self._table.no_code.first_index if self._table.no_code else 1)
@@ -547,7 +550,7 @@ class Deployments:
         raft = self._server.raft
         if raft is None or self._table.code is None or self._awaits_own_entry(raft):
             return None
-        own = [raft.server_id] if self._state.verification.is_trusted or self._has_migrated else []
+        own = [raft.server_id] if self._verification.is_trusted or self._has_migrated else []
         return own + peer_status.serving(self.statuses.others(raft).items())
 
     def confirmed(self) -> Collection[str] | None:
@@ -627,38 +630,29 @@ class Deployments:
         self.has_minority_code = self.has_minority_code and peer_codes.is_in_minority(facts)
         if active is not None:
             self._upgrades.found(active.level)
-        if self._needs_snapshot and state.verification.is_trusted and not self._server.is_replaying:
+        if self._needs_snapshot and self._verification.is_trusted and not self._server.is_replaying:
             self._needs_snapshot = False
             if state.changed_index:
                 self._snapshots.begin(NEW_CODE)
         all_serve = (
-            facts.is_current and state.verification.is_trusted and all(each.serves for each in facts.others.values())
+            facts.is_current and self._verification.is_trusted and all(each.serves for each in facts.others.values())
         )
         if all_serve and (active or not facts.has_digests):
             self._due_at = self._clock.seconds() + IDLE_POLL_S
         return facts
 
     def _settle_mismatch(self, facts: Facts) -> None:
-        """
-        Resolve a mismatch between this server's replay and its original results: clear the mismatch if a peer with a
-        verified state has repaired it, and otherwise warn the operator. Do nothing while that is still undecided.
-        """
-        verifier = self.verifier
-        if verifier.mismatch is None:
-            return
-        checkpoint_index = verifier.disputed.index if verifier.disputed is not None else 0
-        is_right = not verifier.is_wrong_state_kept and recovery.is_verified_by_peer(
-            facts, verifier.mismatch.last_index, checkpoint_index
-        )
-        if is_right:
-            verifier.settle()
-        elif is_right is not None:
-            self.warn(texts.OTHER_REPLAY)
+        """Find out from the peers' statuses whether the last mismatch is repaired, or must be reported."""
+        if (unsettled := self._verification.replay.unsettled) is not None:
+            checkpoint_index = unsettled.checkpoints.index if unsettled.checkpoints is not None else 0
+            has_original = recovery.is_verified_by_peer(facts, unsettled.mismatch.last_index, checkpoint_index)
+            self.execute(self._verification.peers_consulted(has_original))
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""
         status = self.status(raft, facts)
-        self.verifier.tell(raft, [*self.statuses.connected(), *facts.others], self.is_rolling(raft), facts.is_current)
+        self._verification.progressed(raft.applied_index, facts.is_current)
+        self.verifier.tell(raft, [*self.statuses.connected(), *facts.others], self.is_rolling(raft))
         self.statuses.tell(raft, status)
         self.snapshot_requests.update(facts, status.wants)
         if any(each.is_hashing for each in facts.others.values()):
@@ -669,17 +663,6 @@ class Deployments:
             self.replicas.checks.hurry()
         if given.rebuilds:
             self.replicas.send_state(raft, given.rebuilds)
-
-    def warn(self, cause: str) -> None:
-        """
-        Log an error that acknowledged results may have changed, with the explanation `cause`. The health status shows
-        this warning until the server is restarted.
-        """
-        active = self._table.code
-        changes = texts.changes(self._state.code, active) if active else ""
-        self.changed_past = texts.changed_past(cause, changes, self.verifier.mismatch, self.removable_snapshot())
-        self.verifier.settle()
-        _log.error("{sentence}", sentence=self.changed_past)
 
 
 def _has_history(raft: Raft) -> bool:

@@ -67,6 +67,8 @@ class Protection(Extension):
     ) -> None:
         self._server = server
         self._state = state
+        self._verification = state.verification
+        self._replay = state.verification.replay
         self._proposals = proposals
         self.deployments = deployments
         self.replicas = replicas = deployments.replicas
@@ -99,8 +101,8 @@ class Protection(Extension):
             if self.relay is not None:
                 self.relay.reconsider(raft)
             self.reporter.announce(raft, facts)
-        if self.deployments.probation.is_on:
-            self.deployments.probation.tick(raft, self.deployments.is_enabled)
+        if self._replay.probation is not None:
+            self.vouching.tick(raft, self._replay.probation)
         if (switching := self.migrations.switching) is not None:
             self.migrations.tick(raft, switching)
 
@@ -108,14 +110,14 @@ class Protection(Extension):
         return any(each.receive(sender, payload) for each in (self.deployments, self.verifier, self.migrations))
 
     def on_applied(self, raft: Raft, run: EntryRun) -> bool:
-        if self.verifier.is_starting and run.term == raft.term:
+        if self._replay.is_starting and run.term == raft.term:
             if run.kind is EntryKind.NOOP:
-                self.deployments.probation.after_election(raft)
+                self.vouching.after_election(raft)
             else:
-                self.verifier.is_starting = False
+                self._verification.start_ended()
         if self.verifier.is_enabled:
             self.verifier.applied(raft, run)
-        is_trusted = self._state.verification.is_trusted
+        is_trusted = self._verification.is_trusted
         is_check = run.kind is _CHECK
         if is_check:
             self.replicas.applied(raft, run)
@@ -126,7 +128,7 @@ class Protection(Extension):
         if is_trusted and not is_check and not self.deployments.is_busy:
             return False
         # The new leader's first entry is the last chance to verify tentative entries against the peers' checksums.
-        ends_replay = self.verifier.is_starting and run.term == raft.term
+        ends_replay = self._replay.is_starting and run.term == raft.term
         if is_check or ends_replay or self.deployments.has_trust_changed:
             self.deployments.evaluate(raft)
             return self.holds_state()
@@ -174,17 +176,18 @@ class Protection(Extension):
         server = self._server
         state = self._state
         deployments = self.deployments
+        verification = self._verification
         timed = self.replicas.timed
         return {
             rows.REBUILDING: lambda _: self.replicas.quarantine.rebuild_index,
             rows.UNCONFIRMED: lambda _: state.provenance.unconfirmed_index,
             # While a replay is being verified, snapshots are refused anyway, so skip the search of the remaining log.
-            rows.AWAITS_OTHER_CODE: lambda raft: not self.verifier.is_verifying and awaits_other_code(raft, state),
+            rows.AWAITS_OTHER_CODE: lambda raft: not verification.is_verifying and awaits_other_code(raft, state),
             rows.OTHER_FORMAT: lambda raft: not deployments.may_write_snapshot(raft),
             rows.BEFORE_SKIPPED: lambda raft: raft.applied_index < self.timed_start.skipped_index,
             rows.KEEPS_WRITES: lambda _: state.keeps_writes,
-            rows.UNVERIFIED_REPLAY: lambda raft: self.verifier.is_verifying or deployments.awaits_evidence(raft),
-            rows.UNTRUSTED: lambda _: not state.verification.is_trusted or server.is_quarantined,
+            rows.UNVERIFIED_REPLAY: lambda raft: verification.is_verifying or deployments.awaits_evidence(raft),
+            rows.UNTRUSTED: lambda _: not verification.is_trusted or server.is_quarantined,
             rows.INACTIVE_PLUGIN: lambda _: state.has_inactive_plugin,
             rows.QUARANTINED: lambda _: not server.may_share_state,
             rows.STOPPING: lambda _: deployments.hand_over.is_leaving,
@@ -195,7 +198,7 @@ class Protection(Extension):
             rows.NO_CHECKS: lambda _: state.has_users_code and not server.settings.check_percent,
             rows.LACKS_DIGESTS: lambda _: timed.is_on,
             rows.NEEDS_NO_TIMED_CHECKS: lambda _: not timed.is_on,
-            rows.PROBATION: lambda _: deployments.probation.is_on,
+            rows.PROBATION: lambda _: self._replay.probation is not None,
             rows.CHECK_IS_FAR: lambda _: not self.vouching.is_check_near(),
         }
 
@@ -204,6 +207,7 @@ class Protection(Extension):
 
     def before_taking(self, meta: SnapshotMeta) -> None:
         self._state.extras.check_variables()
+        self._verification.start_ended()
         self.verifier.before_snapshot(meta)
 
     def restore_timed(self, raft: Raft, snapshot: Snapshot) -> Deferred[None]:

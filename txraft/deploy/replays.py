@@ -81,18 +81,14 @@ class Replays:
         snapshots: SnapshotKeeper,
         verifier: ReplayVerifier,
         digester: Digester,
-        warn: Callable[[str], None],
         execute: Callable[[Sequence[Effect]], None],
     ) -> None:
-        """
-        `warn` is called with a message for the operator if a replay succeeds only under relaxed rules (`Tolerance`).
-        """
         self.archive: ISourceArchive | None = None
         self.problem = ""
         self.fatal_index = 0
         self.is_random = False
         self._is_tested = False
-        self._warn = warn
+        self._verification = state.verification
         self._execute = execute
         self._verifier = verifier
         self._digester = digester
@@ -138,7 +134,7 @@ class Replays:
         state = self._state
         if state.provenance.unconfirmed is not Unconfirmed.DIGEST:
             return state.provenance.unconfirmed >= Unconfirmed.FILES
-        return state.other_state is not None and bool(state.activations) and not self._is_tested
+        return self._verification.replay.digest_mismatch is not None and bool(state.activations) and not self._is_tested
 
     @property
     def archive_error(self) -> str | None:
@@ -249,11 +245,8 @@ class Replays:
         if first_index <= max(raft.log.base_index, state.origin):
             self.problem = "this server has lost its newest snapshot"
             return
-        if (
-            state.provenance.unconfirmed is Unconfirmed.DIGEST
-            and (found := state.other_state)
-            and self.archive is not None
-        ):
+        found = self._verification.replay.digest_mismatch
+        if state.provenance.unconfirmed is Unconfirmed.DIGEST and found and self.archive is not None:
             self._begin_randomness_test(self._control(raft, self.archive, snapshot, found.last_index), found)
             return
         code, ends = _first_source(self._codes_from(self._first_change(raft, first_index)))
@@ -350,17 +343,15 @@ class Replays:
     def _ended(self, outcome: object, request: ReplayRequest, tolerance: Tolerance) -> None:
         self._child = None
         self.problem = ""
-        if isinstance(outcome, ControlResult) and self._controlled_at == self._state.position:
-            _log.info(
-                "the source archive computes the same state as the installed code, so this server keeps its state"
-            )
-            self._execute(self._state.verification.child_matched(request.meta.last_index))
         if not isinstance(outcome, Failure):
-            self._verifier.record_verified(min(request.proven_index, request.meta.last_index))
-            if tolerance is not Tolerance.NONE:
-                self._warn(tolerance.value)
-            elif _has_overwritten_file(request.code):
-                self._warn(texts.OTHER_FILES)
+            last_index = request.meta.last_index
+            if is_equal := isinstance(outcome, ControlResult) and self._controlled_at == self._state.position:
+                _log.info(
+                    "the source archive computes the same state as the installed code, so this server keeps its state"
+                )
+            warning = tolerance.value or (texts.OTHER_FILES if _has_overwritten_file(request.code) else "")
+            verified_index = min(request.proven_index, last_index)
+            self._execute(self._verification.child_replayed(verified_index, last_index if is_equal else 0, warning))
         elif not outcome.check(CancelledError):
             why = outcome.getErrorMessage()
             raised = getattr(outcome.value, "raised", "")
@@ -369,7 +360,7 @@ class Replays:
             self._tolerance = self._next_tolerance(request, raised)
             if raised in (OtherExceptions.__name__, OtherResults.__name__):
                 entries = self._snapshots.newest_index + 1, request.proven_index
-                self._verifier.record_child_mismatch(Mismatch(raised == OtherExceptions.__name__, *entries))
+                self._verification.child_differed(Mismatch(raised == OtherExceptions.__name__, *entries))
             if isinstance(outcome.value, FailedAtEntry):
                 self._record_failing_entry(outcome.value.index, request)
 

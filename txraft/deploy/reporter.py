@@ -218,7 +218,7 @@ class Reporter:
             is_proven=self.is_proven,
             archive_error=self._replays.archive_error,
             replay_error=self._replays.problem,
-            difference=self._deployments.verifier.difference(raft),
+            difference=self._state.verification.worst_mismatch(self._deployments.verifier.overlaps(raft)),
             fatal_index=self._replays.fatal_index,
             removable_snapshot=self._deployments.removable_snapshot(),
         )

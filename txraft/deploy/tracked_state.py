@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
-from txraft.deploy.checksums import Mismatch, ResultChecksums
+from txraft.deploy.checksums import ResultChecksums
 from txraft.deploy.rules import own_code
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.verification import BecameEqual, Effect, Verification
@@ -31,12 +31,6 @@ class TrackedState(State):
     :ivar activations: each version of the code that has been active since the restored snapshot, oldest first.
     :ivar ignored: the kinds of difference from the active code to ignore. Set only for a replay in a child process.
     :ivar checksums: the checksums of the results of applied calls.
-    :ivar unchecked_index: the entry at which this server last hashed its state before its restart. The replay must
-        produce the same hash there. 0 if no such comparison is pending.
-    :ivar other_state: the first mismatch between this state and a trusted digest; None if there was none, or the state
-        has matched a digest since.
-    :ivar dispute: how a replay by the active code went wrong, unless the state has been repaired since. Peers may have
-        made the same mistake; see `recovery.is_disputed`.
     :ivar has_unverified_rebuild: whether this state was rebuilt because it differed in timed checks, and hasn't passed
         a check since. The cause of the difference may be a `restore` that keeps old data, and the rebuild has called
         that `restore` again. A restart repairs this, so the server avoids snapshots that would persist such data.
@@ -58,10 +52,7 @@ class TrackedState(State):
         """
         super().__init__(machine, sessions)
         self.code = self._code = code
-        self.unchecked_index = 0
         self.activations = list[Activate]()
-        self.other_state: Mismatch | None = None
-        self.dispute: Mismatch | None = None
         self.has_unverified_rebuild = False
         self.ignored: Collection[Unconfirmed] = ()
         self._on_failure = on_failure
@@ -169,13 +160,6 @@ class TrackedState(State):
     # -- confirmation
 
     @property
-    def trust(self) -> object:
-        """
-        An opaque value for change detection. It changes whenever `is_trusted` does, or the reason why that is false.
-        """
-        return self.has_inactive_code, self.provenance.unconfirmed, self.dispute
-
-    @property
     def position(self) -> tuple[int, int]:
         """An opaque value for change detection. It changes whenever the machine's state may have changed."""
         return self.origin, self.changed_index
@@ -196,8 +180,6 @@ class TrackedState(State):
         """Execute the effects of an event on the state itself. `Deployments.execute` handles the others."""
         for effect in effects:
             if isinstance(effect, BecameEqual):
-                self.other_state = None
-                self.dispute = None
                 self.checksums.forget(self.changed_index, effect.index)
                 if not self.keeps_writes:
                     self._drop_writes()
@@ -206,15 +188,6 @@ class TrackedState(State):
     def _drop_writes(self) -> None:
         if (additions := self.extras.txraft_additions) is not None and additions.is_protected:
             self.run(additions.drop_writes)
-
-    def mark_disputed(self, found: Mismatch) -> None:
-        """
-        Record that a replay with unchanged code has differed from the first execution, if the mismatch `found` implies
-        a wrong state. Peers may have made the same mistake; see `dispute`.
-        """
-        if self.dispute is None and found.is_of_state and self.changed_index and self._comparisons.code is not None:
-            # Limit the range to the last call, since later entries need no verification.
-            self.dispute = found._replace(last_index=min(found.last_index, self.changed_index))
 
     # -- hooks that `State` calls
 
@@ -226,8 +199,6 @@ class TrackedState(State):
         self._drop_writes()
         self.execute(self.verification.restored())
         self.checksums.restored(self.origin)
-        if self.origin >= self.unchecked_index:
-            self.unchecked_index = 0
         if additions and own_code.may_lack_writes(active, self.has_inactive_code, additions.lacked_fields):
             self.verification.applied_unconfirmed(self.origin, Unconfirmed.SOURCE)
 

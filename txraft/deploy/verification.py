@@ -2,14 +2,22 @@
 
 from __future__ import annotations
 
+from collections.abc import Collection, Iterable, Mapping, Sequence
 from typing import Protocol
 
 import attrs
 
+from txraft.deploy import texts
+from txraft.deploy.checksums import Checkpoints, Mismatch, Overlap, ResultChecksums
 from txraft.deploy.replicas.confirmation import Confirmation, Result
-from txraft.deploy.rules.facts import Unconfirmed
+from txraft.deploy.rules.facts import Unconfirmed, Verdict
 from txraft.deploy.rules.own_code import UnconfirmedRange
+from txraft.deploy.rules.peer_status import DeploymentStatus
+from txraft.deploy.rules.recovery import OverrideReason
 from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import Report, differing_parts
+
+NO_END = 2**63
 
 # -- the records
 
@@ -28,6 +36,71 @@ class Provenance:
     unconfirmed: Unconfirmed = Unconfirmed.NONE
     unconfirmed_index: int = 0
     unequal: UnconfirmedRange = attrs.Factory(UnconfirmedRange)
+
+
+@attrs.frozen
+class Unsettled:
+    """
+    A mismatch that is neither known to be repaired, nor reported to the operator.
+
+    :ivar origin: the snapshot from which this server's wrong replay began; None if only a child's replay differed.
+    :ivar checkpoints: the checksums from before that replay, for the peers to compare with their own. None if they
+        cover no command.
+    """
+
+    mismatch: Mismatch
+    origin: int | None = None
+    checkpoints: Checkpoints | None = None
+
+
+@attrs.define
+class Probation:
+    """
+    The time after a start in which the server takes no timed snapshot, so that an operator can still undo a start in
+    the wrong environment. Until a snapshot persists a wrong replay, a restart in the right environment repairs it.
+
+    :ivar evidence_index: the last entry covered by the digests or checksums that the server had at startup.
+    :ivar ends_at: the clock time at which it ends at the latest; None until the server is trusted.
+    :ivar was_standby: whether the server has been a standby. It then takes a regular snapshot at the switch anyway.
+    :ivar agreeing: the servers that had this server's digest at the last check since its start.
+    """
+
+    evidence_index: int
+    ends_at: float | None = None
+    was_standby: bool = False
+    agreeing: Collection[str] = ()
+
+
+@attrs.define
+class OwnReplay:
+    """
+    How far the replay since this server's start is verified, and whether it has differed.
+
+    :ivar last_entry: the term and the index of the log's last entry at startup.
+    :ivar own_report: this server's last digest from before its start, if the log has one.
+    :ivar is_starting: whether the server hasn't yet seen the current leader append a command or a check.
+    :ivar check_index: the check at which the replay must pause and reproduce a digest; 0 if none is pending.
+    :ivar unverified: the range (after, last) of entries that the server caught up on without evidence to verify them.
+        It ends at `NO_END` until the server has caught up with a confirmed state.
+    :ivar digest_mismatch: the first difference from a digest in the log, by any code, since the state was last equal.
+    :ivar dispute: the first proof that a replay by the active code gave a wrong state, since the state was last equal.
+        Peers may have made the same mistake; see `recovery.is_disputed`.
+    :ivar unsettled: the last mismatch, even if only in results. It outlasts the repair of the state, because the peer
+        that provides the new state may not have the original results either.
+    :ivar has_differed: whether this server's own replay has ever differed.
+    :ivar probation: None once it has ended, or if commands don't run the user's code.
+    """
+
+    last_entry: tuple[int, int] = 0, 0
+    own_report: Report | None = None
+    is_starting: bool = False
+    check_index: int = 0
+    unverified: tuple[int, int] = 0, 0
+    digest_mismatch: Mismatch | None = None
+    dispute: Mismatch | None = None
+    unsettled: Unsettled | None = None
+    has_differed: bool = False
+    probation: Probation | None = None
 
 
 # -- the effects
@@ -52,7 +125,22 @@ class WithholdDigest:
     found: Confirmation
 
 
-Effect = BecameEqual | TakeSnapshot | WithholdDigest
+@attrs.frozen
+class LogMismatch:
+    """Log that this server's replay differs from what it computed before its restart."""
+
+    mismatch: Mismatch
+
+
+@attrs.frozen
+class WarnOperator:
+    """Report in the log and the health that acknowledged results may have changed, with the explanation `cause`."""
+
+    cause: str
+    mismatch: Mismatch | None
+
+
+Effect = BecameEqual | TakeSnapshot | WithholdDigest | LogMismatch | WarnOperator
 
 
 class AppliedState(Protocol):
@@ -61,6 +149,8 @@ class AppliedState(Protocol):
     origin: int
     changed_index: int
     has_inactive_code: bool
+    activations: list[Activate]
+    checksums: ResultChecksums
 
 
 class Verification:
@@ -72,10 +162,106 @@ class Verification:
 
     def __init__(self, state: AppliedState) -> None:
         self.provenance = Provenance()
+        self.replay = OwnReplay()
         self.is_trusted = True
         self._state = state
 
-    # -- events of the log
+    # -- questions
+
+    @property
+    def trust(self) -> object:
+        """An opaque value that changes whenever `is_trusted` does, or the reason why that is false."""
+        return self._state.has_inactive_code, self.provenance.unconfirmed, self.replay.dispute
+
+    @property
+    def is_verifying(self) -> bool:
+        """Whether the replay hasn't yet reached the last digest or checksums from before the restart."""
+        return bool(self._state.checksums.stops or self.replay.check_index)
+
+    @property
+    def tentative_index(self) -> int:
+        """
+        The first entry that this server has applied since its restart without evidence to verify it; 0 if none.
+
+        After all servers have crashed, a follower may apply the last calls for the first time. Until the leader accepts
+        commands again, a peer's checksums may still prove such *tentative* entries wrong.
+        """
+        after = self.replay.unverified[0]
+        return after + 1 if self.replay.is_starting and self._state.changed_index > after else 0
+
+    @property
+    def may_have_missed_check(self) -> bool:
+        """Whether the replay should be verified at a check that it reaches now, even without a digest of its own."""
+        has_replayed = self.replay.is_starting and self._state.changed_index > 0
+        return has_replayed and not self.replay.check_index and self.is_undisputed_replay
+
+    @property
+    def is_undisputed_replay(self) -> bool:
+        """Whether only the active code has computed the state, and nothing has proved the state wrong."""
+        return self.provenance.unconfirmed <= Unconfirmed.DIGEST and self.replay.dispute is None
+
+    def worst_mismatch(self, overlaps: Sequence[Overlap]) -> Mismatch | None:
+        """
+        Return the worst difference between this state and the recorded digests and checksums, or None.
+
+        :param overlaps: how this server's checksums compare with each stored record.
+        """
+        known = filter(None, [self.replay.digest_mismatch, *(each.mismatch for each in overlaps)])
+        return max(known, key=lambda each: each.is_of_exceptions, default=None)
+
+    def verdict(self, overlaps: Sequence[Overlap], is_random: bool, last_none_index: int) -> Verdict:
+        """
+        Return whether the recorded digests and checksums support or contradict an unconfirmed state.
+
+        :param is_random: whether the mismatching parts of the state also differ between two replays in child processes.
+        :param last_none_index: the last call that returned None, whose checksum says nothing about its effect.
+        """
+        state = self._state
+        found = self.worst_mismatch(overlaps)
+        if found is not None and found.is_of_state:
+            return Verdict.RANDOM if is_random and not found.is_of_exceptions else Verdict.WRONG
+        if self.replay.dispute is not None and self.provenance.unconfirmed is Unconfirmed.DIGEST:
+            return Verdict.WRONG
+        if found is not None:
+            return Verdict.OTHER_RESULTS
+        first_index = self.provenance.unequal.first_index
+        is_covered = any(first_index in each.entries and state.changed_index in each.entries for each in overlaps)
+        has_results = max(state.origin, last_none_index) < first_index
+        return Verdict.SAME_OUTCOMES if is_covered and has_results else Verdict.UNPROVEN
+
+    # -- events: the start
+
+    def started(
+        self, last_entry: tuple[int, int], own_report: Report | None, evidence_index: int | None, has_users_code: bool
+    ) -> None:
+        """
+        The server has started, and is about to replay its log.
+
+        :param evidence_index: the last entry up to which `own_report` and the stored checksums can verify the replay;
+            None if the machine's source is unknown.
+        """
+        replay = self.replay
+        replay.last_entry = last_entry
+        replay.own_report = own_report
+        replay.check_index = own_report.index if own_report is not None else 0
+        if evidence_index is not None:
+            replay.is_starting = True
+            replay.unverified = evidence_index, NO_END
+        replay.probation = Probation(replay.unverified[0]) if has_users_code else None
+
+    def progressed(self, applied_index: int, is_current: bool) -> None:
+        """A tick has passed. `is_current`: the server has applied an entry of its leader's term."""
+        after, last = self.replay.unverified
+        if self.provenance.unconfirmed:
+            self.replay.unverified = after, NO_END
+        elif is_current and last == NO_END:
+            self.replay.unverified = after, applied_index
+
+    def start_ended(self) -> None:
+        """The leader accepts commands again, or a snapshot begins. Either makes the tentative entries final."""
+        self.replay.is_starting = False
+
+    # -- events: the log
 
     def code_changed(self) -> None:
         """This server's code or the active code has changed."""
@@ -92,6 +278,7 @@ class Verification:
     def restored(self) -> list[Effect]:
         """A snapshot has replaced the state. Only confirmed states are written to snapshots."""
         self.provenance.unequal = UnconfirmedRange()
+        self.check_passed(self._state.origin)
         return self._confirm(self._state.origin)
 
     def activated(self, index: int, code: Activate | None) -> list[Effect]:
@@ -100,23 +287,110 @@ class Verification:
             return self._confirm(index)
         return self._mark_equal(index) if code.covers(self.provenance.unequal.first_index) else []
 
-    # -- evidence
+    def check_missed(self, index: int) -> None:
+        """The replay has reached a check that the server missed before its restart, and will compare with its peers."""
+        self.replay.check_index = index
 
-    def digest_compared(self, found: Confirmation, applied_index: int) -> list[Effect]:
-        """This server has paused at a check, and has compared its digest with those in the log."""
+    def check_passed(self, index: int) -> None:
+        """The server has moved on to entry `index`, so no earlier check can be compared any more."""
+        if index >= self.replay.check_index:
+            self.replay.check_index = 0
+
+    # -- events: evidence
+
+    def digest_compared(self, own: Report, found: Confirmation, applied_index: int) -> list[Effect]:
+        """The server has paused at a check, and has compared its digest `own` with those in the log."""
+        effects = self._verify_digest(own, found)
+        self.check_passed(own.index)
         if found.result is Result.DIFFERS:
-            self.applied_unconfirmed(found.index, Unconfirmed.DIGEST)
+            self.applied_unconfirmed(own.index, Unconfirmed.DIGEST)
         if not self.provenance.unconfirmed:
-            return []
+            return effects
         if found.result is Result.EQUAL:
-            return [*self._confirm(applied_index), TakeSnapshot()]
-        return [*(self._mark_equal(applied_index) if found.is_equal else ()), WithholdDigest(found)]
+            return [*effects, *self._confirm(applied_index), TakeSnapshot()]
+        if found.is_equal:
+            effects += self._mark_equal(applied_index)
+        return [*effects, WithholdDigest(found)]
 
-    def child_matched(self, index: int) -> list[Effect]:
-        """A child process has replayed the log up to `index` with the active code, and has computed the same digest."""
-        return self._confirm(index)
+    def _verify_digest(self, own: Report, found: Confirmation) -> list[Effect]:
+        """Record whether `own` contradicts the digests in the log, or this server's digest from before its restart."""
+        replay = self.replay
+        is_replay = own.index == replay.check_index and self.provenance.unconfirmed <= Unconfirmed.DIGEST
+        is_replay = is_replay and not own.problem
+        if is_replay and found.is_equal:
+            self._verify_up_to(own.index)
+        before = replay.own_report
+        changed = differing_parts(own, [before]) if before is not None and before.index == own.index else found.parts
+        mismatch = Mismatch(False, self._state.origin + 1, own.index, found.parts or changed)
+        # If no call was applied since the snapshot, the replay can't be at fault. The machine just hashes differently.
+        if found.result is Result.DIFFERS and self._state.changed_index and replay.digest_mismatch is None:
+            replay.digest_mismatch = mismatch
+            if is_replay:
+                self._dispute(mismatch)
+        return self._differed(mismatch) if is_replay and changed else []
 
-    # -- last resorts
+    def checksums_differed(self, found: Mismatch) -> list[Effect]:
+        """The replay has reached an entry with stored checksums, and hasn't reproduced them."""
+        is_worse = found.is_of_state and self.replay.dispute is None
+        # Changed code is expected to produce different outcomes, so reject only the active code's replay.
+        if not self.provenance.unequal.cause or (is_worse and self.provenance.unconfirmed is Unconfirmed.DIGEST):
+            return self._reject(found)
+        return []
+
+    def peer_checksums_compared(self, overlaps: Sequence[Overlap], disputes: Iterable[Mismatch]) -> list[Effect]:
+        """
+        The tentative entries have been compared with the newest known checksums, which may have come from a peer.
+
+        :param disputes: the ranges of entries that peers have replayed wrongly. This server rejects its own replay of
+            such a range unless it is verified, since it may have made the same mistake.
+        """
+        state = self._state
+        effects = list[Effect]()
+        if not self.is_undisputed_replay or self.is_verifying or not state.activations:
+            return effects
+        for entries, found in overlaps:
+            if found is not None and found.is_of_state:
+                effects += self._reject(found)
+            elif found is None and self.tentative_index in entries:
+                self._verify_up_to(entries[-1])
+        for found in disputes:
+            if max(self.replay.unverified[0], state.origin) < found.last_index <= state.changed_index:
+                effects += self._reject(found)
+        return effects
+
+    def child_replayed(self, verified_index: int, equal_index: int, warning: str) -> list[Effect]:
+        """
+        A child process has replayed the log with the archived active code, and verified it up to `verified_index`.
+
+        :param equal_index: the entry at which the child had the same digest as this server; 0 if it wrote a snapshot
+            instead, which is then `restored`.
+        :param warning: which difference the child had to tolerate; empty if none.
+        """
+        self._verify_up_to(verified_index)
+        return [*(self._confirm(equal_index) if equal_index else ()), *(self._warn(warning) if warning else ())]
+
+    def child_differed(self, found: Mismatch) -> None:
+        """A child's replay with the archived active code hasn't reproduced the stored checksums."""
+        self.replay.unsettled = self.replay.unsettled or Unsettled(found)
+        self._dispute(found)
+
+    def peers_consulted(self, has_original: bool | None) -> list[Effect]:
+        """
+        The peers' statuses have been searched for one that can settle the last mismatch.
+
+        :param has_original: whether this state is confirmed, and a confirmed peer has the original results of those
+            entries; None if that isn't known yet. See `recovery.is_verified_by_peer`.
+        """
+        if (unsettled := self.replay.unsettled) is None:
+            return []
+        is_wrong_state_kept = unsettled.origin == self._state.origin and not self.provenance.unequal.cause
+        if is_wrong_state_kept or has_original is False:
+            return self._warn(texts.OTHER_REPLAY)
+        if has_original:
+            self.replay.unsettled = None
+        return []
+
+    # -- events: last resorts, which `rules.recovery` allows
 
     def equal_state_accepted(self) -> list[Effect]:
         """No server can provide the exact state, so an `==` one is accepted (`recovery.accepts_equal_state`)."""
@@ -124,8 +398,58 @@ class Verification:
         return []
 
     def overridden(self, index: int) -> list[Effect]:
-        """An `OverrideReason` lets this leader keep its state at entry `index`."""
-        return self._confirm(index)
+        """An `OverrideReason` lets this leader keep its state at entry `index`, which the active source computed."""
+        # Count the state as verified, so that the followers adopt it even if their own checksums contradict it.
+        self._verify_up_to(index)
+        return [*self._warn(texts.CAUSES.get(self.provenance.unconfirmed, texts.OTHER_REPLAY)), *self._confirm(index)]
+
+    def claimed(self, index: int, reason: OverrideReason | None) -> list[Effect]:
+        """`reason` lets this leader activate its changed code retroactively. `activated` then confirms its state."""
+        if reason is not OverrideReason.UNSERVED:
+            self._verify_up_to(index)
+        if reason is OverrideReason.NO_EVIDENCE:
+            return self._warn(texts.CAUSES.get(self.provenance.unconfirmed, texts.NO_REPLAY))
+        return self._warn(texts.SAME_OUTCOMES) if reason is OverrideReason.SAME_OUTCOMES else []
+
+    # -- events: the probation
+
+    def leader_elected(self, term: int, is_first_election: bool, agreed_index: int) -> None:
+        """
+        The starting server has applied the first entry of its leader's `term`. The probation ends if a digest from
+        before the restart has verified the whole replay. Equal results aren't enough, since a command may store a wrong
+        price and still return the same id.
+
+        :param is_first_election: whether no other election lies between the replayed commands and this one. An earlier
+            one may have followed a start in the wrong environment, whose digests and checksums prove nothing.
+        :param agreed_index: the last check in the log at which this server's digest agreed with a majority's.
+        """
+        replay = self.replay
+        is_verified = self.is_trusted and not (replay.has_differed or self.is_verifying or self.tentative_index)
+        is_whole = is_first_election and term > replay.last_entry[0] and self._state.changed_index <= agreed_index
+        if is_verified and is_whole:
+            replay.probation = None
+
+    def reports_agreed(self, term: int, index: int, server_ids: Collection[str]) -> None:
+        """These servers had this server's digest at the check at `index`, which the leader of `term` appended."""
+        if self.replay.probation is not None and (term, index) > self.replay.last_entry:
+            self.replay.probation.agreeing = server_ids
+
+    def probation_ticked(self, now: float, delay_s: float, peers: Mapping[str, DeploymentStatus]) -> None:
+        """
+        A tick has passed since the server caught up. The probation ends after a deployment, after agreement with a peer
+        that isn't on probation, or `delay_s` after the server was first trusted.
+        """
+        if (probation := self.replay.probation) is None:
+            return
+        probation.was_standby |= self._state.has_inactive_code
+        if not self.is_trusted:
+            return
+        if probation.ends_at is None:
+            probation.ends_at = now + delay_s
+        agreeing = (peers[name] for name in probation.agreeing if name in peers)
+        has_witness = any(_is_past_probation(each, probation.evidence_index) for each in agreeing)
+        if now >= probation.ends_at or probation.was_standby or has_witness:
+            self.replay.probation = None
 
     # -- the only ways in which a state becomes confirmed
 
@@ -139,9 +463,49 @@ class Verification:
             # Even if the digests are equal, the sessions are missing the results of the skipped commands.
             return []
         self.provenance.unequal = UnconfirmedRange()
+        self.replay.digest_mismatch = None
+        self.replay.dispute = None
         return [BecameEqual(index)]
 
     def _accept_equal(self) -> None:
         known = self.provenance
         known.unconfirmed, known.unconfirmed_index = known.unequal
         self.is_trusted = not (self._state.has_inactive_code or known.unconfirmed)
+
+    # -- the verification of the replay
+
+    def _verify_up_to(self, index: int) -> None:
+        after, last = self.replay.unverified
+        self.replay.unverified = max(after, index), last
+
+    def _reject(self, found: Mismatch) -> list[Effect]:
+        self._dispute(found)
+        self.applied_unconfirmed(found.last_index, Unconfirmed.DIGEST)
+        return self._differed(found)
+
+    def _dispute(self, found: Mismatch) -> None:
+        changed_index = self._state.changed_index
+        if self.replay.dispute is None and found.is_of_state and changed_index and self._state.activations:
+            # Limit the range to the last call, since later entries need no verification.
+            self.replay.dispute = found._replace(last_index=min(found.last_index, changed_index))
+
+    def _differed(self, found: Mismatch) -> list[Effect]:
+        replay = self.replay
+        checkpoints = self._state.checksums.stored
+        if checkpoints is None or not checkpoints.has_calls:
+            checkpoints = replay.unsettled.checkpoints if replay.unsettled else None
+        replay.unsettled = Unsettled(found, self._state.origin, checkpoints)
+        replay.has_differed = True
+        return [LogMismatch(found)]
+
+    def _warn(self, cause: str) -> list[Effect]:
+        unsettled, self.replay.unsettled = self.replay.unsettled, None
+        return [WarnOperator(cause, unsettled.mismatch if unsettled else None)]
+
+
+def _is_past_probation(peer: DeploymentStatus, evidence_index: int) -> bool:
+    if peer.is_on_probation is None:
+        # A peer on an earlier txraft release reports no probation. It counts if it has been running since before this
+        # server stopped.
+        return 0 < peer.unproven[1] <= evidence_index
+    return not peer.is_on_probation

@@ -4,11 +4,15 @@ Decides up to which entry a server's state is verified enough for a timed snapsh
 
 from __future__ import annotations
 
+import math
+
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.replicas.checks import DELAY_S
+from txraft.deploy.replicas.timed_checks import RESTART_DELAY_S
 from txraft.deploy.rules import peer_codes
 from txraft.deploy.tracked_state import TrackedState
+from txraft.deploy.verification import Probation
 from txraft.node.local_server import LocalServer
 
 LEAD_SHARE = 0.1
@@ -26,10 +30,39 @@ class Vouching:
 
     def __init__(self, server: LocalServer, state: TrackedState, deployments: Deployments) -> None:
         self._server = server
+        self._state = state
+        self._verification = state.verification
         self._table = state.sessions.comparisons
         self._replicas = deployments.replicas
         self._deployments = deployments
         self._agreed_index = 0
+
+    def after_election(self, raft: Raft) -> None:
+        """Call this when a starting server applies its leader's first entry, which may end the probation."""
+        first_term, _ = self._first_command(raft)
+        is_first_election = first_term >= (raft.log.term(raft.applied_index - 1) or 0)
+        self._verification.leader_elected(raft.term, is_first_election, self._state.agreed_index(raft.server_id))
+
+    def tick(self, raft: Raft, probation: Probation) -> None:
+        """Call this in each tick of the probation."""
+        if self._server.is_replaying or raft.leader_id is None or not raft.has_applied_own_term:
+            return
+        # Only the first delay counts, so don't search the log again.
+        must_wait = probation.ends_at is not None or self._deployments.is_enabled or self._has_replayed(raft)
+        peers = self._deployments.statuses.others(raft) if probation.agreeing else {}
+        self._verification.probation_ticked(self._server.clock.seconds(), RESTART_DELAY_S if must_wait else 0, peers)
+
+    def _first_command(self, raft: Raft) -> tuple[int, float]:
+        """Return (term, index) of the first command after the restored snapshot; (current term, infinity) if none."""
+        index = raft.log.first_command_after(self._state.origin)
+        return (raft.term, math.inf) if index is None else (raft.log.term(index) or 0, index)
+
+    def _has_replayed(self, raft: Raft) -> bool:
+        """
+        Return whether the log after the restored snapshot has commands from before this start, or from an earlier term.
+        """
+        term, index = self._first_command(raft)
+        return term < raft.term or (term, index) <= self._verification.replay.last_entry
 
     def restored(self) -> None:
         """Forget that comparisons have verified the state, since a snapshot has replaced it."""
@@ -46,7 +79,8 @@ class Vouching:
         agreeing = current.like(own)
         if raft.server_id not in agreeing or raft.server_id in findings.alarms:
             return
-        self._deployments.probation.after_agreement(raft, own.index, agreeing)
+        if raft.log.term(own.index) == raft.term:
+            self._verification.reports_agreed(raft.term, own.index, agreeing)
         if findings.agreed.get(raft.server_id) == current.at or self._is_last_with_active_code(raft):
             self._agreed_index = own.index
 

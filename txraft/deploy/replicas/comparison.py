@@ -26,7 +26,6 @@ from txraft.deploy.replicas.status import alarm_of, describe_findings, with_outl
 from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.replicas.view import DeploymentView
 from txraft.deploy.tracked_state import TrackedState
-from txraft.deploy.verifier import ReplayVerifier
 from txraft.errors import CheckRefused, Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus
 from txraft.node.forking import IForker
@@ -57,7 +56,6 @@ class Replicas:
         upgrades: Upgrades,
         forker: IForker | None,
         propose: Callable[..., Deferred[Any]],
-        verifier: ReplayVerifier,
         deployment: DeploymentView,
     ) -> None:
         """
@@ -68,9 +66,7 @@ class Replicas:
         self.scans = scans = Scans(server, state, snapshots)
         rebuilder = Rebuilder(server, state, store, snapshots, forker)
         self.quarantine = quarantine = Quarantine(server, state, rebuilder, RebuildSender(server, store, snapshots))
-        self.own = OwnDigest(
-            server, state, snapshots, digester, timed, scans, quarantine, verifier, deployment, self._poll_soon
-        )
+        self.own = OwnDigest(server, state, snapshots, digester, timed, scans, quarantine, deployment, self._poll_soon)
         self.checks = Checks(server, state, upgrades, digester, timed, scans, self.own, deployment, propose)
         self._deployment = deployment
         self._server = server
@@ -112,14 +108,6 @@ class Replicas:
 
     # -- events
 
-    def start(self, raft: Raft) -> None:
-        """
-        Find the last state hash and timed snapshot from before the restart. Call this before the log is replayed, if
-        the cluster may track code changes.
-        """
-        self.own.check_replay(raft)
-        self.timed.start(raft)
-
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """
         Handle applied entries about the comparison of replicas: hash the state if an entry asks for that, and refuse
@@ -128,17 +116,17 @@ class Replicas:
         Call this before the next entry changes the state.
         """
         self.quarantine.update(raft)
+        verification = self._state.verification
         # After a recovery, the cluster has a new id. The digests recorded under the old id can still confirm a replay.
-        findings = (
-            self._table.last if self._state.provenance.unconfirmed or self._state.unchecked_index else self.findings
-        )
+        needs_evidence = verification.provenance.unconfirmed or verification.replay.check_index
+        findings = self._table.last if needs_evidence else self.findings
         if findings is not None:
             self.scans.applied(findings, is_check=findings.current.at.index >= run.first_index)
         if findings is not None and findings.current.at.index >= run.first_index:
             self.checks.stale_since = None
             self.own.at_check(raft, findings)
-        if self.own.confirming is None and run.last_index >= self._state.unchecked_index:
-            self._state.unchecked_index = 0
+        if self.own.confirming is None:
+            verification.check_passed(run.last_index)
         self._poll_soon()
 
     def restored(self, raft: Raft) -> None:

@@ -26,14 +26,12 @@ from twisted.python.failure import Failure
 from txraft.compat.sentences import DIGEST_FAILED, NO_DIGEST
 from txraft.core.leader import Leader
 from txraft.core.raft import Raft
-from txraft.deploy.checksums import Mismatch
 from txraft.deploy.replicas.confirmation import (
     SLOW_CHECK_S,
     Confirmation,
     Result,
     confirm,
     is_abandoned,
-    last_own_digest,
     should_compute_digest,
     unapplied,
 )
@@ -44,11 +42,10 @@ from txraft.deploy.replicas.timed_checks import TimedChecks
 from txraft.deploy.replicas.view import DeploymentView
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.tracked_state import TrackedState
-from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Check, Findings, Report, Round, differing_parts
+from txraft.sessions.comparisons import Check, Findings, Report, Round
 
 REPORT_TIMEOUT_S = 30.0
 """
@@ -84,7 +81,6 @@ class OwnDigest:
         timed: TimedChecks,
         scans: Scans,
         quarantine: Quarantine,
-        verifier: ReplayVerifier,
         deployment: DeploymentView,
         on_done: Callable[[], None],
     ) -> None:
@@ -99,7 +95,7 @@ class OwnDigest:
         self.uses_sums = False
         self.confirmation = Confirmation()
         self._deployment = deployment
-        self._verifier = verifier
+        self._verification = state.verification
         self._server = server
         self._clock = server.clock
         self._state = state
@@ -112,8 +108,6 @@ class OwnDigest:
         self._quarantine = quarantine
         self._on_done = on_done
         self._digested_index = 0
-        self._earlier: Report | None = None
-        """This server's last digest from before its restart, if the log has one."""
 
     @property
     def is_slow(self) -> bool:
@@ -143,9 +137,11 @@ class OwnDigest:
         index = findings.current.at.index
         self.checked_at = self.hashed_at = self._clock.seconds()
         self.forget()
-        if self._may_have_missed_check(raft, findings):
-            self._state.unchecked_index = index
-        is_replayed = index == self._state.unchecked_index and self._table.code is not None
+        verification = self._verification
+        can_hash = self._digester.machine is not None
+        if verification.may_have_missed_check and can_hash and should_compute_digest(raft, findings):
+            verification.check_missed(index)
+        is_replayed = index == verification.replay.check_index and self._table.code is not None
         has_differed = (
             self._state.provenance.unconfirmed > Unconfirmed.DIGEST and self.confirmation.result is Result.DIFFERS
         )
@@ -174,24 +170,8 @@ class OwnDigest:
         if self.confirming is None or not self._scans.has_running_sums:
             return round_.is_scan
         is_first = self._state.has_inactive_code and not self._has_scanned
-        is_live = self.confirming.is_live and round_.at.index != self._state.unchecked_index
+        is_live = self.confirming.is_live and round_.at.index != self._verification.replay.check_index
         return (is_first or (round_.is_scan and is_live)) and not self._deployment.is_switch_near(raft)
-
-    def _may_have_missed_check(self, raft: Raft, findings: Findings) -> bool:
-        """
-        Return whether to verify the state against the peers' hashes at a check that this server may have missed because
-        of a crash. The server computed that state only after its restart, so it has no earlier hash of its own to
-        compare with.
-        """
-        state = self._state
-        has_replayed = self._verifier.is_starting and state.changed_index
-        if not has_replayed or self._digester.machine is None or state.unchecked_index:
-            return False
-        return (
-            state.provenance.unconfirmed <= Unconfirmed.DIGEST
-            and not state.dispute
-            and should_compute_digest(raft, findings)
-        )
 
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
         if self._state.provenance.unconfirmed_index:
@@ -288,11 +268,6 @@ class OwnDigest:
 
     # -- confirming this server's state
 
-    def check_replay(self, raft: Raft) -> None:
-        """At startup, find this server's last state hash in the log, to verify that the replay reproduces it."""
-        self._earlier = last_own_digest(raft)
-        self._state.unchecked_index = self._earlier.index if self._earlier is not None else 0
-
     def drop_useless_digest(self, raft: Raft) -> None:
         """
         Abandon a slow digest and resume applying entries, if a snapshot has arrived or no peer will report a digest.
@@ -335,11 +310,8 @@ class OwnDigest:
             return False
         self.confirming = None
         self._server.arm_flush()
-        if own.index > state.unchecked_index and self._deployment.is_disputed(raft):
+        if own.index > self._verification.replay.check_index and self._deployment.is_disputed(raft):
             found = Confirmation(own.index)
-        self._record_differences(own, found)
-        if own.index >= state.unchecked_index:
-            state.unchecked_index = 0
         differs = found.result is Result.DIFFERS
         if differs or state.provenance.unconfirmed:
             # A replay compares at the newest check, unless a switch follows. If that comparison was slow, count it as
@@ -349,7 +321,7 @@ class OwnDigest:
             result = found.result if state.provenance.unconfirmed else Result.NO_REFERENCE
             self.confirmation = attrs.evolve(found, result=result, is_live=begun.is_live or is_recent)
         was_unconfirmed = bool(state.provenance.unconfirmed)
-        self._deployment.execute(state.verification.digest_compared(found, raft.applied_index))
+        self._deployment.execute(self._verification.digest_compared(own, found, raft.applied_index))
         return differs or (was_unconfirmed and found.result is Result.EQUAL)
 
     def withhold(self, found: Confirmation) -> None:
@@ -362,26 +334,3 @@ class OwnDigest:
         else:
             parts = found.parts or msgspec.UNSET
             self.report = self.new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
-
-    def _record_differences(self, own: Report, found: Confirmation) -> None:
-        """
-        Record whether the new state hash `own` contradicts this server's hash from before its restart, or the trusted
-        hashes in the log. `found` is the result of the comparison with the trusted hashes.
-        """
-        state = self._state
-        is_replay = (
-            own.index == state.unchecked_index
-            and state.provenance.unconfirmed <= Unconfirmed.DIGEST
-            and not own.problem
-        )
-        if is_replay and found.is_equal:
-            self._verifier.record_verified(own.index)
-        earlier = [self._earlier] if self._earlier is not None and self._earlier.index == own.index else []
-        mismatch = Mismatch(False, state.origin + 1, own.index, found.parts or differing_parts(own, earlier))
-        if is_replay and (differing_parts(own, earlier) if earlier else found.parts):
-            self._verifier.record_own_mismatch(mismatch)
-        # If no call was applied since the snapshot, the replay can't be at fault. The machine just hashes differently.
-        if found.result is Result.DIFFERS and state.changed_index and state.other_state is None:
-            state.other_state = mismatch
-            if is_replay:
-                state.mark_disputed(mismatch)

@@ -42,7 +42,7 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar dispute: how the sender's replay went wrong, as long as no peer's state can repair it (`is_disputed`).
     :ivar has_failed: the sender's code raised an exception while it wasn't active, so the sender doesn't count toward a
         majority for that code.
-    :ivar is_on_probation: see `txraft.deploy.probation`. None: the sender runs a release before 0.10.
+    :ivar is_on_probation: see `verification.Probation`. None: the sender runs a release before 0.10.
     :ivar is_hashing: the sender is computing a slow digest, so its peers keep waiting for its report.
     :ivar is_restoring: the sender has stored a snapshot that includes the last command, and will be confirmed once it
         has restored it.
