@@ -401,9 +401,10 @@ class Deployments:
         """
         Re-evaluate whether this server may answer clients and lead, so that it never returns a wrong result.
 
-        Call this when the Raft role changes. After entries are applied, `Protection.on_applied` decides whether to call
-        it.
+        Call this when the Raft role or the hand-over's state changes. After an event of `Verification`, `Protection`
+        calls it before the next entry is applied or a client is answered.
         """
+        self._evaluated_trust = self._verification.trust
         if self._table.no_code is not None:
             self._upgrades.found(Feature.PROTECTED_PLUGINS)
         if self.is_enabled:

@@ -94,8 +94,9 @@ class Protection(Extension):
     def tick(self, raft: Raft) -> None:
         if (own := self.replicas.own).confirming is not None:
             own.drop_useless_digest(raft)
-            if own.confirm(raft):
-                self.deployments.evaluate(raft)
+            own.confirm(raft)
+        if self.deployments.has_trust_changed:
+            self.deployments.evaluate(raft)
         self.replicas.tick(raft)
         if (facts := self.deployments.tick(raft)) is not None:
             if self.relay is not None:

@@ -158,7 +158,7 @@ class OwnDigest:
             if is_replayed or self._state.provenance.unconfirmed_index:
                 self.confirming = Confirmation(index, is_live=not self._server.is_replaying)
             self._digest(raft, findings.current, self._must_scan(raft, findings.current))
-            self.confirm(raft)  # Ignore the result: the deployment is re-evaluated after each check anyway.
+            self.confirm(raft)
 
     def _must_scan(self, raft: Raft, round_: Round) -> bool:
         """
@@ -284,30 +284,28 @@ class OwnDigest:
             self.checked_at = self._clock.seconds()
             self._digest(raft, findings.current, scans=False)
 
-    def confirm(self, raft: Raft) -> bool:
+    def confirm(self, raft: Raft) -> None:
         """
         Finish the comparison for which this server has paused, once the log contains the hashes of verified peers. Then
         resume applying entries.
-
-        Return True if the state has been confirmed or found to differ. The caller must then re-evaluate the deployment.
         """
         findings = self._table.last
         own = self.report
         begun = self.confirming
         if begun is None or own is None or findings is None or self.digesting:
-            return False
+            return
         # A leader doesn't wait for reports. While unconfirmed, it holds back all proposals, including those reports.
         is_waiting = self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
         state = self._state
         verified = self._deployment.verified_replicas(raft)
         found = confirm(raft, findings, own, verified, is_waiting and bool(state.provenance.unconfirmed))
         if found is None:
-            return False
+            return
         may_be_wrong_sum = found.result is Result.DIFFERS and self.uses_sums and not self._has_scanned
         if may_be_wrong_sum and not self._deployment.is_switch_near(raft):
             # The snapshot may have contained a wrong running sum, so compare again by reading all rows.
             self._digest(raft, findings.current, scans=True)
-            return False
+            return
         self.confirming = None
         self._server.arm_flush()
         if own.index > self._verification.replay.check_index and self._deployment.is_disputed(raft):
@@ -320,9 +318,7 @@ class OwnDigest:
             # Request a new check before a snapshot. It shows whether the other servers have the same wrong state.
             result = found.result if state.provenance.unconfirmed else Result.NO_REFERENCE
             self.confirmation = attrs.evolve(found, result=result, is_live=begun.is_live or is_recent)
-        was_unconfirmed = bool(state.provenance.unconfirmed)
         self._deployment.execute(self._verification.digest_compared(own, found, raft.applied_index))
-        return differs or (was_unconfirmed and found.result is Result.EQUAL)
 
     def withhold(self, found: Confirmation) -> None:
         """Remove the hashes that the comparison `found` hasn't confirmed from this server's report."""
