@@ -114,8 +114,8 @@ def test_an_equal_digest_confirms_no_state_with_skipped_commands():
     state = world.node("s1")._state
     world.wait(lambda: state.failure)
     first_index = state.provenance.unconfirmed_index
-    world.wait(lambda: world.node("s1").replicas.own.confirmation.index > first_index)
-    assert (world.node("s1").replicas.own.confirmation.is_equal, state.provenance.unconfirmed_index) == (
+    world.wait(lambda: world.node("s1")._state.verification.comparison.last.index > first_index)
+    assert (world.node("s1")._state.verification.comparison.last.is_equal, state.provenance.unconfirmed_index) == (
         True,
         first_index,
     )

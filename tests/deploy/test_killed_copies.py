@@ -31,7 +31,7 @@ def before_the_last_stop(kind, has_learner=False):
         world.stop(name)
         world.sell(5000)
         world.start(name, rollout.new)
-        world.wait(lambda name=name: world.node(name).deployments.comparison.differs or not world.has_digests)
+        world.wait(lambda name=name: world.node(name).deployments.differs or not world.has_digests)
     world.goes_on()
     world.set_times(snapshot_s=1, restore_s=4, transfer_s=1)
     world.set_times(OTHER, transfer_s=3)

@@ -119,8 +119,8 @@ class Rollout:
 
     def standby(self, name=None):
         node = self.restart(name or self.a)
-        comparison = node.deployments.comparison
-        self.wait(lambda: (comparison.was_compared or comparison.differs) and node.raft.leader_id)
+        comparison = node._state.verification.comparison
+        self.wait(lambda: (comparison.has_passed or node.deployments.differs) and node.raft.leader_id)
         self.outcome(node.read(b""))
         return node
 

@@ -35,7 +35,9 @@ def test_only_the_standby_scans_and_only_at_its_first_comparison():
     world.put_on_standby("s1")
     world.work(SCAN_S + 10)
     assert [(job.name, job.has_ended) for job in world.jobs_of("scan")] == [("s1", True)]
-    assert world.node("s1").replicas.own.confirmation.result is Result.EQUAL and world.kinds.startswith("cccc")
+    assert world.node("s1")._state.verification.comparison.last.result is Result.EQUAL and world.kinds.startswith(
+        "cccc"
+    )
 
 
 def test_a_right_sum_does_not_confirm_a_standby_with_a_wrong_row():

@@ -11,7 +11,7 @@ from txraft.monitoring.monitor import History, Monitor
 
 
 def confirmation(world, name):
-    return world.node(name).replicas.own.confirmation.result
+    return world.node(name)._state.verification.comparison.last.result
 
 
 def monitored(world, name):
@@ -190,5 +190,5 @@ def test_the_last_check_confirms_a_server_that_returns_late():
     world.compare()
     world.start("s2")
     world.check(capped)
-    assert world.node("s2").replicas.own.confirmation.index == index > changed_index
+    assert world.node("s2")._state.verification.comparison.last.index == index > changed_index
     assert (world.jobs_of("transfer", "s2"), world.kept["s2"].replays) == ([], 0)

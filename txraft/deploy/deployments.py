@@ -21,11 +21,11 @@ from txraft.deploy.replays import Replays
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Result, last_own_digest, unapplied
 from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, recovery, switch
-from txraft.deploy.rules.facts import Facts, Unconfirmed, Verdict
+from txraft.deploy.rules.facts import Facts, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.snapshots import CONFIRMATION, NEW_CODE
 from txraft.deploy.rules.switch import MAY, Step
-from txraft.deploy.standby import SnapshotRequests, StandbyComparison
+from txraft.deploy.standby import HostFiles, SnapshotRequests
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
@@ -106,7 +106,7 @@ class Deployments:
         self._table = state.sessions.comparisons
         self.statuses = PeerStatuses(server)
         self._override = Override(server, state)
-        self.comparison = StandbyComparison(server, state, replicas, self._override)
+        self._host_files = HostFiles(state.verification)
         self.snapshot_requests = SnapshotRequests(state, snapshots)
         self.hand_over = HandOver(server, state, snapshots, self, has_unappended)
         self._served_index = 0
@@ -171,7 +171,6 @@ class Deployments:
         """
         self._served_index = raft.log.last_index if served_index is None else served_index
         self._override.start(raft.log.last_index)
-        self.comparison.start(raft.log.last_index)
         self._upgrades.start(raft)
         own_report = None
         if self.is_enabled:
@@ -241,7 +240,7 @@ class Deployments:
             >= recovery.wait_s(self.replays.progress, state.provenance.unconfirmed, self._table.code),
             has_short_wait_expired=waited_s >= recovery.RESULTS_WAIT_S,
             has_digests=self._has_digests,
-            can_compare=self.comparison.can_compare,
+            can_compare=self._can_compare,
             opts_out=self.is_wanted is False,
             is_unmarked=self._is_undecided and not _has_history(raft),
         )
@@ -269,6 +268,16 @@ class Deployments:
         """
         has_inactive_code = self._state.has_inactive_code and not self._state.provenance.unconfirmed
         return has_inactive_code and self._served_under is not None and self._served_under is self._table.code
+
+    @property
+    def _can_compare(self) -> bool:
+        """Whether a comparison of digests could confirm this server's state."""
+        return self._has_digests and self._state.failure is None and not own_code.lacks_evidence(self._table.code)
+
+    @property
+    def differs(self) -> bool:
+        """Whether this standby's code has computed a different state, and the operator hasn't accepted that code."""
+        return self._verification.code_differs and not self._override.is_accepted
 
     def verified_replicas(self, raft: Raft) -> list[str]:
         """Return the running peers whose state is known to be what the active code computes."""
@@ -320,15 +329,17 @@ class Deployments:
 
     def status(self, raft: Raft, facts: Facts) -> DeploymentStatus:
         """Return the deployment status that this server sends to its peers."""
-        last = self.replicas.own.confirmation.result
+        comparison = self._verification.comparison
+        last = comparison.last.result
         active = facts.active
-        needs_snapshot = self._snapshots.is_due or (last is Result.DIFFERS and self.comparison.takes_snapshot)
+        # A differing state is normally replaced only when the last server with the old code stops.
+        is_expected = last is Result.DIFFERS and (comparison.is_new_member or self._override.is_accepted)
+        needs_snapshot = self._snapshots.is_due or is_expected
         # A new member with new code has applied the whole log with that code, and has no archive of the active code
         # with which to repair its state.
         needs_snapshot |= not facts.can_compare and not self._state.origin and bool(self.replays.archive_error)
-        was_compared = self.comparison.was_compared
         rebuild_index = self.replicas.quarantine.rebuild_index
-        request = "" if rebuild_index else switch.request_of(facts, last, was_compared, needs_snapshot)
+        request = "" if rebuild_index else switch.request_of(facts, last, comparison.has_passed, needs_snapshot)
         is_confirmed = not (facts.unconfirmed or facts.is_quarantined)
         serves = is_confirmed and not facts.has_inactive_code
         has_copy = self.replays.archive_error == "" and not (active and self.replays.lacks_libraries_of(active))
@@ -342,14 +353,14 @@ class Deployments:
             served_index=0 if serves else facts.served_index,
             wants=request,
             # A txraft 0.4 leader sends no snapshot to a server that reports `differs`.
-            differs=self.comparison.differs and not request,
+            differs=self.differs and not request,
             wanted_index=self.snapshot_requests.wanted_index,
             has_copy=has_copy,
             may_replay=recovery.may_replay(facts),
             lacks_room=not raft.has_space,
             unproven=self._verification.replay.unverified,
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
-            has_host_files=self.comparison.has_host_files(facts),
+            has_host_files=self._host_files.are_harmless(facts),
             is_verifying=self._verification.is_verifying,
             dispute=facts.dispute if recovery.is_disputed(facts) else None,
             has_failed=facts.has_failed,
@@ -364,7 +375,8 @@ class Deployments:
         own.
         """
         self.snapshot_requests.ask(index)
-        self.comparison.keep_difference()
+        if self.differs:
+            self._verification.difference_replaced()
 
     def may_write_snapshot(self, raft: Raft) -> bool:
         """
@@ -608,7 +620,7 @@ class Deployments:
         state = self._state
         active = self._table.code
         self._table_check.tick(raft, self._server.settings.tick_s)
-        self.comparison.update_was_compared()
+        self._verification.standby_ticked(self._server.is_replaying, self._can_compare)
         self.replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
         if state.is_confirmed_by(self._snapshots.newest_index):
             self.replicas.quarantine.restore_confirmed(raft)
@@ -619,7 +631,7 @@ class Deployments:
             facts = self.facts(raft)
         self._enforce_stage(raft, facts)
         self._settle_mismatch(facts)
-        self.comparison.update_standby_time(facts)
+        self._host_files.tick(facts, self.differs, self._server.settings.tick_s)
         is_served = self._override.tick(facts)
         if is_served:
             self.replays.forget_problem()

@@ -193,8 +193,8 @@ class Protection(Extension):
             rows.QUARANTINED: lambda _: not server.may_share_state,
             rows.STOPPING: lambda _: deployments.hand_over.is_leaving,
             rows.CANNOT_RESTORE: lambda _: self.timed_start.cannot_restore,
-            rows.UNVERIFIED_REBUILD: lambda _: state.has_unverified_rebuild,
-            rows.UNCOMPARED_REBUILD: lambda raft: state.has_unverified_rebuild and deployments.is_rolling(raft),
+            rows.UNVERIFIED_REBUILD: lambda _: verification.has_unchecked_rebuild,
+            rows.UNCOMPARED_REBUILD: lambda raft: verification.has_unchecked_rebuild and deployments.is_rolling(raft),
             rows.PEER_NOT_SERVING: timed.awaits_peer,
             rows.NO_CHECKS: lambda _: state.has_users_code and not server.settings.check_percent,
             rows.LACKS_DIGESTS: lambda _: timed.is_on,
@@ -231,7 +231,6 @@ class Protection(Extension):
 
     def on_restored(self, raft: Raft) -> None:
         self.replicas.restored(raft)
-        self.vouching.restored()
         self.deployments.evaluate(raft)
 
     # -- the status

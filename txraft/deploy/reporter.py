@@ -40,7 +40,7 @@ class Reporter:
         self._state = state
         self._table = state.sessions.comparisons
         self._deployments = deployments
-        self._replicas = deployments.replicas
+        self._comparison = state.verification.comparison
         self._replays = deployments.replays
         self._warned = set[str]()
         self._announced: Activate | None = None
@@ -92,8 +92,7 @@ class Reporter:
         # If this server's state differs, it needs the leader's snapshot. For a large state, the transfer may take
         # longer than the leader's stop. So require a source archive of the active code, which can replay the log
         # instead.
-        comparison = self._deployments.comparison
-        can_take_over = self._replays.archive_error == "" if comparison.differs else comparison.was_compared
+        can_take_over = self._replays.archive_error == "" if self._deployments.differs else self._comparison.has_passed
         return can_take_over and peer_codes.is_served_or_switching(self._deployments.facts(raft))
 
     def codes(self, raft: Raft) -> dict[str, MemberCode]:
@@ -210,11 +209,11 @@ class Reporter:
             return None
         if (failure := self._state.failure) and (facts.has_inactive_code or not peer_codes.is_served(facts)):
             return texts.failed(facts, texts.changes(self._state.code, facts.active), failure)
-        last = self._deployments.comparison.replaced_difference or self._replicas.own.confirmation
+        last = self._comparison.replaced or self._comparison.last
         found = texts.Found(
             changes=texts.changes(self._state.code, facts.active),
             parts=last.parts if last.result is Result.DIFFERS else (),
-            differs=self._deployments.comparison.differs,
+            differs=self._deployments.differs,
             is_proven=self.is_proven,
             archive_error=self._replays.archive_error,
             replay_error=self._replays.problem,

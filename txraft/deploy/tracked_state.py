@@ -31,9 +31,6 @@ class TrackedState(State):
     :ivar activations: each version of the code that has been active since the restored snapshot, oldest first.
     :ivar ignored: the kinds of difference from the active code to ignore. Set only for a replay in a child process.
     :ivar checksums: the checksums of the results of applied calls.
-    :ivar has_unverified_rebuild: whether this state was rebuilt because it differed in timed checks, and hasn't passed
-        a check since. The cause of the difference may be a `restore` that keeps old data, and the rebuild has called
-        that `restore` again. A restart repairs this, so the server avoids snapshots that would persist such data.
     """
 
     def __init__(
@@ -53,7 +50,6 @@ class TrackedState(State):
         super().__init__(machine, sessions)
         self.code = self._code = code
         self.activations = list[Activate]()
-        self.has_unverified_rebuild = False
         self.ignored: Collection[Unconfirmed] = ()
         self._on_failure = on_failure
         self._difference = Unconfirmed.NONE

@@ -103,6 +103,29 @@ class OwnReplay:
     probation: Probation | None = None
 
 
+@attrs.define
+class Comparison:
+    """
+    What the comparisons with the peers have shown.
+
+    :ivar last: the result of the last check at which this server's state was unconfirmed.
+    :ivar has_passed: whether this standby has caught up, and no check has shown a difference since a successful one.
+    :ivar is_new_member: whether this server started with an empty log, and hasn't passed a comparison yet.
+    :ivar replaced: how this standby's state differed before a snapshot replaced it for an operator's request, such as a
+        backup; else None.
+    :ivar agreed_index: the last check at which the digest of the current state agreed with a majority's; else 0.
+    :ivar outlier_origin: the `State.origin` at which this server's snapshots last differed from the majority's in timed
+        checks; None if it has passed a check since.
+    """
+
+    last: Confirmation = attrs.Factory(Confirmation)
+    has_passed: bool = False
+    is_new_member: bool = False
+    replaced: Confirmation | None = None
+    agreed_index: int = 0
+    outlier_origin: int | None = None
+
+
 # -- the effects
 
 
@@ -163,6 +186,7 @@ class Verification:
     def __init__(self, state: AppliedState) -> None:
         self.provenance = Provenance()
         self.replay = OwnReplay()
+        self.comparison = Comparison()
         self.is_trusted = True
         self._state = state
 
@@ -199,6 +223,26 @@ class Verification:
     def is_undisputed_replay(self) -> bool:
         """Whether only the active code has computed the state, and nothing has proved the state wrong."""
         return self.provenance.unconfirmed <= Unconfirmed.DIGEST and self.replay.dispute is None
+
+    @property
+    def code_differs(self) -> bool:
+        """
+        Whether this standby's code has computed a different state than the active code. Never true for a new member,
+        which also replays commands from before the deployment.
+        """
+        comparison = self.comparison
+        has_differed = bool(self.provenance.unconfirmed) and comparison.last.result is Result.DIFFERS
+        has_differed |= comparison.replaced is not None
+        return has_differed and self._state.has_inactive_code and not comparison.is_new_member
+
+    @property
+    def has_unchecked_rebuild(self) -> bool:
+        """
+        Whether the state was rebuilt because it differed in timed checks, and hasn't passed a check since. The cause
+        may be a `restore` that keeps old data, which the rebuild has called again. A restart repairs that, so the
+        server avoids snapshots that would persist such data.
+        """
+        return self.comparison.outlier_origin not in (None, self._state.origin)
 
     def worst_mismatch(self, overlaps: Sequence[Overlap]) -> Mismatch | None:
         """
@@ -248,6 +292,7 @@ class Verification:
             replay.is_starting = True
             replay.unverified = evidence_index, NO_END
         replay.probation = Probation(replay.unverified[0]) if has_users_code else None
+        self.comparison.is_new_member = last_entry[1] == 0
 
     def progressed(self, applied_index: int, is_current: bool) -> None:
         """A tick has passed. `is_current`: the server has applied an entry of its leader's term."""
@@ -279,6 +324,8 @@ class Verification:
         """A snapshot has replaced the state. Only confirmed states are written to snapshots."""
         self.provenance.unequal = UnconfirmedRange()
         self.check_passed(self._state.origin)
+        self.comparison.last = Confirmation()
+        self.comparison.agreed_index = 0
         return self._confirm(self._state.origin)
 
     def activated(self, index: int, code: Activate | None) -> list[Effect]:
@@ -298,14 +345,25 @@ class Verification:
 
     # -- events: evidence
 
-    def digest_compared(self, own: Report, found: Confirmation, applied_index: int) -> list[Effect]:
-        """The server has paused at a check, and has compared its digest `own` with those in the log."""
+    def digest_compared(self, own: Report, found: Confirmation, applied_index: int, is_disputed: bool) -> list[Effect]:
+        """
+        The server has paused at a check, and has compared its digest `own` with those in the log.
+
+        :param is_disputed: whether the peers may have made this server's mistake, so their new digests don't count.
+        """
+        if is_disputed and own.index > self.replay.check_index:
+            found = Confirmation(own.index, is_live=found.is_live)
         effects = self._verify_digest(own, found)
         self.check_passed(own.index)
+        if self.provenance.unconfirmed:
+            self.comparison.last = found
+        elif found.result is Result.DIFFERS:
+            # Ask for a new check rather than a snapshot. It shows whether the other servers have the same wrong state.
+            self.comparison.last = attrs.evolve(found, result=Result.NO_REFERENCE)
+        else:
+            return effects
         if found.result is Result.DIFFERS:
             self.applied_unconfirmed(own.index, Unconfirmed.DIGEST)
-        if not self.provenance.unconfirmed:
-            return effects
         if found.result is Result.EQUAL:
             return [*effects, *self._confirm(applied_index), TakeSnapshot()]
         if found.is_equal:
@@ -401,6 +459,7 @@ class Verification:
         """An `OverrideReason` lets this leader keep its state at entry `index`, which the active source computed."""
         # Count the state as verified, so that the followers adopt it even if their own checksums contradict it.
         self._verify_up_to(index)
+        self.comparison.last = Confirmation()
         return [*self._warn(texts.CAUSES.get(self.provenance.unconfirmed, texts.OTHER_REPLAY)), *self._confirm(index)]
 
     def claimed(self, index: int, reason: OverrideReason | None) -> list[Effect]:
@@ -410,6 +469,45 @@ class Verification:
         if reason is OverrideReason.NO_EVIDENCE:
             return self._warn(texts.CAUSES.get(self.provenance.unconfirmed, texts.NO_REPLAY))
         return self._warn(texts.SAME_OUTCOMES) if reason is OverrideReason.SAME_OUTCOMES else []
+
+    # -- events: the comparisons with the peers
+
+    def standby_ticked(self, is_replaying: bool, can_compare: bool) -> None:
+        """A tick has passed. A standby passes once it has caught up, unless a comparison differs or is pending."""
+        comparison = self.comparison
+        is_confirmed = not self.provenance.unconfirmed
+        if is_confirmed and comparison.last.result is Result.DIFFERS:
+            comparison.last = Confirmation()
+        comparison.is_new_member &= not comparison.has_passed
+        if comparison.last.result is Result.DIFFERS:
+            comparison.has_passed = False
+        elif self._state.has_inactive_code and not is_replaying:
+            is_live = comparison.last.is_live and comparison.last.result in (Result.EQUAL, Result.INCOMPARABLE)
+            comparison.has_passed |= is_live or is_confirmed or not can_compare
+
+    def comparison_expired(self) -> None:
+        """The last comparison may be outdated, so only a new one counts."""
+        self.comparison.last = Confirmation()
+        self.comparison.has_passed = False
+
+    def difference_replaced(self) -> None:
+        """An operator's request will replace this standby's differing state. The difference must stay visible."""
+        self.comparison.replaced = self.comparison.replaced or self.comparison.last
+
+    def majority_agreed(self, index: int) -> None:
+        """At the check at `index`, a majority has reported the digest that this process has computed."""
+        self.comparison.agreed_index = index
+
+    def snapshots_compared(self, is_outlier: bool, agreed_index: int) -> None:
+        """
+        The timed checks in the log show whether this server's snapshots differ from the majority's.
+
+        :param agreed_index: the last check at which they agreed; 0 if there was none, or a rebuild is pending.
+        """
+        if is_outlier:
+            self.comparison.outlier_origin = self._state.origin
+        elif agreed_index > self._state.origin:
+            self.comparison.outlier_origin = None
 
     # -- events: the probation
 

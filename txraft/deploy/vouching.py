@@ -35,7 +35,6 @@ class Vouching:
         self._table = state.sessions.comparisons
         self._replicas = deployments.replicas
         self._deployments = deployments
-        self._agreed_index = 0
 
     def after_election(self, raft: Raft) -> None:
         """Call this when a starting server applies its leader's first entry, which may end the probation."""
@@ -64,10 +63,6 @@ class Vouching:
         term, index = self._first_command(raft)
         return term < raft.term or (term, index) <= self._verification.replay.last_entry
 
-    def restored(self) -> None:
-        """Forget that comparisons have verified the state, since a snapshot has replaced it."""
-        self._agreed_index = 0
-
     def applied(self, raft: Raft) -> None:
         """Record whether the last comparison of replicas has verified this state. Call this after each CHECK entry."""
         findings = self._replicas.findings
@@ -82,7 +77,7 @@ class Vouching:
         if raft.log.term(own.index) == raft.term:
             self._verification.reports_agreed(raft.term, own.index, agreeing)
         if findings.agreed.get(raft.server_id) == current.at or self._is_last_with_active_code(raft):
-            self._agreed_index = own.index
+            self._verification.majority_agreed(own.index)
 
     def _is_last_with_active_code(self, raft: Raft) -> bool:
         peers = self._deployments.statuses.others(raft).values()
@@ -101,7 +96,7 @@ class Vouching:
         This may propose an entry that asks the leader for a comparison. If the cluster doesn't compare its replicas, it
         returns True immediately.
         """
-        if self._agreed_index > index or not self._has_checks(raft):
+        if self._verification.comparison.agreed_index > index or not self._has_checks(raft):
             return True
         findings = self._replicas.findings
         if findings is not None and findings.current.at.index <= index:

@@ -69,7 +69,6 @@ class OwnDigest:
     :ivar digest_s: the duration of this server's last digest (a lower bound if it was aborted); 0 if there was none.
     :ivar quick_s: `digest_s` without the time spent reading SQL tables that support running checksums.
     :ivar uses_sums: whether the last digest relied on those running checksums instead of reading the rows.
-    :ivar confirmation: the result of the last check at which this server's state was unconfirmed, as with new code.
     """
 
     def __init__(
@@ -93,7 +92,6 @@ class OwnDigest:
         self.digest_s = 0.0
         self.quick_s = 0.0
         self.uses_sums = False
-        self.confirmation = Confirmation()
         self._deployment = deployment
         self._verification = state.verification
         self._server = server
@@ -142,9 +140,8 @@ class OwnDigest:
         if verification.may_have_missed_check and can_hash and should_compute_digest(raft, findings):
             verification.check_missed(index)
         is_replayed = index == verification.replay.check_index and self._table.code is not None
-        has_differed = (
-            self._state.provenance.unconfirmed > Unconfirmed.DIGEST and self.confirmation.result is Result.DIFFERS
-        )
+        last = verification.comparison.last
+        has_differed = verification.provenance.unconfirmed > Unconfirmed.DIGEST and last.result is Result.DIFFERS
         if findings.current.check.attempt:
             self.digesting = self._timed.hash_at(raft, findings.current)
             self.digesting.addCallbacks(partial(self._hashed, index), lambda failure: failure.trap(CancelledError))
@@ -153,7 +150,7 @@ class OwnDigest:
         elif self.is_slow and has_differed:
             # This state must be replaced by a snapshot. Another comparison would only pause the server, and interrupt
             # the transfer.
-            self.report = self.new_report(index, problem=_UNCONFIRMED, changed_parts=self.confirmation.parts)
+            self.report = self.new_report(index, problem=_UNCONFIRMED, changed_parts=last.parts)
         elif is_replayed or self._needs_digest(raft, findings):
             if is_replayed or self._state.provenance.unconfirmed_index:
                 self.confirming = Confirmation(index, is_live=not self._server.is_replaying)
@@ -255,16 +252,11 @@ class OwnDigest:
             self.digest_s = max(self.digest_s, self._clock.seconds() - self.checked_at)
             self.forget()
 
-    def forget_confirmation(self) -> None:
-        """Discard the result of the last comparison with the peers' states, so that only a new comparison counts."""
-        self.confirmation = Confirmation()
-
     def restored(self) -> None:
-        """Discard the state hash and the result of its comparison, since a snapshot has replaced the state."""
+        """Discard the digest, since a snapshot has replaced the state."""
         self.forget()
         self._digested_index = 0
         self.checked_at = self.hashed_at = self._clock.seconds()
-        self.confirmation = Confirmation()
 
     # -- confirming this server's state
 
@@ -296,9 +288,8 @@ class OwnDigest:
             return
         # A leader doesn't wait for reports. While unconfirmed, it holds back all proposals, including those reports.
         is_waiting = self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
-        state = self._state
         verified = self._deployment.verified_replicas(raft)
-        found = confirm(raft, findings, own, verified, is_waiting and bool(state.provenance.unconfirmed))
+        found = confirm(raft, findings, own, verified, is_waiting and bool(self._state.provenance.unconfirmed))
         if found is None:
             return
         may_be_wrong_sum = found.result is Result.DIFFERS and self.uses_sums and not self._has_scanned
@@ -308,17 +299,12 @@ class OwnDigest:
             return
         self.confirming = None
         self._server.arm_flush()
-        if own.index > self._verification.replay.check_index and self._deployment.is_disputed(raft):
-            found = Confirmation(own.index)
-        differs = found.result is Result.DIFFERS
-        if differs or state.provenance.unconfirmed:
-            # A replay compares at the newest check, unless a switch follows. If that comparison was slow, count it as
-            # live, so that it isn't repeated.
-            is_recent = self.is_slow and not any(isinstance(entry, Activate) for _, entry in unapplied(raft))
-            # Request a new check before a snapshot. It shows whether the other servers have the same wrong state.
-            result = found.result if state.provenance.unconfirmed else Result.NO_REFERENCE
-            self.confirmation = attrs.evolve(found, result=result, is_live=begun.is_live or is_recent)
-        self._deployment.execute(self._verification.digest_compared(own, found, raft.applied_index))
+        # A replay compares at the newest check, unless a switch follows. If that comparison was slow, count it as live,
+        # so that it isn't repeated.
+        is_recent = self.is_slow and not any(isinstance(entry, Activate) for _, entry in unapplied(raft))
+        found = attrs.evolve(found, is_live=begun.is_live or is_recent)
+        is_disputed = self._deployment.is_disputed(raft)
+        self._deployment.execute(self._verification.digest_compared(own, found, raft.applied_index, is_disputed))
 
     def withhold(self, found: Confirmation) -> None:
         """Remove the hashes that the comparison `found` hasn't confirmed from this server's report."""

@@ -48,11 +48,6 @@ class Quarantine:
         self._restriction = Restriction(self.refusal, "the state of this server differs from the others'", reason=None)
         self.rebuilder = rebuilder
         self.sender = sender
-        self._outlier_origin: int | None = None
-        """
-        The `State.origin` at which this server's snapshots last differed from the majority's; None if it has passed a
-        check since.
-        """
 
     @property
     def _findings(self) -> Findings | None:
@@ -85,21 +80,10 @@ class Quarantine:
         elif self._server.restrictions:
             self._server.lift(self._restriction)
         if (findings := self._findings) is not None:
-            self._track_outlier(raft, findings)
-
-    def _track_outlier(self, raft: Raft, findings: Findings) -> None:
-        """
-        Update `has_unverified_rebuild`, which is true if this server's state was replaced because its snapshots
-        differed from the majority's, and it hasn't passed a comparison since.
-
-        This must be tracked here, because a rebuild clears the difference in `findings`.
-        """
-        state = self._state
-        if findings.outliers({raft.server_id: self._server.identity.incarnation}):
-            self._outlier_origin = state.origin
-        elif not self.rebuild_index and findings.agreed.get(raft.server_id, Point()).index > state.origin:
-            self._outlier_origin = None
-        state.has_unverified_rebuild = self._outlier_origin not in (None, state.origin)
+            # Record this separately, because a rebuild clears the difference in `findings`.
+            is_outlier = bool(findings.outliers({raft.server_id: self._server.identity.incarnation}))
+            agreed_index = 0 if self.rebuild_index else findings.agreed.get(raft.server_id, Point()).index
+            self._state.verification.snapshots_compared(is_outlier, agreed_index)
 
     def refusal(self, raft: Raft) -> Quarantined:
         """
@@ -154,7 +138,7 @@ class Quarantine:
             yield Reason(reason_codes.DIVERGED, f"The rebuild of this server has to wait: {self.rebuilder.problem}.")
         # Don't warn on a standby. It has already been restarted, and won't be the last old server, whose state is
         # copied to all others.
-        if self._state.has_unverified_rebuild and not self._state.has_inactive_code:
+        if self._state.verification.has_unchecked_rebuild and not self._state.has_inactive_code:
             server_id = self._server.identity.server_id
             yield Reason(reason_codes.DIVERGED, _UNVERIFIED.format(server_id), server_id)
 
