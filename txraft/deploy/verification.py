@@ -430,7 +430,9 @@ class Verification:
     def child_differed(self, found: Mismatch) -> None:
         """A child's replay with the archived active code hasn't reproduced the stored checksums."""
         self.replay.unsettled = self.replay.unsettled or Unsettled(found)
-        self._dispute(found)
+        # A check may have found the state equal while the child was running. That outweighs the child's replay.
+        if self.provenance.unequal.cause:
+            self._dispute(found)
 
     def peers_consulted(self, has_original: bool | None) -> list[Effect]:
         """
