@@ -11,11 +11,12 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 from zope.interface import implementer
 
+from tests.support.checked_verification import CheckedVerification
 from tests.support.simulated_clients import Network
 from tests.support.tills import first, host
 from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
-from txraft.deploy import replay_job
+from txraft.deploy import replay_job, tracked_state
 from txraft.deploy.replay_job import ISourceArchive
 from txraft.deploy.same_state import control_result
 from txraft.errors import ChildFailed, WrongVersion
@@ -34,6 +35,7 @@ WAY = SnapshotWay.INLINE
 
 def show_code(monkeypatch):
     """Let nodes see the code of their machines. The simulation's usual checks know only one code."""
+    monkeypatch.setattr(tracked_state, "Verification", CheckedVerification)
     monkeypatch.setattr(Witness, "code", property(_code_with_libraries))
 
 

@@ -1,4 +1,56 @@
-"""Decides whether this server's state is correct, and if not, why not. This module does no I/O."""
+"""
+Decides whether this server's state is correct, and if not, why not. `txraft.deploy` defines the terms.
+
+`Verification` keeps three records, and only its events write them. It does no I/O: an event returns its effects, and
+the caller passes them to `Deployments.execute`. Whenever `trust` has changed, `Protection` re-evaluates the `rules`,
+which read the records and decide what the server may do.
+
+| event                   | `Provenance`               | `OwnReplay`                      | `Comparison`               |
+|-------------------------|----------------------------|----------------------------------|----------------------------|
+| started                 |                            | awaits evidence; probation starts| notes a new member         |
+| applied_unconfirmed     | unconfirmed                |                                  |                            |
+| restored                | confirmed                  | an earlier check is dropped      | results are dropped        |
+| activated               | confirmed if it is covered |                                  |                            |
+| digest_compared: equal  | confirmed                  | verified; mismatch if own changed| last result                |
+| ... only `==`           | equal, still unconfirmed   | the same                         | last result                |
+| ... differs             | unconfirmed                | mismatch and dispute             | last result                |
+| checksums_differed      | unconfirmed                | mismatch; dispute if calls raise |                            |
+| peer_checksums_compared | unconfirmed if they differ | verified; or mismatch and dispute|                            |
+| child_replayed          | confirmed if it was equal  | verified                         |                            |
+| child_differed          |                            | mismatch; dispute if calls raise |                            |
+| peers_consulted         |                            | mismatch is repaired or reported |                            |
+| equal_state_accepted    | confirmed if it is equal   |                                  |                            |
+| overridden              | confirmed                  | verified; mismatch is reported   | last result is dropped     |
+| claimed                 | (`activated` follows)      | verified, unless it is unserved  |                            |
+
+Whatever makes the state equal or confirmed also ends a dispute. The other events never make a state more or less
+correct. They track the code, the progress of the start, a standby's comparisons, and the probation.
+
+**A standby** starts from a snapshot, so its state is confirmed, but it isn't trusted, because its code isn't active.
+The first command that it applies makes the state unconfirmed (`applied_unconfirmed`). At a check, a digest that equals
+a confirmed server's confirms the state again (`digest_compared`), until the next command. Otherwise it takes a snapshot
+from the leader, or from a child process that has run the old code (`restored`). The last old server accepts no commands
+while it stops, so the standby stays confirmed until the switch. Then its code is active (`code_changed`), and it is
+trusted. If nothing can confirm it, `rules.recovery` may let the leader activate its code retroactively (`claimed`).
+
+**A restarted server** with the active code is trusted from the start, and stays so unless its replay contradicts the
+evidence: its last digest in the log (`digest_compared`), its stored checksums (`checksums_differed`), or a peer's
+(`peer_checksums_compared`). A contradiction makes the state unconfirmed, and the ways back are those of a standby. As
+the last resort, the leader keeps its state with a warning (`overridden`). Since clients may have seen different results
+before the restart, the mismatch stays `unsettled` until a peer turns out to have the original results, or the operator
+is warned. Independently of all this, the server takes no timed snapshot while it is on `Probation`.
+
+Two rules always hold. They and the invariants of the records are checked only in tests, where `tests.rig.verification`
+searches all short sequences of events:
+
+1. An unconfirmed state is confirmed only by an equal digest, a snapshot, an `Activate` that covers it, an
+   `OverrideReason`, or the end of protection. If it has skipped commands, only a snapshot will do.
+2. A replay that has differed is repaired or reported, and never just forgotten.
+
+**A new kind of evidence** is a new event in the section "evidence". Its I/O stays with the caller. If it supports the
+state, it calls `_confirm` or `_verify_up_to`, and if it contradicts the state, `_reject`. Add it to the table, and to
+the steps of the search.
+"""
 
 from __future__ import annotations
 
@@ -31,6 +83,9 @@ class Provenance:
     :ivar unconfirmed_index: the first entry that may have been applied wrongly; 0 if the state is confirmed.
     :ivar unequal: the same, but counted from the last time that the state was `==` to a confirmed one. That ignores the
         order of dicts, which a command can observe, so it confirms the state only as a last resort.
+
+    Invariants: a range has a cause exactly if it has a first index. `unequal` lies within the unconfirmed range, and
+    its cause isn't more serious. If either cause is `SKIPPED`, both are.
     """
 
     unconfirmed: Unconfirmed = Unconfirmed.NONE
@@ -89,6 +144,10 @@ class OwnReplay:
         that provides the new state may not have the original results either.
     :ivar has_differed: whether this server's own replay has ever differed.
     :ivar probation: None once it has ended, or if commands don't run the user's code.
+
+    Invariants: a pending `check_index` lies after the restored snapshot. `digest_mismatch` and `dispute` are None while
+    the state is equal. A dispute is never about results alone, and ends at or before the last call. After the start,
+    `unverified[0]` never falls, `has_differed` stays set, and neither `is_starting` nor the probation returns.
     """
 
     last_entry: tuple[int, int] = 0, 0
@@ -116,6 +175,8 @@ class Comparison:
     :ivar agreed_index: the last check at which the digest of the current state agreed with a majority's; else 0.
     :ivar outlier_origin: the `State.origin` at which this server's snapshots last differed from the majority's in timed
         checks; None if it has passed a check since.
+
+    Invariants: `replaced` is a difference. `agreed_index` is 0, or lies after the restored snapshot.
     """
 
     last: Confirmation = attrs.Factory(Confirmation)
@@ -180,7 +241,8 @@ class Verification:
     """
     Holds all that is known about the correctness of one server's state. Only its events change that.
 
-    :ivar is_trusted: whether the state is confirmed, and this server runs the active code.
+    :ivar is_trusted: whether the state is confirmed, and this server runs the active code. It is an attribute because
+        it is read for each command. Only this class assigns it.
     """
 
     def __init__(self, state: AppliedState) -> None:

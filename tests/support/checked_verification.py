@@ -1,0 +1,150 @@
+"""
+A `Verification` that checks its invariants and rules after each event. A real server makes no such checks.
+
+`show_code` gives it to all simulated deployments, and `tests.rig.verification` searches it.
+"""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from typing import NamedTuple
+
+import attrs
+
+from txraft.deploy.replicas.confirmation import Result
+from txraft.deploy.rules.facts import Unconfirmed
+from txraft.deploy.verification import (
+    LogMismatch,
+    OwnReplay,
+    Provenance,
+    Verification,
+    WarnOperator,
+    WithholdDigest,
+)
+
+QUESTIONS = {"verdict", "worst_mismatch"}
+EVENTS = [name for name, each in vars(Verification).items() if inspect.isfunction(each) and name[0] != "_"]
+EVENTS = [name for name in EVENTS if name not in QUESTIONS]
+
+
+class Step(NamedTuple):
+    """An event with its arguments and its effects, and the records before it."""
+
+    name: str
+    arguments: tuple
+    effects: list
+    provenance: Provenance
+    replay: OwnReplay
+
+
+def require_invariants(verification, state):
+    """Check what the records' docstrings state."""
+    known, replay, comparison = verification.provenance, verification.replay, verification.comparison
+    unequal, unsettled = known.unequal, replay.unsettled
+    assert verification.is_trusted == (not known.unconfirmed and not state.has_inactive_code)
+    assert bool(known.unconfirmed) == bool(known.unconfirmed_index)
+    assert bool(unequal.cause) == bool(unequal.first_index)
+    assert not unequal.cause or (unequal.cause <= known.unconfirmed and unequal.first_index >= known.unconfirmed_index)
+    assert (known.unconfirmed is Unconfirmed.SKIPPED) == (unequal.cause is Unconfirmed.SKIPPED)
+    assert not replay.check_index or replay.check_index > state.origin
+    assert unequal.cause or replay.digest_mismatch is None, "an equal state differs from a digest"
+    assert unequal.cause or replay.dispute is None, "an equal state is disputed"
+    assert not replay.dispute or (replay.dispute.is_of_state and replay.dispute.last_index <= state.changed_index)
+    assert not unsettled or unsettled.origin is None or replay.has_differed
+    assert not unsettled or unsettled.origin is not None or unsettled.checkpoints is None
+    assert not comparison.replaced or comparison.replaced.result is Result.DIFFERS
+    assert not comparison.agreed_index or comparison.agreed_index > state.origin
+
+
+def require_no_way_back(verification, step):
+    before, replay = step.replay, verification.replay
+    if step.name != "started":
+        assert replay.unverified[0] >= before.unverified[0]
+        assert replay.is_starting <= before.is_starting and replay.has_differed >= before.has_differed
+        assert before.probation or not replay.probation
+
+
+def way_to_confirmation(step, first_index):
+    """Return why `step` may show that the entries from `first_index` on are right; None if it proves nothing."""
+    match step.name, step.arguments:
+        case "digest_compared", (_, found, *_) if found.result is Result.EQUAL:
+            return "an equal digest"
+        case "child_replayed", (_, equal_index, _) if equal_index:
+            return "a child's equal digest"
+        case "restored", _:
+            return "a snapshot"
+        case "activated", (_, None):
+            return "no protection"
+        case "activated", (_, code) if code.first_index <= first_index:
+            return "an activation"
+        case "overridden", _:
+            return "an override"
+        case "equal_state_accepted", _ if not 0 < step.provenance.unequal.first_index <= first_index:
+            return "an accepted equal digest"
+    return None
+
+
+def _has_shrunk(before, after):
+    """Return whether a range (cause, first index) of doubtful entries has lost entries, or has a milder cause."""
+    return bool(before[0]) and (after[0] < before[0] or after[1] > before[1])
+
+
+def require_evidence_for_trust(verification, step):
+    """A state that may be wrong is trusted again only in one of the ways of `way_to_confirmation`."""
+    before, known = step.provenance, verification.provenance
+    if step.name == "applied_unconfirmed":
+        assert 0 < known.unequal.first_index <= step.arguments[0] and known.unequal.cause >= step.arguments[1]
+    if _has_shrunk((before.unconfirmed, before.unconfirmed_index), (known.unconfirmed, known.unconfirmed_index)):
+        is_only_milder = known.unconfirmed_index == before.unconfirmed_index and known.unequal == before.unequal
+        assert is_only_milder or way_to_confirmation(step, before.unconfirmed_index), "confirmed without evidence"
+    if _has_shrunk(before.unequal, known.unequal):
+        is_equal = step.name == "digest_compared" and step.arguments[1].is_equal
+        assert is_equal or way_to_confirmation(step, before.unequal.first_index), "equal without evidence"
+        assert before.unequal.cause is not Unconfirmed.SKIPPED or step.name == "restored", "skipped commands forgiven"
+    if step.name == "digest_compared" and known.unconfirmed and step.arguments[1].result is not Result.EQUAL:
+        assert any(isinstance(each, WithholdDigest) for each in step.effects), "an unconfirmed digest is reported"
+
+
+def require_no_forgotten_mismatch(verification, state, step):
+    """A replay that has differed is repaired or reported."""
+    before, unsettled = step.replay.unsettled, verification.replay.unsettled
+    if step.name == "child_differed" or any(isinstance(each, LogMismatch) for each in step.effects):
+        assert unsettled, "a mismatch isn't recorded"
+    if before and not unsettled:
+        is_reported = any(isinstance(each, WarnOperator) and each.mismatch == before.mismatch for each in step.effects)
+        is_replaced = before.origin != state.origin and not verification.provenance.unconfirmed
+        is_repaired = is_replaced and (step.name, step.arguments) == ("peers_consulted", (True,))
+        assert is_reported or is_repaired, "a mismatch is forgotten"
+    if step.name == "peers_consulted" and unsettled and verification.is_trusted:
+        assert unsettled.origin != state.origin, "a wrong replay is served without a warning"
+
+
+class CheckedVerification(Verification):
+    """:ivar last_step: the last event that a caller has sent."""
+
+    last_step = None
+    _is_in_event = False
+
+
+def _checked(event):
+    @functools.wraps(event)
+    def checked(self, *arguments):
+        if self._is_in_event:
+            return event(self, *arguments)
+        before = attrs.evolve(self.provenance), attrs.evolve(self.replay)
+        self._is_in_event = True
+        effects = event(self, *arguments)
+        self._is_in_event = False
+        step = self.last_step = Step(event.__name__, arguments, effects or [], *before)
+        require_invariants(self, self._state)
+        require_no_way_back(self, step)
+        require_evidence_for_trust(self, step)
+        require_no_forgotten_mismatch(self, self._state, step)
+        return effects
+
+    return checked
+
+
+for _name in EVENTS:
+    setattr(CheckedVerification, _name, _checked(getattr(Verification, _name)))
