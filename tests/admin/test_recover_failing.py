@@ -30,7 +30,7 @@ from txraft.deploy.checksum_file import ChecksumFile
 from txraft.deploy.checksums import Checkpoints
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITimedStateMachine
-from txraft.sessions.comparisons import Check, Report, encode
+from txraft.sessions.comparisons import Check, DigestReport, encode
 from txraft.sessions.table import Opening, SessionCommand, SessionPack
 from txraft.storage.writer import InlineWriter
 from txraft.testing.world.disk import Halted
@@ -154,7 +154,7 @@ def test_a_named_entry_and_its_repetition_get_little_time_and_a_slow_one_gets_an
 
 def checked(**report):
     check = Check("c", (("s1", "s2"),), {"s1": 0, "s2": 0})
-    return EntryKind.CHECK, encode(check), encode(Report(3, "s2", 0, **report))
+    return EntryKind.CHECK, encode(check), encode(DigestReport(3, "s2", 0, **report))
 
 
 def in_session(nonce):

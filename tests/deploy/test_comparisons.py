@@ -6,7 +6,7 @@ import msgspec
 import pytest
 
 from txraft.deploy.replicas.status import alarm_of, describe_findings
-from txraft.sessions.comparisons import Check, ComparisonTable, Point, Rebuild, Report, encode
+from txraft.sessions.comparisons import Check, ComparisonTable, DigestReport, Point, Rebuild, encode
 from txraft.sessions.table import SessionTable
 
 
@@ -34,7 +34,7 @@ class Log:
 
     def report(self, word, **fields):
         digests = {"same": b"", "orders": word[1].encode()}
-        self.apply(Report(self.check_index, word[0], 1, method=word[2:], digests=digests, **fields))
+        self.apply(DigestReport(self.check_index, word[0], 1, method=word[2:], digests=digests, **fields))
 
     def status(self, cluster_id="one"):
         return describe_findings(self.table.of(cluster_id), self.members, 0, False, "")

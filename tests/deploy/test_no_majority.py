@@ -113,7 +113,7 @@ def test_the_cluster_is_not_healthy_while_the_last_old_server_stops_without_a_ma
     for health in healths.values():
         verdict = health.look().verdict
         assert (verdict.state, "no majority has the same code" in verdict.summary) == ("unavailable", True)
-    assert not any(world.node(name).rollout.is_proven for name in STANDBYS)
+    assert not any(world.node(name).rollout.can_take_over for name in STANDBYS)
 
 
 @KINDS
@@ -129,7 +129,7 @@ def test_standbys_stay_proven_and_raise_no_alarm_during_an_ordinary_hand_over(ki
     world.wait(lambda: hand_over.is_handing_over, 5)
 
     def has_alarm():
-        return not all(world.node(name).rollout.is_proven and world.is_ready(name) for name in standbys)
+        return not all(world.node(name).rollout.can_take_over and world.is_ready(name) for name in standbys)
 
     assert not world.cluster.run_until(has_alarm, 5)
 

@@ -6,7 +6,7 @@ import pytest
 from tests.support.simulated_deployments import show_code
 from tests.support.tills import capped, priced, stamped
 from tests.support.working_worlds import Hashed, Typed, Unprotected
-from txraft.deploy import vouching
+from txraft.deploy import timed_snapshots
 from txraft.deploy.tracked_state import TrackedState
 from txraft.parts.coordinator import Coordinator
 from txraft.testing.world import server as simulated
@@ -45,7 +45,7 @@ def crash_before_checksums(world, names):
 
 @pytest.mark.parametrize(("kind", "size"), [(Hashed, 1), (Hashed, 3), (Unprotected, 3)])
 def test_after_a_crash_of_all_a_plugin_waits_whatever_work_follows(kind, size, monkeypatch):
-    monkeypatch.setattr(vouching, "RESTART_DELAY_S", 30)
+    monkeypatch.setattr(timed_snapshots, "RESTART_DELAY_S", 30)
     world = kind(size=size)
     sell_after_a_digest(world)
     world.start_again(*world.ids)

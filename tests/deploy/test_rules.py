@@ -135,7 +135,7 @@ def test_the_failures_that_a_deployment_survives(codes, has_copy, survived):
 
 @pytest.mark.parametrize(("index", "is_verified"), [(10, True), (11, False), (15, False), (16, True)])
 def test_a_peer_vouches_for_no_entry_that_it_has_replayed_without_evidence(index, is_verified):
-    facts = leader("old", s2=peer("old", confirmed=True, unproven=(10, 15)))
+    facts = leader("old", s2=peer("old", confirmed=True, unverified=(10, 15)))
     assert recovery.is_verified_by_peer(facts, index, 0) is is_verified
 
 

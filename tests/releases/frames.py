@@ -233,7 +233,7 @@ _FILES = {"dependencies": {"prices.json": "0a1b2c3d4e5f"}, "builds": {"Python": 
 STANDING_0_6 = msgspec.structs.replace(
     STANDING_0_5,
     code=msgspec.structs.replace(STANDING_0_5.code, **_FILES),
-    unproven=(93, 94),
+    unverified=(93, 94),
     agrees={"s2": 95},
     has_host_files=True,
 )

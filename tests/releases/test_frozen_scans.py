@@ -3,7 +3,7 @@
 import pytest
 from msgspec import UNSET
 
-from txraft.sessions.comparisons import Alarm, Check, ComparisonTable, LastScan, Point, Report, decode, encode
+from txraft.sessions.comparisons import Alarm, Check, ComparisonTable, DigestReport, LastScan, Point, decode, encode
 
 CHECK_OF_0_10 = bytes.fromhex(
     "84a474797065a5636865636baa636c75737465725f6964a26964a668616c7665739193a161a162a163a76d656d6265727383a16101a16202"
@@ -58,7 +58,7 @@ MEMBERS = {"a": 1, "b": 2, "c": 3}
 def round_at(index, scans, cost_ms):
     """Return a check, and reports in which c differs."""
     reports = [
-        Report(index, name, directory, 0, "sums", {"db t": b"2" if name == "c" else b"1"}, cost_ms * directory)
+        DigestReport(index, name, directory, 0, "sums", {"db t": b"2" if name == "c" else b"1"}, cost_ms * directory)
         for name, directory in MEMBERS.items()
     ]
     return [Check("id", (("a", "b", "c"),), MEMBERS, scans=scans), *reports]

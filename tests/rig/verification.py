@@ -23,7 +23,7 @@ from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.verification import BecameEqual, WarnOperator
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Report
+from txraft.sessions.comparisons import DigestReport
 
 CHECKSUMS = SimpleNamespace(stops=[], stored=Checkpoints("cluster", 1, 2, {0: (0, 0), 2: (0, 1)}))
 OWN_CHECK_INDEX = 2
@@ -36,7 +36,7 @@ COMPARISONS = {
 
 
 def report(index, digest=b"before"):
-    return Report(index, "s1", 1, digests={"total": digest})
+    return DigestReport(index, "s1", 1, digests={"total": digest})
 
 
 class Server:

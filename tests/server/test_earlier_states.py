@@ -17,7 +17,7 @@ from txraft.server.history.replay_plan import Refused, ReplayPlan, RestoreReques
 from txraft.server.history.replaying import BACKUP, Replayer
 from txraft.server.history.service import CATCH_UP_S, HistoryService
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Rebuild, Report, decode, encode
+from txraft.sessions.comparisons import DigestReport, Rebuild, decode, encode
 from txraft.storage.files import Syncs
 from txraft.storage.history import History
 from txraft.storage.history_reader import LogArchive
@@ -179,7 +179,7 @@ def gap_before_digest(world, name, index):
         if run.first_index > last_index + 1:
             return last_index
         entries = map(decode, run.commands) if run.kind is EntryKind.CHECK else ()
-        if any(isinstance(each, Report) and each.index >= index and not each.problem for each in entries):
+        if any(isinstance(each, DigestReport) and each.index >= index and not each.problem for each in entries):
             break
         last_index = run.last_index
     return None

@@ -10,15 +10,15 @@ and replays its log loses the deposit. Raft notices nothing, since the log is in
 
 **Standby.** A server that starts with different code votes and stores entries, but forwards calls to the leader. It
 applies entries with its own code, so its state is *unconfirmed*: the state may be wrong, and is never written to a
-snapshot (`tracked_state`).
+snapshot.
 
-**Confirmation.** A server with a confirmed state is a *verified replica*. A standby becomes one in any of three ways:
+**Confirmation.** A standby's state is confirmed in any of three ways:
 
 1. At a log entry called a *check*, each server hashes its state. The standby is confirmed if its hash, or *digest*,
-   equals that of a verified replica (`replicas`).
-2. It restores the snapshot of a verified replica. Only a leader sends snapshots, so that replica must first become the
+   equals that of a confirmed replica (`replicas`).
+2. It restores the snapshot of a confirmed replica. Only a leader sends snapshots, so that replica must first become the
    leader.
-3. If no verified replica is running, a child process replays the log with the old code (`replays`). For this purpose,
+3. If no confirmed replica is running, a child process replays the log with the old code (`replays`). For this purpose,
    each server keeps the source that it has run (`source_archive`). Source is never included in a log, a snapshot or a
    backup, so none of these can make a server run code.
 
@@ -35,11 +35,22 @@ state must be converted, all servers convert it at the same entry (`migrations`)
 any code may apply the later entries, since no client has seen their effect. Code with a higher version still prefers a
 replay by the old code, because it would otherwise drop its writes to new fields that the old version doesn't have.
 
-Read `rules` first: its pure functions decide which server answers clients, which state is trusted, and when to switch.
-`deployments` collects their inputs and acts on their decisions, keeping its state in `standby` and `override`.
-`hand_over` is the state machine that stops the last server with the old code. `reporter` informs operators.
-`protection` connects all of this to a node's hooks, and `raft_node` combines the node and `protection` into the public
-class.
+These terms have one meaning each in this package:
+
+| term      | meaning                                                                                          |
+|-----------|--------------------------------------------------------------------------------------------------|
+| confirmed | the state is known to equal what the active code computes                                        |
+| trusted   | the state is confirmed, and this server runs the active code. Only then may clients see it       |
+| verified  | only for a replay: it has reproduced the recorded digests and checksums, its *evidence*          |
+| digest    | the hash of a state                                                                              |
+| mismatch  | a difference from the evidence. A *dispute* is one that proves the active code's state wrong     |
+
+Read `verification` first: it alone records whether the state is confirmed, and why not. `tracked_state` passes it the
+events of the log. The pure functions in `rules` then decide which server answers clients, and when to switch.
+`deployments` collects their inputs, and executes their decisions and the effects of `verification`. `replicas` computes
+and exchanges digests, `replay` exchanges checksums and replays the log in child processes, and `switch` has the steps
+around a switch. `reporter` informs operators. `protection` connects all of this to a node's hooks, and `raft_node`
+combines the node and `protection` into the public class.
 
 All loggers keep the names that they had in earlier releases.
 """

@@ -69,7 +69,7 @@ def verifiable_index(records: Sequence[Checkpoints], origin: int, digest_index: 
     """
     Return the last entry up to which a replay from the snapshot at `origin` can be verified.
 
-    A replay is verified against the state hash at `digest_index`, and the result checksums in `records` (oldest first).
+    A replay is verified against the digest at `digest_index`, and the result checksums in `records` (oldest first).
     Only the difference between two checkpoints can be compared, so a peer's record is usable only if the replay also
     reaches one of that record's earlier checkpoints.
     """

@@ -97,7 +97,7 @@ def lacked_setup(machine: object, recorded: Setup) -> tuple[str, ...]:
 
 async def run_control(digester: Digester, in_child: InChild, clock: Any) -> ControlResult | None:
     """
-    Test whether a child process can reproduce this server's state, before a child is trusted to replay with old code.
+    Test whether a child process can reproduce this server's state, before a child is used to replay with old code.
 
     Return the child's result, or None if it computes a different state. The result's `lacked` lists the variables that
     only the server has initialized, and that turned out not to affect the state.

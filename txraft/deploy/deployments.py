@@ -57,7 +57,7 @@ _log = Logger("txraft.node.deployments.deployments.Deployments")
 class Deployments:
     """
     Takes one server through a rolling deployment of the user's code. A server with new code is on standby: it answers
-    no clients until its state is verified, and a log entry has made its code the cluster's active code.
+    no clients until its state is confirmed, and a log entry has made its code the cluster's active code.
 
     This class does nothing for the built-in key-value store, which has no user code.
 
@@ -218,7 +218,7 @@ class Deployments:
             has_failed=state.failure is not None,
             unconfirmed=state.provenance.unconfirmed,
             unconfirmed_index=state.provenance.unconfirmed_index,
-            verdict=self._verdict(raft) if state.provenance.unconfirmed else Verdict.UNPROVEN,
+            verdict=self._verdict(raft) if state.provenance.unconfirmed else Verdict.UNVERIFIED,
             dispute=self._verification.replay.dispute,
             tentative_index=self._verification.tentative_index,
             changed_index=state.changed_index,
@@ -279,7 +279,7 @@ class Deployments:
         """Whether this standby's code has computed a different state, and the operator hasn't accepted that code."""
         return self._verification.code_differs and not self._override.is_accepted
 
-    def verified_replicas(self, raft: Raft) -> list[str]:
+    def confirmed_peers(self, raft: Raft) -> list[str]:
         """Return the running peers whose state is known to be what the active code computes."""
         return [server_id for server_id, each in self.statuses.others(raft).items() if each.is_confirmed]
 
@@ -314,7 +314,7 @@ class Deployments:
         """
         Return whether a rollout is in progress, meaning that this server or a peer can't answer clients.
 
-        Servers then exchange extra hashes to verify each other's states. Always False until all members run at least
+        Servers then exchange extra digests to confirm each other's states. Always False until all members run at least
         txraft 0.6.
         """
         active = self._table.code
@@ -358,7 +358,7 @@ class Deployments:
             has_copy=has_copy,
             may_replay=recovery.may_replay(facts),
             lacks_room=not raft.has_space,
-            unproven=self._verification.replay.unverified,
+            unverified=self._verification.replay.unverified,
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
             has_host_files=self._host_files.are_harmless(facts),
             is_verifying=self._verification.is_verifying,
@@ -574,7 +574,7 @@ class Deployments:
         raft = self._server.raft
         if raft is None or self._table.code is None:
             return None
-        return self.verified_replicas(raft) + ([] if self._state.provenance.unconfirmed else [raft.server_id])
+        return self.confirmed_peers(raft) + ([] if self._state.provenance.unconfirmed else [raft.server_id])
 
     def with_majority(self) -> Collection[str] | None:
         """

@@ -217,7 +217,7 @@ def duty_of(facts: Facts) -> Duty:
     if facts.leader_id == facts.server_id:
         return Duty.WAIT_BRIEFLY if is_served(facts) else Duty.HAND_OVER
     can_lead = facts.membership.is_voter(facts.server_id) and facts.has_staying_quorum
-    return Duty.REGAIN_LEADERSHIP if can_lead and not facts.has_verified_replica else Duty.WAIT_BRIEFLY
+    return Duty.REGAIN_LEADERSHIP if can_lead and not facts.has_confirmed_voter else Duty.WAIT_BRIEFLY
 
 
 def has_successor(facts: Facts, ready: Collection[str], changed_index: int, compared: Collection[str]) -> bool:

@@ -1,9 +1,9 @@
 """
-Tracks the conditions under which a cluster may continue with an unverified state: operator approval, or a timeout.
+Tracks the conditions under which a cluster may continue with an unconfirmed state: operator approval, or a timeout.
 
 The decision itself is made by `rules.recovery.override_reason`.
 
-`accept_changed_code` is a last resort, and doesn't skip the attempts to verify the state. So a start that needs it may
+`accept_changed_code` is a last resort, and doesn't skip the attempts to confirm the state. So a start that needs it may
 replay the log several times: once in the server, and again in child processes.
 """
 
@@ -17,8 +17,8 @@ from txraft.node.local_server import LocalServer
 
 class Override:
     """
-    Holds the operator's permission to serve an unverified state (`accept_changed_code`), and the time spent waiting for
-    a server with a verified state.
+    Holds the operator's permission to serve an unconfirmed state (`accept_changed_code`), and the time spent waiting
+    for a server with a confirmed state.
 
     :ivar waited_s: for how long no server has answered clients, or this server's replay has been disputed.
     """

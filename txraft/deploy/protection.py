@@ -23,8 +23,8 @@ from txraft.deploy.rules import peer_codes
 from txraft.deploy.rules import snapshots as rows
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.stopping import Stopping
+from txraft.deploy.timed_snapshots import TimedSnapshotGate
 from txraft.deploy.tracked_state import TrackedState
-from txraft.deploy.vouching import Vouching
 from txraft.errors import Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
 from txraft.node.extension import Extension
@@ -75,7 +75,7 @@ class Protection(Extension):
         self.verifier = deployments.verifier
         self.relay: PluginRelay | None = None
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
-        self.vouching = Vouching(server, state, deployments)
+        self._gate = TimedSnapshotGate(server, state, deployments)
         self.reporter = Reporter(server, state, deployments)
         self.migrations = Migrations(server, state, snapshots, forker)
         self.may_convert_state = self.migrations.switching is not None
@@ -103,7 +103,7 @@ class Protection(Extension):
                 self.relay.reconsider(raft)
             self.reporter.announce(raft, facts)
         if self._replay.probation is not None:
-            self.vouching.tick(raft, self._replay.probation)
+            self._gate.tick(raft, self._replay.probation)
         if (switching := self.migrations.switching) is not None:
             self.migrations.tick(raft, switching)
 
@@ -113,7 +113,7 @@ class Protection(Extension):
     def on_applied(self, raft: Raft, run: EntryRun) -> bool:
         if self._replay.is_starting and run.term == raft.term:
             if run.kind is EntryKind.NOOP:
-                self.vouching.after_election(raft)
+                self._gate.after_election(raft)
             else:
                 self._verification.start_ended()
         if self.verifier.is_enabled:
@@ -122,7 +122,7 @@ class Protection(Extension):
         is_check = run.kind is _CHECK
         if is_check:
             self.replicas.applied(raft, run)
-            self.vouching.applied(raft)
+            self._gate.applied(raft)
             self._state.extras.check_variables()
         elif self._state.provenance.unconfirmed_index:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
@@ -193,18 +193,18 @@ class Protection(Extension):
             rows.QUARANTINED: lambda _: not server.may_share_state,
             rows.STOPPING: lambda _: deployments.hand_over.is_leaving,
             rows.CANNOT_RESTORE: lambda _: self.timed_start.cannot_restore,
-            rows.UNVERIFIED_REBUILD: lambda _: verification.has_unchecked_rebuild,
+            rows.UNCHECKED_REBUILD: lambda _: verification.has_unchecked_rebuild,
             rows.UNCOMPARED_REBUILD: lambda raft: verification.has_unchecked_rebuild and deployments.is_rolling(raft),
             rows.PEER_NOT_SERVING: timed.awaits_peer,
             rows.NO_CHECKS: lambda _: state.has_users_code and not server.settings.check_percent,
             rows.LACKS_DIGESTS: lambda _: timed.is_on,
             rows.NEEDS_NO_TIMED_CHECKS: lambda _: not timed.is_on,
             rows.PROBATION: lambda _: self._replay.probation is not None,
-            rows.CHECK_IS_FAR: lambda _: not self.vouching.is_check_near(),
+            rows.CHECK_IS_FAR: lambda _: not self._gate.is_check_near(),
         }
 
     def request_verification(self, raft: Raft, index: int) -> bool:
-        return self.vouching.request_verification(raft, index)
+        return self._gate.request_verification(raft, index)
 
     def before_taking(self, meta: SnapshotMeta) -> None:
         self._state.extras.check_variables()

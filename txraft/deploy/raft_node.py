@@ -31,7 +31,7 @@ class DeploymentInspector(Inspector):
         """Return whether a load balancer may send clients here, once this server has caught up."""
         # On a standby, each write after a check makes the state unconfirmed again. That doesn't matter here, since its
         # clients get their results from the leader.
-        return self._server.may_lead or (self._protection.reporter.is_proven and not self._server.restrictions)
+        return self._server.may_lead or (self._protection.reporter.can_take_over and not self._server.restrictions)
 
     @property
     def pauses_to_compare(self) -> bool:

@@ -26,7 +26,7 @@ from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import Restoring
 from txraft.seams import ISnapshotStore, Snapshot
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Report, differing_parts
+from txraft.sessions.comparisons import DigestReport, differing_parts
 from txraft.user_code.fingerprint import code_of
 
 CAUSES = "A command may depend on the environment, a file, a clock, or a module that the class doesn't import"
@@ -41,7 +41,7 @@ class ReplayRequest:
     :ivar code: the log entry that identifies the old code.
     :ivar snapshot: the state before the first entry; None: the initial state.
     :ivar meta: the metadata of the new snapshot. Its `last_index` is the last entry to apply.
-    :ivar expected: the last trusted hash of the state among these entries, which the replay must match; or None.
+    :ivar expected: the last digest in the log among these entries, which the replay must match; or None.
     :ivar ignores_libraries: whether the installed library versions may differ from those that the old code had.
     :ivar checksums: checksums of the commands' original results, which the replay must match, too.
     :ivar ignores_results: whether return values may differ, as long as the same commands raise exceptions.
@@ -58,7 +58,7 @@ class ReplayRequest:
     code: Activate
     snapshot: Snapshot | None
     meta: SnapshotMeta
-    expected: Report | None = None
+    expected: DigestReport | None = None
     ignores_libraries: bool = False
     checksums: tuple[Checkpoints, ...] = ()
     ignores_results: bool = False
@@ -69,8 +69,8 @@ class ReplayRequest:
     known_state: bytes = b""
 
     @property
-    def proven_index(self) -> int:
-        """The last entry with a known state hash or result checksum to verify this replay against; 0 if none."""
+    def evidence_index(self) -> int:
+        """The last entry with a known digest or result checksum to verify this replay against; 0 if none."""
         return max([self.expected.index if self.expected else 0, *(each.index for each in self.checksums)])
 
 
@@ -180,24 +180,24 @@ def _cut(runs: Iterable[EntryRun], checksums: ResultChecksums) -> Iterator[Entry
 
 def _require_checksums(state: TrackedState, request: ReplayRequest) -> None:
     found = state.checksums.compare()
-    # Up to the entry of the expected state hash, that hash takes precedence over the checksums.
+    # Up to the entry of the expected digest, that hash takes precedence over the checksums.
     if found is None or (request.expected is not None and found.last_index <= request.expected.index):
         return
     if found.is_of_exceptions or not request.ignores_results:
         raise (OtherExceptions if found.is_of_exceptions else OtherResults)(f"{found}. {CAUSES}")
 
 
-def report_on(state: TrackedState, alive: Callable[[], None], scans: bool = False) -> Report:
+def report_on(state: TrackedState, alive: Callable[[], None], scans: bool = False) -> DigestReport:
     """Hash a state, to compare it with the hashes in the log. The report is empty if the machine can't be hashed."""
     digester = Digester(state, None)
     if digester.machine is None:
-        return Report(0, "", 0)
+        return DigestReport(0, "", 0)
     digest = digester.compute(alive, scans=scans)
     if (sums := state.extras.txraft_sums) is not None:
         sums.learn(digest.scanned)
-    return Report(0, "", 0, method=digester.method, digests=digest.parts)
+    return DigestReport(0, "", 0, method=digester.method, digests=digest.parts)
 
 
-def _require_digest(state: TrackedState, expected: Report, alive: Callable[[], None]) -> None:
+def _require_digest(state: TrackedState, expected: DigestReport, alive: Callable[[], None]) -> None:
     if parts := differing_parts(report_on(state, alive), [expected]):
         raise WrongVersion(f"it computes a different state than the first time, in {', '.join(parts)}. {CAUSES}")

@@ -69,8 +69,8 @@ class Replays:
     :ivar archive: the source archives; None if this server has none.
     :ivar problem: the error message of the last child process; empty if it didn't fail.
     :ivar fatal_index: the entry at which the last child crashed or hung, if the state before it is verified; else 0.
-    :ivar is_random: whether this server's state differs from a trusted hash because commands are nondeterministic, as
-        two replays with different outcomes have shown.
+    :ivar is_random: whether this server's state differs from a recorded digest because commands are nondeterministic,
+        as two replays with different outcomes have shown.
     """
 
     def __init__(
@@ -350,7 +350,7 @@ class Replays:
                     "the source archive computes the same state as the installed code, so this server keeps its state"
                 )
             warning = tolerance.value or (texts.OTHER_FILES if _has_overwritten_file(request.code) else "")
-            verified_index = min(request.proven_index, last_index)
+            verified_index = min(request.evidence_index, last_index)
             self._execute(self._verification.child_replayed(verified_index, last_index if is_equal else 0, warning))
         elif not outcome.check(CancelledError):
             why = outcome.getErrorMessage()
@@ -359,7 +359,7 @@ class Replays:
             self.problem = why
             self._tolerance = self._next_tolerance(request, raised)
             if raised in (OtherExceptions.__name__, OtherResults.__name__):
-                entries = self._snapshots.newest_index + 1, request.proven_index
+                entries = self._snapshots.newest_index + 1, request.evidence_index
                 self._verification.child_differed(Mismatch(raised == OtherExceptions.__name__, *entries))
             if isinstance(outcome.value, FailedAtEntry):
                 self._record_failing_entry(outcome.value.index, request)
@@ -373,9 +373,9 @@ class Replays:
         return Tolerance.NONE
 
     def _record_failing_entry(self, index: int, request: ReplayRequest) -> None:
-        if index <= request.proven_index:
+        if index <= request.evidence_index:
             # A server has applied this entry successfully before. So the child behaves differently, and its earlier
-            # results can't be trusted either.
+            # results aren't verified either.
             return
         if self._state.provenance.unconfirmed_index < index:
             self.problem = ""

@@ -81,7 +81,7 @@ class Reporter:
         return Quarantined(None, why=why, advice="try again soon")
 
     @property
-    def is_proven(self) -> bool:
+    def can_take_over(self) -> bool:
         """
         Whether the operator may deploy to the next server. That is safe once this server runs the new code and could
         take over, while a peer is still answering clients or handing its state over.
@@ -92,8 +92,8 @@ class Reporter:
         # If this server's state differs, it needs the leader's snapshot. For a large state, the transfer may take
         # longer than the leader's stop. So require a source archive of the active code, which can replay the log
         # instead.
-        can_take_over = self._replays.archive_error == "" if self._deployments.differs else self._comparison.has_passed
-        return can_take_over and peer_codes.is_served_or_switching(self._deployments.facts(raft))
+        has_means = self._replays.archive_error == "" if self._deployments.differs else self._comparison.has_passed
+        return has_means and peer_codes.is_served_or_switching(self._deployments.facts(raft))
 
     def codes(self, raft: Raft) -> dict[str, MemberCode]:
         """Return which version of the user's code each running member has, including this one, by server id."""
@@ -214,7 +214,7 @@ class Reporter:
             changes=texts.changes(self._state.code, facts.active),
             parts=last.parts if last.result is Result.DIFFERS else (),
             differs=self._deployments.differs,
-            is_proven=self.is_proven,
+            can_take_over=self.can_take_over,
             archive_error=self._replays.archive_error,
             replay_error=self._replays.problem,
             difference=self._state.verification.worst_mismatch(self._deployments.verifier.overlaps(raft)),
@@ -241,7 +241,7 @@ class Reporter:
         """
         Log each change of the deployment's progress once.
 
-        :raises WrongVersion: a one-server cluster can't verify its state after a code change, and so must stop.
+        :raises WrongVersion: a one-server cluster can't confirm its state after a code change, and so must stop.
         """
         server = self._server
         active = self._table.code

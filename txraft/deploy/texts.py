@@ -78,7 +78,7 @@ class Found(NamedTuple):
     :ivar changes: a text that lists the modules and libraries in which this server differs from the cluster.
     :ivar parts: the parts of the state that differed when the replicas were last compared.
     :ivar differs: whether the new code has computed a different state than the old code.
-    :ivar is_proven: whether this server could take over, so that the operator may deploy to the next server.
+    :ivar can_take_over: whether this server could take over, so that the operator may deploy to the next server.
     :ivar archive_error: why the source archive of the old code can't be imported; empty if it can, None if untested.
     :ivar replay_error: why replaying the log with the old code has failed; else empty.
     :ivar difference: how this server's own replay differs from the recorded digests and result checksums, or None.
@@ -90,7 +90,7 @@ class Found(NamedTuple):
     changes: str
     parts: Sequence[str]
     differs: bool
-    is_proven: bool
+    can_take_over: bool
     archive_error: str | None
     replay_error: str
     difference: Mismatch | None
@@ -103,7 +103,7 @@ def reason_of(facts: Facts, found: Found) -> Reason:
     is_final = facts.knows_voters and not any(each.is_verifying for each in facts.others.values())
     if recovery.is_disputed(facts) and peer_codes.is_served(facts) and is_final and facts.replay is not Replay.RUNNING:
         return _refusal(facts, found)
-    if found.is_proven:
+    if found.can_take_over:
         code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
         risk = found.archive_error if found.archive_error and own_code.lacks_evidence(facts.active) else ""
         return Reason(code, _standby(found, risk) + _key_advice(facts), grace_s=USUAL_ROLLOUT_S, private=risk)

@@ -1,4 +1,4 @@
-"""Tracks which code has computed a server's state. `txraft.deploy.rules` decides the consequences."""
+"""Tracks which code computes a server's state, and passes the events of the log to its `Verification`."""
 
 from __future__ import annotations
 
@@ -236,7 +236,7 @@ class TrackedState(State):
 
     def _on_activation(self, index: int, code: Activate) -> None:
         """
-        Re-evaluate whether the state can be trusted, now that entry `index` has made `code` the active code. An
+        Re-evaluate whether the state is confirmed, now that entry `index` has made `code` the active code. An
         activation can be retroactive, so entries that were already applied may turn out to be correct or wrong.
         """
         is_first = not self.activations

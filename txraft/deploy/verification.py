@@ -67,7 +67,7 @@ from txraft.deploy.rules.own_code import UnconfirmedRange
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Report, differing_parts
+from txraft.sessions.comparisons import DigestReport, differing_parts
 
 NO_END = 2**63
 
@@ -151,7 +151,7 @@ class OwnReplay:
     """
 
     last_entry: tuple[int, int] = 0, 0
-    own_report: Report | None = None
+    own_report: DigestReport | None = None
     is_starting: bool = False
     check_index: int = 0
     unverified: tuple[int, int] = 0, 0
@@ -333,12 +333,16 @@ class Verification:
         first_index = self.provenance.unequal.first_index
         is_covered = any(first_index in each.entries and state.changed_index in each.entries for each in overlaps)
         has_results = max(state.origin, last_none_index) < first_index
-        return Verdict.SAME_OUTCOMES if is_covered and has_results else Verdict.UNPROVEN
+        return Verdict.SAME_OUTCOMES if is_covered and has_results else Verdict.UNVERIFIED
 
     # -- events: the start
 
     def started(
-        self, last_entry: tuple[int, int], own_report: Report | None, evidence_index: int | None, has_users_code: bool
+        self,
+        last_entry: tuple[int, int],
+        own_report: DigestReport | None,
+        evidence_index: int | None,
+        has_users_code: bool,
     ) -> None:
         """
         The server has started, and is about to replay its log.
@@ -407,7 +411,9 @@ class Verification:
 
     # -- events: evidence
 
-    def digest_compared(self, own: Report, found: Confirmation, applied_index: int, is_disputed: bool) -> list[Effect]:
+    def digest_compared(
+        self, own: DigestReport, found: Confirmation, applied_index: int, is_disputed: bool
+    ) -> list[Effect]:
         """
         The server has paused at a check, and has compared its digest `own` with those in the log.
 
@@ -432,7 +438,7 @@ class Verification:
             effects += self._mark_equal(applied_index)
         return [*effects, WithholdDigest(found)]
 
-    def _verify_digest(self, own: Report, found: Confirmation) -> list[Effect]:
+    def _verify_digest(self, own: DigestReport, found: Confirmation) -> list[Effect]:
         """Record whether `own` contradicts the digests in the log, or this server's digest from before its restart."""
         replay = self.replay
         is_replay = own.index == replay.check_index and self.provenance.unconfirmed <= Unconfirmed.DIGEST
@@ -669,5 +675,5 @@ def _is_past_probation(peer: DeploymentStatus, evidence_index: int) -> bool:
     if peer.is_on_probation is None:
         # A peer on an earlier txraft release reports no probation. It counts if it has been running since before this
         # server stopped.
-        return 0 < peer.unproven[1] <= evidence_index
+        return 0 < peer.unverified[1] <= evidence_index
     return not peer.is_on_probation

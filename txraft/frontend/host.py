@@ -19,7 +19,7 @@ from txraft.frontend.logins import Logins
 from txraft.frontend.port import Port
 from txraft.net.addresses import format_address, is_wildcard, parse_address
 from txraft.node.diagnosis.memory import peak_bytes, resident_bytes
-from txraft.node.reason import Check, Reason
+from txraft.node.reason import Reason, ReasonSource
 from txraft.node.requests.reads import POSTPONED as POSTPONED
 from txraft.node.requests.waiters import PortWaiter as PortWaiter
 from txraft.node.requests.waiters import SharedRead, Waiter
@@ -296,7 +296,7 @@ class Host(MultiService):
         """Return how much memory this process uses now, and how much it has used at most."""
         return resident_bytes(), peak_bytes()
 
-    def add_check(self, check: Check) -> None:
+    def add_check(self, check: ReasonSource) -> None:
         """
         Add a health check: a quick function that returns a `Reason` for each problem, for `raftctl why` and the
         verdict.

@@ -24,7 +24,7 @@ from txraft.net.client_tls import has_only_authority, own_files
 from txraft.net.refused import FILE, read_refused, refused_name
 from txraft.util.text import decode
 
-Check = Callable[[SSL.Connection, crypto.X509, int, int, int], bool]
+CertificateCheck = Callable[[SSL.Connection, crypto.X509, int, int, int], bool]
 """A verify callback for the peer's certificate. The integers are OpenSSL's error, the chain depth and its verdict."""
 
 _CODES = SSL.X509VerificationCodes
@@ -57,7 +57,7 @@ class Credentials:
     chain: tuple[x509.Certificate, ...] = ()
     valid_until: datetime.datetime | None = None
 
-    def context(self, check: Check, needs_certificate: bool = True) -> SSL.Context:
+    def context(self, check: CertificateCheck, needs_certificate: bool = True) -> SSL.Context:
         """
         Return a TLS 1.3 context for use as either client or server.
 

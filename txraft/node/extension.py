@@ -13,7 +13,7 @@ from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
 from txraft.errors import Quarantined, Refusal, Stopped
 from txraft.node.diagnosis.machine_status import ComparisonStatus, MemberCode
-from txraft.node.reason import Check, Reason
+from txraft.node.reason import Reason, ReasonSource
 from txraft.node.requests.waiters import Waiter
 from txraft.node.snapshots.policy import REPLAY_TIME, Obstacle
 from txraft.seams import Snapshot
@@ -36,7 +36,7 @@ class Extension:
     """
 
     preferred_leaders: Sequence[Callable[[], Collection[str] | None]] = ()
-    checks: Sequence[Check] = ()
+    checks: Sequence[ReasonSource] = ()
     may_convert_state = False
     needs_after_slice = False
     unsavable: Sequence[Obstacle] = ()

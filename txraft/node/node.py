@@ -54,7 +54,7 @@ from txraft.node.members.membership import PendingChanges
 from txraft.node.meters import Meters
 from txraft.node.notices import broadcast, peers_with
 from txraft.node.ports import Authenticator
-from txraft.node.reason import Check, Reason
+from txraft.node.reason import Reason, ReasonSource
 from txraft.node.report_kinds import ReportKind
 from txraft.node.requests.admission import COMMANDS, QUERIES, Admission
 from txraft.node.requests.forwarding import Forwarder
@@ -217,7 +217,7 @@ class Node(Service):
         self.inspector = self._inspector_class(
             server, store, self.sessions, snapshots, upgrades, self.succession, self.meters, self.admission
         )
-        self.checks: list[Check] = self.inspector.checks
+        self.checks: list[ReasonSource] = self.inspector.checks
 
     def _make_state(self) -> State:
         return State(self.machine, self.sessions)

@@ -41,7 +41,7 @@ class Reason:
     private: str = attrs.field(default="", kw_only=True, validator=attrs.validators.instance_of(str))
 
 
-Check = Callable[[], Iterable[Reason]]
+ReasonSource = Callable[[], Iterable[Reason]]
 """
 A health check function in `RaftNode.checks`.
 

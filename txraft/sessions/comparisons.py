@@ -2,7 +2,7 @@
 The replicated record of comparisons between replicas.
 
 1. The leader appends a `Check`. At that entry, each member computes a digest of its state.
-2. Each member proposes its `Report`, in the same way as a client's command.
+2. Each member proposes its `DigestReport`, in the same way as a client's command.
 3. Each server applies the reports to its `ComparisonTable`, and so reaches the same verdict at the same entry.
 
 The table is part of the replicated state, so an alarm survives restarts, snapshots and leader changes.
@@ -64,7 +64,7 @@ class Check(Struct, frozen=True, tag="check"):
     scans: bool | UnsetType = UNSET
 
 
-class Report(Struct, frozen=True, tag="report"):
+class DigestReport(Struct, frozen=True, tag="report"):
     """
     A log entry with one server's digest of its state at the check with this `index`.
 
@@ -99,7 +99,7 @@ class Report(Struct, frozen=True, tag="report"):
     is_partial: bool | UnsetType = UNSET
     exact: bytes | UnsetType = UNSET
 
-    def agrees_with(self, other: Report) -> bool:
+    def agrees_with(self, other: DigestReport) -> bool:
         """Return whether both describe the same state, or have the same problem."""
         return (self.method, self.digests, self.problem) == (other.method, other.digests, other.problem)
 
@@ -161,7 +161,7 @@ class Suspicion(Struct, frozen=True):
 
 class LastScan(Struct, frozen=True):
     """
-    The time of the last check at which a server read all SQL rows, and the highest `Report.cost_ms` at that check.
+    The time of the last check at which a server read all SQL rows, and the highest `DigestReport.cost_ms` there.
     """
 
     time_ms: int
@@ -173,7 +173,7 @@ class Round(Struct):
 
     check: Check
     at: Point
-    reports: dict[str, Report] = {}
+    reports: dict[str, DigestReport] = {}
 
     @property
     def is_scan(self) -> bool:
@@ -194,7 +194,7 @@ class Round(Struct):
         return [server_id for server_id in self.check.members if server_id not in self.reports]
 
     @property
-    def compared(self) -> list[Report]:
+    def compared(self) -> list[DigestReport]:
         """The reports that have a digest, sorted by server id."""
         return [report for _, report in sorted(self.reports.items()) if not report.problem]
 
@@ -203,11 +203,11 @@ class Round(Struct):
         hashed = [each for each in self.reports.values() if each.problem and each.digests]
         return Round(self.check, self.at, {each.server_id: replace(each, problem="") for each in hashed})
 
-    def like(self, report: Report) -> list[str]:
+    def like(self, report: DigestReport) -> list[str]:
         """Return the ids of the servers that reported the same state as `report`."""
         return [other.server_id for other in self.compared if other.agrees_with(report)]
 
-    def majority(self) -> Report | None:
+    def majority(self) -> DigestReport | None:
         """Return a report of the state that a majority of the voters has, or None."""
         for report in self.compared:
             group = self.like(report)
@@ -309,7 +309,7 @@ class Findings(Struct):
             if server_id in members and alarm.is_about(members[server_id])
         }
 
-    def add(self, report: Report) -> None:
+    def add(self, report: DigestReport) -> None:
         """
         Record one server's digest report, and update the comparison results. A server that has replayed its log may
         replace its earlier report.
@@ -381,7 +381,7 @@ class Findings(Struct):
         """Return whether a majority, or the operator, has chosen a state that differs from this server's."""
         return server_id in self.alarms and self.alarms[server_id].is_quarantined
 
-    def _compare(self, report: Report, others: Iterable[Report], is_outvoted: bool) -> None:
+    def _compare(self, report: DigestReport, others: Iterable[DigestReport], is_outvoted: bool) -> None:
         """Record an alarm for the reporting server if its state differs from that in any of the other reports."""
         parts = differing_parts(report, others)
         # The loss of a good server must not bring a bad one back into service.
@@ -405,7 +405,7 @@ class Findings(Struct):
             }
 
 
-def differing_parts(report: Report, others: Iterable[Report]) -> tuple[str, ...]:
+def differing_parts(report: DigestReport, others: Iterable[DigestReport]) -> tuple[str, ...]:
     """
     Return the sorted names of the parts whose digests differ between `report` and any other report with the same
     method.
@@ -420,7 +420,7 @@ def differing_parts(report: Report, others: Iterable[Report]) -> tuple[str, ...]
     return tuple(sorted(parts))
 
 
-Entry = Check | Report | Rebuild | Activate | NoActiveCode
+Entry = Check | DigestReport | Rebuild | Activate | NoActiveCode
 
 encode = msgspec.msgpack.encode
 _entries = msgspec.msgpack.Decoder(Entry)
@@ -486,7 +486,7 @@ class ComparisonTable:
                 self._findings = Findings(Round(entry, at))
             else:
                 findings.begin(Round(entry, at))
-        elif isinstance(entry, Report) and findings is not None:
+        elif isinstance(entry, DigestReport) and findings is not None:
             self.is_stale |= entry.asks_again and entry.index == findings.current.at.index
             findings.add(entry)
         elif isinstance(entry, Rebuild) and findings is not None:

@@ -30,7 +30,7 @@ from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import prepare
 from txraft.seams import ISnapshotStore, Recovered
-from txraft.sessions.comparisons import Report, decode
+from txraft.sessions.comparisons import DigestReport, decode
 from txraft.sessions.table import Opening, SessionCommand, decode_entry
 from txraft.util.orphans import die_with_parent
 
@@ -130,7 +130,7 @@ def _proofs(recovered: Recovered, checkpoints: Sequence[Checkpoints]) -> Iterato
                 index = min(checkpoint.index, run.last_index)
                 yield index, f"a server has recorded result checksums at entry {checkpoint.index}, so it"
         for index, data in enumerate(run.commands, run.first_index):
-            if run.kind is EntryKind.CHECK and isinstance(report := decode(data), Report) and report.digests:
+            if run.kind is EntryKind.CHECK and isinstance(report := decode(data), DigestReport) and report.digests:
                 yield report.index, f"{report.server_id} has reported a digest at entry {report.index}, so it"
             elif run.kind is EntryKind.SESSION:
                 with suppress(ValueError):

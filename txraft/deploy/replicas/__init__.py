@@ -1,5 +1,5 @@
 """
-Verifies that all replicas have the same state, by comparing digests, and rebuilds a server whose state differs.
+Checks that all replicas have the same state, by comparing digests, and rebuilds a server whose state differs.
 
 Replicas are compared through the log. The leader appends a *check* entry, and each member proposes a *report* with the
 digest of its state at that entry. The outcome is replicated state (`txraft.sessions.comparisons`), so it needs no extra

@@ -29,7 +29,7 @@ from txraft.deploy.replicas.view import DeploymentView
 from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.upgrades import Upgrades
-from txraft.sessions.comparisons import Check, Entry, Findings, Rebuild, Report, encode
+from txraft.sessions.comparisons import Check, DigestReport, Entry, Findings, Rebuild, encode
 
 POLL_S = 0.1
 """The interval at which a server tests whether it needs to propose a report or a check, or to advance a rebuild."""
@@ -105,7 +105,7 @@ class Checks:
 
     def report_if_due(self, raft: Raft, findings: Findings) -> None:
         """
-        Propose a report with this server's state hash for the last check, unless the same report has already been
+        Propose a report with this server's digest for the last check, unless the same report has already been
         applied.
         """
         current = findings.current
@@ -137,7 +137,7 @@ class Checks:
 
     def awaited(self, raft: Raft, findings: Findings) -> list[str]:
         """
-        Return the running members that haven't yet reported their state hash for the last check; empty after a timeout.
+        Return the running members that haven't yet reported their digest for the last check; empty after a timeout.
         """
         own = self._own
         # Extend the timeout by the cost of hashing, because earlier releases and built-in machines don't announce that
@@ -154,7 +154,7 @@ class Checks:
     # -- as the leader
 
     def append_if_due(self, raft: Raft, findings: Findings | None, now: float) -> None:
-        """As the leader, start a comparison of the replicas if one is due, by state hashes or by timed snapshots."""
+        """As the leader, start a comparison of the replicas if one is due, by digests or by timed snapshots."""
         if self._deployment.is_copying():
             return
         leader = raft.role if isinstance(raft.role, Leader) else None
@@ -224,12 +224,12 @@ class Checks:
         if not findings.suspicions or not isinstance(raft.role, Leader) or not self._server.may_append_own_entries:
             return {}
         members = directories_of(raft)
-        confirmed = [raft.server_id, *self._deployment.verified_replicas(raft)]
+        confirmed = [raft.server_id, *self._deployment.confirmed_peers(raft)]
         outliers = findings.outliers(members) if self._deployment.has_standby(raft) else ()
         return {server_id: members[server_id] for server_id in outliers if server_id in confirmed}
 
     def hurry(self) -> None:
-        """As the leader, compare the replicas soon despite the CPU cost, since a follower needs its state verified."""
+        """As the leader, compare the replicas soon despite the CPU cost, since a follower needs its state confirmed."""
         self._hurried_until = self._clock.seconds() + POLL_S
 
     def check_immediately(self, raft: Raft, findings: Findings | None) -> bool:
@@ -299,9 +299,9 @@ class Checks:
 
         def ended(outcome: object) -> None:
             self._is_proposing = False
-            if isinstance(entry, Report) and not isinstance(outcome, Failure):
+            if isinstance(entry, DigestReport) and not isinstance(outcome, Failure):
                 self._reported = entry.index, entry.origin
             self._propose_at = self._clock.seconds() + (RETRY_S if isinstance(outcome, Failure) else 0.0)
 
         self._is_proposing = True
-        self._propose(encode(entry), forward=isinstance(entry, Report)).addBoth(ended)
+        self._propose(encode(entry), forward=isinstance(entry, DigestReport)).addBoth(ended)

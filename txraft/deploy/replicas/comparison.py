@@ -34,7 +34,7 @@ from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.upgrades import Upgrades
 from txraft.seams import ISnapshotStore
-from txraft.sessions.comparisons import Findings, Rebuild, Report, encode
+from txraft.sessions.comparisons import DigestReport, Findings, Rebuild, encode
 
 _UNCONFIRMED_LEADER = "the code has changed, and the leader's state is unconfirmed; see `raftctl health`"
 _ONLY_ASKED = f"{NO_DIGEST}, so only `raftctl check` compares"
@@ -145,7 +145,7 @@ class Replicas:
         self.quarantine.stop()
 
     def tick(self, raft: Raft) -> None:
-        """Report this server's state hash and repair diverged replicas. As the leader, start a comparison if due."""
+        """Report this server's digest and repair diverged replicas. As the leader, start a comparison if due."""
         now = self._clock.seconds()
         if now < self._due_at or not raft.is_restored:
             return
@@ -215,7 +215,7 @@ class Replicas:
         self._poll_soon()
         return self.checks.check_immediately(raft, self.findings)
 
-    def digests_after(self, index: int) -> list[Report]:
+    def digests_after(self, index: int) -> list[DigestReport]:
         """Return the reports that contain a digest, from those of the last two checks that came after entry `index`."""
         rounds = (findings.current, findings.previous) if (findings := self.findings) is not None else ()
         return [report for each in rounds if each and each.at.index > index for report in each.compared]

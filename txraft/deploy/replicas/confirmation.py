@@ -1,6 +1,6 @@
 """
 Confirms a state that changed code has computed, by comparing its digest with that of a server whose state is already
-confirmed (a *verified replica*).
+confirmed (a *confirmed replica*).
 
 The unconfirmed server pauses at a check, hashes its state, and looks ahead in its log for the reports on that check.
 The pause delays no clients, since the server isn't answering any. Servers report only the digests of confirmed states,
@@ -22,14 +22,14 @@ from txraft.compat.sentences import NO_DIGEST
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Check, Entry, Findings, Report, decode, differing_parts
+from txraft.sessions.comparisons import Check, DigestReport, Entry, Findings, decode, differing_parts
 
 SLOW_CHECK_S = 2.0
 """A digest that takes longer than this counts as slow. Servers then skip the comparisons that aren't essential."""
 
 
 class Result(Enum):
-    """The outcome of comparing the digest of this server's unconfirmed state with the digests of verified replicas."""
+    """The outcome of comparing the digest of this server's unconfirmed state with the digests of confirmed replicas."""
 
     EQUAL = "equal"
     DIFFERS = "differs"
@@ -77,7 +77,7 @@ def should_compute_digest(raft: Raft, findings: Findings) -> bool:
             # The reports on the last check before a switch may follow the switch in the log.
             switch_index = min(switch_index, at)
         is_last &= not isinstance(entry, Check)
-        if isinstance(entry, Report) and not entry.problem:
+        if isinstance(entry, DigestReport) and not entry.problem:
             if entry.index > index:
                 return has_digest and entry.index > switch_index
             has_digest |= entry.index == index
@@ -90,22 +90,22 @@ def is_abandoned(raft: Raft, findings: Findings) -> bool:
     """
     later = [entry for _, entry in unapplied(raft)]
     index = findings.current.at.index
-    has_digest = any(isinstance(each, Report) and each.index == index and not each.problem for each in later)
+    has_digest = any(isinstance(each, DigestReport) and each.index == index and not each.problem for each in later)
     return any(isinstance(each, Check) for each in later) and not (has_digest or findings.current.compared)
 
 
 def confirm(
-    raft: Raft, findings: Findings, own: Report, verified_replicas: Collection[str], may_wait: bool
+    raft: Raft, findings: Findings, own: DigestReport, confirmed_peers: Collection[str], may_wait: bool
 ) -> Confirmation | None:
     """
-    Compare `own`, this server's state hash, with the hashes in the log for the same entry. Return None if the caller
+    Compare `own`, this server's digest, with the hashes in the log for the same entry. Return None if the caller
     should wait for more hashes.
 
-    :param verified_replicas: the running peers whose state is known to be correct.
+    :param confirmed_peers: the running peers whose state is known to be correct.
     :param may_wait: whether to wait for those peers if they haven't reported yet.
     """
     later = [entry for _, entry in unapplied(raft)]
-    reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, Report))]
+    reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, DigestReport))]
     reports = [each for each in reports if each.index == own.index and not findings.is_quarantined(each.server_id)]
     comparable = [each for each in reports if not (each.problem or own.problem) and each.method == own.method]
     exact = [each.exact for each in comparable if own.agrees_with(each) and each.exact]
@@ -114,7 +114,7 @@ def confirm(
             return Confirmation(own.index, Result.INCOMPARABLE)
         if not own.exact or own.exact in exact:
             return Confirmation(own.index, Result.EQUAL, is_equal=True)
-    awaited = {*verified_replicas} & {*findings.current.check.members} - {each.server_id for each in reports}
+    awaited = {*confirmed_peers} & {*findings.current.check.members} - {each.server_id for each in reports}
     if awaited and may_wait and not any(isinstance(each, Check) for each in later):
         return None
     if is_equal:
@@ -123,22 +123,22 @@ def confirm(
         return Confirmation(own.index, Result.DIFFERS, differing_parts(own, comparable))
     if any(not each.problem for each in reports):
         return Confirmation(own.index, Result.FAILED if own.problem not in ("", NO_DIGEST) else Result.INCOMPARABLE)
-    has_failed = any(each.server_id in verified_replicas and not each.asks_again for each in reports)
+    has_failed = any(each.server_id in confirmed_peers and not each.asks_again for each in reports)
     return Confirmation(own.index, Result.FAILED if has_failed else Result.NO_REFERENCE)
 
 
-def last_own_digest(raft: Raft) -> Report | None:
+def last_own_digest(raft: Raft) -> DigestReport | None:
     """
-    Return this server's newest state hash in the unapplied part of the log, as recorded before a restart; or None.
+    Return this server's newest digest in the unapplied part of the log, as recorded before a restart; or None.
     """
     logged = _digests(raft, raft.applied_index + 1, raft.log.last_index)
     own = [each for each in logged if each.server_id == raft.server_id]
     return own[-1] if own else None
 
 
-def last_digest(raft: Raft, first_index: int, last_index: int, findings: Findings | None) -> Report | None:
+def last_digest(raft: Raft, first_index: int, last_index: int, findings: Findings | None) -> DigestReport | None:
     """
-    Return the newest state hash that the log has for an index in this range, to verify a replay; None if it has none.
+    Return the newest digest that the log has for an index in this range, to verify a replay; None if it has none.
 
     Servers that are known to have diverged don't count. If the others disagree, the most common hash is returned.
     """
@@ -151,8 +151,8 @@ def last_digest(raft: Raft, first_index: int, last_index: int, findings: Finding
     )
 
 
-def _digests(raft: Raft, first_index: int, last_index: int) -> Iterator[Report]:
-    reports = (entry for _, entry in checks_from(raft, first_index) if isinstance(entry, Report))
+def _digests(raft: Raft, first_index: int, last_index: int) -> Iterator[DigestReport]:
+    reports = (entry for _, entry in checks_from(raft, first_index) if isinstance(entry, DigestReport))
     return (each for each in reports if first_index <= each.index <= last_index and not each.problem)
 
 

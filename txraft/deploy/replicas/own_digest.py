@@ -45,7 +45,7 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Check, Findings, Report, Round
+from txraft.sessions.comparisons import Check, DigestReport, Findings, Round
 
 REPORT_TIMEOUT_S = 30.0
 """
@@ -59,7 +59,7 @@ _MAX_PROBLEM_CHARACTERS = 300
 class OwnDigest:
     """
     Hashes this server's state at each *check*, the log entry at which replicas are compared. If the state may be wrong,
-    it also verifies that hash against the peers' hashes.
+    it also compares that digest with the peers' digests.
 
     :ivar report: the log entry with this server's hash for the last check; None while there is nothing to report.
     :ivar digesting: fires when the hash is computed; None if no hash is being computed.
@@ -84,7 +84,7 @@ class OwnDigest:
         on_done: Callable[[], None],
     ) -> None:
         """`on_done` is called when a hash is computed, or has failed."""
-        self.report: Report | None = None
+        self.report: DigestReport | None = None
         self.digesting: Deferred[Any] | None = None
         self.confirming: Confirmation | None = None
         self.checked_at = 0.0
@@ -197,7 +197,7 @@ class OwnDigest:
         self.digesting = self._digester.digest(new_bytes, machine is None or self._deployment.is_rolling(raft), scans)
         self.digesting.addBoth(self._digested, report, round_)
 
-    def _digested(self, outcome: Digest | Failure, report: Report, round_: Round) -> None:
+    def _digested(self, outcome: Digest | Failure, report: DigestReport, round_: Round) -> None:
         self.digesting = None
         self.hashed_at = self._clock.seconds()
         self._on_done()
@@ -230,16 +230,16 @@ class OwnDigest:
         self._on_done()
         self.report = None if fields is None else self.new_report(index, **fields)
 
-    def new_report(self, index: int, **fields: Any) -> Report:
+    def new_report(self, index: int, **fields: Any) -> DigestReport:
         """
-        Return this server's report for the check at `index`. `fields` has its state hashes, or the reason why it has
+        Return this server's report for the check at `index`. `fields` has its digests, or the reason why it has
         none.
         """
         identity = self._server.identity
-        return Report(index, identity.server_id, identity.incarnation, self._state.origin, **fields)
+        return DigestReport(index, identity.server_id, identity.incarnation, self._state.origin, **fields)
 
     def forget(self) -> None:
-        """Discard this server's state hash, and kill the child process if one is still computing it."""
+        """Discard this server's digest, and kill the child process if one is still computing it."""
         if self.digesting is not None:
             self.digesting.cancel()
         self.digesting = None
@@ -247,7 +247,7 @@ class OwnDigest:
         self.confirming = None
 
     def end_digest(self) -> None:
-        """Kill the child process that hashes the state, unless this server needs the result to verify that state."""
+        """Kill the child process that hashes the state, unless this server needs the result to confirm that state."""
         if self.digesting is not None and self.confirming is None:
             self.digest_s = max(self.digest_s, self._clock.seconds() - self.checked_at)
             self.forget()
@@ -278,8 +278,8 @@ class OwnDigest:
 
     def confirm(self, raft: Raft) -> None:
         """
-        Finish the comparison for which this server has paused, once the log contains the hashes of verified peers. Then
-        resume applying entries.
+        Finish the comparison for which this server has paused, once the log contains the digests of confirmed peers.
+        Then resume applying entries.
         """
         findings = self._table.last
         own = self.report
@@ -288,8 +288,8 @@ class OwnDigest:
             return
         # A leader doesn't wait for reports. While unconfirmed, it holds back all proposals, including those reports.
         is_waiting = self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
-        verified = self._deployment.verified_replicas(raft)
-        found = confirm(raft, findings, own, verified, is_waiting and bool(self._state.provenance.unconfirmed))
+        peers = self._deployment.confirmed_peers(raft)
+        found = confirm(raft, findings, own, peers, is_waiting and bool(self._state.provenance.unconfirmed))
         if found is None:
             return
         may_be_wrong_sum = found.result is Result.DIFFERS and self.uses_sums and not self._has_scanned

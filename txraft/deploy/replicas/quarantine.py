@@ -23,7 +23,7 @@ from txraft.node.reason import Reason
 from txraft.seams import Snapshot
 from txraft.sessions.comparisons import Alarm, Findings, Point, Rebuild
 
-_UNVERIFIED = (
+_UNCHECKED = (
     "The state of {0} was rebuilt, but may still differ: a rebuild calls `restore`, which may keep old data. Restart "
     "{0} first, before you stop another server, since a deployment could spread its state. This warning also ends when "
     "a check finds no difference; `raftctl check` compares now."
@@ -140,7 +140,7 @@ class Quarantine:
         # copied to all others.
         if self._state.verification.has_unchecked_rebuild and not self._state.has_inactive_code:
             server_id = self._server.identity.server_id
-            yield Reason(reason_codes.DIVERGED, _UNVERIFIED.format(server_id), server_id)
+            yield Reason(reason_codes.DIVERGED, _UNCHECKED.format(server_id), server_id)
 
     # -- each poll
 

@@ -25,7 +25,7 @@ from txraft.machine_extras import Scanned
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
-from txraft.sessions.comparisons import Alarm, Findings, Report, Round, differing_parts
+from txraft.sessions.comparisons import Alarm, DigestReport, Findings, Round, differing_parts
 
 SHARE = 0.5
 """The fraction of the `check_percent` CPU budget that full scans may use. The checks between them use the rest."""
@@ -147,7 +147,7 @@ class Scans:
         if (sums := self._extras.txraft_sums) and (wrong := sums.learn(scanned)):
             _log.error("{sentence}", sentence=_damage_in(wrong))
 
-    def save_corrections(self, raft: Raft, findings: Findings, own: Report | None) -> None:
+    def save_corrections(self, raft: Raft, findings: Findings, own: DigestReport | None) -> None:
         """
         Take a snapshot to persist a corrected running checksum, once a majority's scans have confirmed this server's
         rows.

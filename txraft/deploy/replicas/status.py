@@ -13,7 +13,7 @@ from txraft.compat.sentences import BESIDE_STANDBY, IN_SNAPSHOTS, SNAPSHOTS_DIFF
 from txraft.deploy.replicas.timed_checks import DOCS, METHOD
 from txraft.node.diagnosis.machine_status import DIFFERS, EQUAL, NOT_CHECKED, ComparisonStatus
 from txraft.node.reason import Reason
-from txraft.sessions.comparisons import Findings, Point, Report, Round
+from txraft.sessions.comparisons import DigestReport, Findings, Point, Round
 
 _CANNOT_TELL = "txraft can't tell whether the replicas are equal"
 
@@ -66,7 +66,7 @@ def describe_findings(
 def with_outliers(status: ComparisonStatus, findings: Findings, members: Mapping[str, int]) -> ComparisonStatus:
     """
     Return a copy of `status` that marks servers as diverged if their timed snapshots have repeatedly differed from the
-    majority's. A status that already shows a difference, from state hashes or a rebuild, is returned unchanged.
+    majority's. A status that already shows a difference, from digests or a rebuild, is returned unchanged.
     """
     outliers = findings.outliers(members)
     if not outliers or status.result == DIFFERS:
@@ -84,7 +84,7 @@ def with_outliers(status: ComparisonStatus, findings: Findings, members: Mapping
     )
 
 
-def _is_equal(one: Report, other: Report) -> bool:
+def _is_equal(one: DigestReport, other: DigestReport) -> bool:
     """
     Return whether two servers' hashes prove that their states are equal. For timed snapshots, the order-independent
     hash isn't enough, so the exact hashes must match too.
@@ -95,7 +95,7 @@ def _is_equal(one: Report, other: Report) -> bool:
     )
 
 
-def _cannot_tell(reports: list[Report], shown: Round) -> str:
+def _cannot_tell(reports: list[DigestReport], shown: Round) -> str:
     """
     Return a note for operators if the snapshots are only known to contain the same bytes, but not in the same order;
     otherwise empty.
@@ -109,7 +109,7 @@ def _cannot_tell(reports: list[Report], shown: Round) -> str:
     return f"{_CANNOT_TELL}: {cause}. Define a `digest` method to make them comparable; see {DOCS}"
 
 
-def _snapshots_differ(reports: list[Report], shown: Round) -> str:
+def _snapshots_differ(reports: list[DigestReport], shown: Round) -> str:
     """
     Return a note for operators if the replicas of a machine without digests wrote different snapshots; else empty.
     """
@@ -121,7 +121,7 @@ def _snapshots_differ(reports: list[Report], shown: Round) -> str:
     )
 
 
-def _cause(server_id: str, shown: Round, model: Report | None) -> str:
+def _cause(server_id: str, shown: Round, model: DigestReport | None) -> str:
     """Return why a member's state wasn't compared, for operators; empty if the member has sent a usable hash."""
     report = shown.reports.get(server_id)
     if report is None:

@@ -45,7 +45,7 @@ from txraft.node.local_server import LocalServer
 from txraft.node.reason import Reason
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.taking import DISK_BYTES_PER_S, EmptySnapshot
-from txraft.sessions.comparisons import Check, Findings, Report, Round, decode
+from txraft.sessions.comparisons import Check, DigestReport, Findings, Round, decode
 
 DELAY_S = 10.0
 """The delay from a command to the next timed check, unless the `check_percent` budget requires a longer one."""
@@ -63,12 +63,12 @@ repetition.
 """
 
 METHOD = "unordered"
-"""The `Report.method` of a server that has taken a timed snapshot."""
+"""The `DigestReport.method` of a server that has taken a timed snapshot."""
 
 DOCS = "docs/plugin-digests.md"
 
 Fields = dict[str, Any]
-"""Keyword arguments for a `Report`, with this server's snapshot hashes or the reason why it has none."""
+"""Keyword arguments for a `DigestReport`, with this server's snapshot hashes or the reason why it has none."""
 
 _LASTING = TIMED_SNAPSHOT_FAILED, NO_CHILD
 _EMPTY = (
@@ -208,7 +208,7 @@ class TimedChecks:
         """
         Take and hash a snapshot, since the entry just applied asks all servers to compare their snapshots.
 
-        Fires with the fields of this server's `Report`, or with None if that entry is replayed or superseded.
+        Fires with the fields of this server's `DigestReport`, or with None if that entry is replayed or superseded.
         Cancelling the Deferred doesn't abort the snapshot.
         """
         if not self._is_new(raft, round_.at.index) or any(_is_timed(entry) for _, entry in unapplied(raft)):
@@ -291,7 +291,7 @@ def is_timed_check(raft: Raft, index: int) -> bool:
 def ends_timed_snapshot(data: bytes) -> bool:
     """Return whether a snapshot whose last entry is the CHECK entry `data` was taken for a timed check."""
     entry = decode(data)
-    return _is_timed(entry) or (isinstance(entry, Report) and entry.method == METHOD)
+    return _is_timed(entry) or (isinstance(entry, DigestReport) and entry.method == METHOD)
 
 
 def _check_entry(raft: Raft, index: int) -> bytes:

@@ -61,7 +61,7 @@ class Verdict(Enum):
     """
     Each call since the last matching digest is known to have reproduced its original outcome, and none returned None.
     """
-    UNPROVEN = auto()
+    UNVERIFIED = auto()
     """No difference is known, but a call returned None or has no checksum, so the results prove nothing."""
     OTHER_RESULTS = auto()
     RANDOM = auto()
@@ -89,7 +89,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar verdict: how the unconfirmed state compares with the recorded digests and result checksums.
     :ivar dispute: how a replay by the active code differed from the first execution; else None.
     :ivar tentative_index: the first entry applied after a crash without a checksum to verify it, or 0. See
-        `txraft.deploy.verifier`.
+        `Verification.tentative_index`.
     :ivar changed_index: the last entry that may have changed the state.
     :ivar has_new_versions: this server's class declares a different `version` than the cluster uses.
     :ivar awaits_versions: this server's code is active, but the entry that raises `version` hasn't been applied yet.
@@ -130,7 +130,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     has_failed: bool = False
     unconfirmed: Unconfirmed = Unconfirmed.NONE
     unconfirmed_index: int = 0
-    verdict: Verdict = Verdict.UNPROVEN
+    verdict: Verdict = Verdict.UNVERIFIED
     dispute: Mismatch | None = None
     tentative_index: int = 0
     changed_index: int = 0
@@ -209,6 +209,6 @@ class Facts(Struct, frozen=True, kw_only=True):
         return voters <= {self.server_id, *self.others} or self.has_waited
 
     @property
-    def has_verified_replica(self) -> bool:
+    def has_confirmed_voter(self) -> bool:
         """Whether another running voter could become the leader: its state is confirmed, and its log isn't full."""
         return any(each.is_confirmed and not each.lacks_room for each in self.voters.values())

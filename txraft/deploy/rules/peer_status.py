@@ -35,7 +35,7 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar has_copy: the sender has a working archive of the active code, and the libraries to replay its log with it.
     :ivar may_replay: such a replay is running or about to start, and may still repair the sender's state.
     :ivar lacks_room: the sender's log is full, so no leader transfers leadership to it or waits for it.
-    :ivar unproven: the range (after, last) of entries that the sender caught up on without checksums to verify them.
+    :ivar unverified: the range (after, last) of entries that the sender caught up on without checksums to verify them.
     :ivar agrees: for each peer, the index up to which the sender has reproduced that peer's result checksums.
     :ivar has_host_files: the sender differs from the active code only in files that seem specific to its host.
     :ivar is_verifying: the sender's replay hasn't yet reached the last digest or checksums from before its restart.
@@ -61,7 +61,7 @@ class DeploymentStatus(Struct, frozen=True):
     has_copy: bool = False
     may_replay: bool = False
     lacks_room: bool = False
-    unproven: tuple[int, int] = (0, 0)
+    unverified: tuple[int, int] = (0, 0)
     agrees: dict[str, int] = {}
     has_host_files: bool = False
     is_verifying: bool = False
@@ -90,7 +90,7 @@ class _Sent(Struct, omit_defaults=True):
     lacks_room: bool = False
     dependencies: Hashes = field(default_factory=dict, name="further")
     builds: Hashes = {}
-    unproven: tuple[int, int] = (0, 0)
+    unverified: tuple[int, int] = field(default=(0, 0), name="unproven")
     agrees: dict[str, int] = {}
     has_host_files: bool = False
     is_verifying: bool = False

@@ -1,5 +1,5 @@
 """
-Decides how to repair an unconfirmed state if no verified replica can provide the correct one, as after a crash.
+Decides how to repair an unconfirmed state if no confirmed replica can provide the correct one, as after a crash.
 
 If possible, a child process replays the log with the source archive. If no state can be confirmed, the table
 `AFTER_REPLAY` decides whether the cluster continues with a warning, or waits for an operator. The cluster also waits
@@ -45,7 +45,7 @@ def is_replay_due(facts: Facts) -> bool:
         return False
     is_coming = any(each.is_restoring and not each.lacks_room for each in facts.staying.values())
     return (
-        (not (facts.has_verified_replica or is_coming) or is_disputed(facts))
+        (not (facts.has_confirmed_voter or is_coming) or is_disputed(facts))
         and override_reason(facts) is None
         and facts.membership.is_voter(facts.server_id)
     )
@@ -65,11 +65,11 @@ def is_replay_needless(facts: Facts) -> bool:
 
 def accepts_equal_state(facts: Facts) -> bool:
     """
-    Return whether to trust a state that is `==` to a verified replica's, although its dicts may be ordered differently.
+    Return whether to accept a state that is `==` to a confirmed one, although its dicts may be ordered differently.
 
-    This is the last resort, when neither a verified replica nor a replay can provide the exact state.
+    This is the last resort, when neither a confirmed replica nor a replay can provide the exact state.
     """
-    if not facts.unconfirmed or not facts.knows_voters or facts.is_paused or facts.has_verified_replica:
+    if not facts.unconfirmed or not facts.knows_voters or facts.is_paused or facts.has_confirmed_voter:
         return False
     has_child = facts.replay in (Replay.POSSIBLE, Replay.RUNNING) or any(
         each.may_replay for each in facts.voters.values()
@@ -94,13 +94,15 @@ def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
         return False
     # A peer sends its checksums before its status. If they couldn't be compared here, wait for the outcome of the
     # peer's own replay.
-    is_pending = any(each.is_verifying and each.unproven[0] >= facts.tentative_index for each in facts.voters.values())
+    is_pending = any(
+        each.is_verifying and each.unverified[0] >= facts.tentative_index for each in facts.voters.values()
+    )
     return is_pending or not knows_peers
 
 
 def is_disputed(facts: Facts) -> bool:
     """
-    Return whether this server's replay went wrong, and no peer's state can be trusted to repair it.
+    Return whether this server's replay went wrong, and no peer's state may be used to repair it.
 
     That is the case if no running peer has verified those entries, since the peers may have made the same mistake
     unnoticed. The server must then keep its log, and must not accept any peer's state.
@@ -118,12 +120,12 @@ def _has_peer_that_verified(facts: Facts, index: int) -> bool:
     have verified its own replay of the entry.
     """
     peers = (each for each in facts.others.values() if each.is_confirmed and not each.is_verifying)
-    return any(not each.unproven[0] < index <= each.unproven[1] for each in peers)
+    return any(not each.unverified[0] < index <= each.unverified[1] for each in peers)
 
 
 def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool | None:
     """
-    Return whether a peer has verified its state at entry `index` against the original results; None if not yet known.
+    Return whether a peer has the original results of the entries up to `index`; None if not yet known.
 
     A server whose replay went wrong adopts a peer's state, and warns the operator if this returns False. The peer may
     have made the same mistake unnoticed, because after all servers crash, only the leader may have checksums of the
@@ -133,10 +135,10 @@ def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool
         this entry. A peer with a different environment may never have computed the results that this server's clients
         got.
     """
-    verified_replicas = [each for each in facts.others.values() if each.is_confirmed]
-    if facts.unconfirmed or not facts.knows_voters or not verified_replicas:
+    confirmed_peers = [each for each in facts.others.values() if each.is_confirmed]
+    if facts.unconfirmed or not facts.knows_voters or not confirmed_peers:
         return None
-    ranges = [each.unproven for each in verified_replicas if checkpoint_index in (0, each.agrees.get(facts.server_id))]
+    ranges = [each.unverified for each in confirmed_peers if checkpoint_index in (0, each.agrees.get(facts.server_id))]
     return any(not first < index <= last for first, last in ranges)
 
 
@@ -159,7 +161,7 @@ def wait_s(replay: Replay, unconfirmed: Unconfirmed, active: Activate | None) ->
     """
     Return how many seconds to wait for a voter that is down, since it may be the only one left with the correct state.
 
-    After that, the cluster may accept a state that it couldn't verify, with a warning.
+    After that, the cluster may accept a state that it couldn't confirm, with a warning.
     """
     is_short = replay is Replay.OTHER_RESULTS or (replay is Replay.NO and unconfirmed >= Unconfirmed.FILES)
     return RESULTS_WAIT_S if is_short or lacks_evidence(active) else LIBRARY_WAIT_S
@@ -176,9 +178,9 @@ def lacks_libraries(facts: Facts) -> bool:
 
 class OverrideReason(Enum):
     """
-    Why the cluster may continue with a state that it couldn't verify after a code change, instead of staying down.
+    Why the cluster may continue with a state that it couldn't confirm after a code change, instead of staying down.
 
-    Acknowledged results may then change, except with `UNSERVED`, where no client has seen the unverified entries.
+    Acknowledged results may then change, except with `UNSERVED`, where no client has seen the unconfirmed entries.
     """
 
     UNSERVED = auto()
@@ -197,7 +199,7 @@ class OverrideReason(Enum):
 
 AFTER_REPLAY: dict[Verdict, tuple[OverrideReason | None, OverrideReason | None]] = {
     Verdict.SAME_OUTCOMES: (OverrideReason.SAME_SOURCE, OverrideReason.SAME_OUTCOMES),
-    Verdict.UNPROVEN: (OverrideReason.SAME_SOURCE, None),
+    Verdict.UNVERIFIED: (OverrideReason.SAME_SOURCE, None),
     Verdict.OTHER_RESULTS: (OverrideReason.SAME_SOURCE, None),
     Verdict.RANDOM: (OverrideReason.SAME_SOURCE, None),
     Verdict.WRONG: (None, None),
@@ -215,7 +217,7 @@ by that release's rules.
 
 def after_replay(facts: Facts) -> OverrideReason | None:
     """
-    Return why the cluster may use this server's unverified state as a last resort; None if an operator must decide.
+    Return why the cluster may use this server's unconfirmed state as a last resort; None if an operator must decide.
 
     This applies once neither a peer nor a replay with the archived code can provide a confirmed state.
     """
@@ -283,7 +285,7 @@ def keeps_writes(facts: Facts) -> bool:
 
 def entry_to_accept(facts: Facts) -> int:
     """
-    Return the log index that an operator must specify in `accept_changed_code` to approve an unverified state.
+    Return the log index that an operator must specify in `accept_changed_code` to approve an unconfirmed state.
 
     0 means that the code's fingerprint alone is enough. The index is needed after crashes with an unchanged
     fingerprint: without it, a setting left in the configuration would also approve the state after each later crash.

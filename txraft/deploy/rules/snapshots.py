@@ -52,14 +52,14 @@ QUARANTINED = Obstacle("this server's state differs from the majority's")
 STOPPING = Obstacle("this server is stopping")
 """After SIGTERM, running timed snapshots are aborted too, because they would delay the final snapshot of the stop."""
 CANNOT_RESTORE = Obstacle("`restore` failed at startup, so the log is safer to rely on than a snapshot")
-UNVERIFIED_REBUILD = Obstacle(
+UNCHECKED_REBUILD = Obstacle(
     "no timed check has found the replicas equal since the rebuild, and `restore` may have kept wrong data"
 )
 UNCOMPARED_REBUILD = Obstacle("the rebuild is unverified, and snapshots aren't compared during a rollout")
 PEER_NOT_SERVING = Obstacle("a peer has the active code, but can't answer clients yet")
 NO_CHECKS = Obstacle("check_percent is 0")
 """
-With checks turned off, nothing would verify the state that the user's code has computed. Built-in machines are exempt.
+With checks turned off, nothing would compare the state that the user's code has computed. Built-in machines are exempt.
 """
 LACKS_DIGESTS = Obstacle("check_percent limits the timed snapshots of a plugin without digests")
 """A plugin without digests takes timed snapshots only for the cause `TIMED_CHECK`."""
@@ -71,7 +71,7 @@ CHECK_IS_FAR = Obstacle("the snapshot would become outdated while it waits for t
 
 # -- causes
 
-CLEAN_STOP = Cause(obstacles=(UNCONFIRMED, INACTIVE_PLUGIN, QUARANTINED, CANNOT_RESTORE, UNVERIFIED_REBUILD))
+CLEAN_STOP = Cause(obstacles=(UNCONFIRMED, INACTIVE_PLUGIN, QUARANTINED, CANNOT_RESTORE, UNCHECKED_REBUILD))
 """
 A server with the user's code is stopping, and no snapshot includes its last command. With this snapshot, changed code
 has nothing to replay at the next start.
@@ -107,8 +107,8 @@ REPLAY_TIME = attrs.evolve(
     delays=(*policy.REPLAY_TIME.delays, CHECK_IS_FAR),
 )
 """
-Replaces `policy.REPLAY_TIME`. `UNVERIFIED_REBUILD` isn't an obstacle here, since this snapshot waits for a check that
-verifies the state.
+Replaces `policy.REPLAY_TIME`. `UNCHECKED_REBUILD` isn't an obstacle here, since this snapshot waits for a check that
+agrees with the state.
 """
 
 REPORTED_AS = {

@@ -184,7 +184,7 @@ class Help(NamedTuple):
 
 def follower_repairs(facts: Facts, changed_index: int, snapshot_index: int = 0) -> Help:
     """
-    Return which snapshots and comparisons this leader must provide, to repair or verify followers with changed code.
+    Return which snapshots and comparisons this leader must provide, to repair or confirm followers with changed code.
 
     `changed_index` is the last entry that has changed the leader's state, and `snapshot_index` is the last entry in the
     leader's newest snapshot.

@@ -24,7 +24,7 @@ from txraft.node.members.cluster_identity import ClusterIdentity
 from txraft.node.members.joining import Joining
 from txraft.node.meters import Meters
 from txraft.node.notices import NoticeKind, Notices
-from txraft.node.reason import Check, Reason, hide, private_in_failure
+from txraft.node.reason import Reason, ReasonSource, hide, private_in_failure
 from txraft.node.requests.admission import Admission
 from txraft.node.snapshots.keeper import SnapshotKeeper, SnapshotsStatus
 from txraft.node.upgrades import Upgrades
@@ -180,7 +180,7 @@ class Inspector:
     _admission: Admission
     cluster_identity: ClusterIdentity | None = None
     joining: Joining | None = None
-    checks: list[Check] = attrs.field(factory=list)
+    checks: list[ReasonSource] = attrs.field(factory=list)
 
     def inspect(self) -> tuple[NodeStatus, list[Reason]]:
         """Return the server's status, and its current problems and advice as `Reason` objects."""

@@ -18,7 +18,7 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import CODE_LETTER, Check, NoActiveCode, Point, Rebuild, Report, Round, decode
+from txraft.sessions.comparisons import CODE_LETTER, Check, DigestReport, NoActiveCode, Point, Rebuild, Round, decode
 from txraft.sessions.comparisons import LETTER as COMPARISONS
 from txraft.sessions.table import SessionTable
 from txraft.sessions.users import LETTER as USER
@@ -106,7 +106,7 @@ class Checkpoint:
     """A log position at which the servers hashed their states, with the most common hash. A replay must match it."""
 
     at: Point
-    report: Report
+    report: DigestReport
 
 
 class ReplayPlan:
@@ -242,7 +242,7 @@ class ReplayPlan:
             elif isinstance(entry, Check):
                 self._end_round()
                 self._round = Round(entry, Point(index, run.time_ms))
-            elif isinstance(entry, Report) and self._round is not None and entry.index == self._round.at.index:
+            elif isinstance(entry, DigestReport) and self._round is not None and entry.index == self._round.at.index:
                 if not entry.problem:
                     self._round.reports[entry.server_id] = entry
                 if self._round.majority() is not None:

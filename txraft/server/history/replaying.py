@@ -21,7 +21,7 @@ from txraft.deploy.replay_job import CAUSES, FailedAtEntry
 from txraft.errors import ChildFailed, DamagedSnapshot, StorageError
 from txraft.server.history.replay_plan import Checkpoint, LogRange, Refused, ReplayPlan, RestoreRequest, target_after
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Point, Report, differing_parts
+from txraft.sessions.comparisons import DigestReport, Point, differing_parts
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter
 
@@ -41,7 +41,7 @@ class Replica(Protocol):
 
     def apply(self, runs: Iterable[EntryRun]) -> None: ...
 
-    def digest(self) -> Report: ...
+    def digest(self) -> DigestReport: ...
 
     def save(self, writer: SnapshotFileWriter) -> None: ...
 
@@ -228,7 +228,7 @@ class Replayer:
             replica.save(writer)
             writer.finish()
 
-    def _compare(self, found: Report, expected: Checkpoint) -> None:
+    def _compare(self, found: DigestReport, expected: Checkpoint) -> None:
         index = expected.at.index
         if parts := ", ".join(differing_parts(found, [expected.report])):
             self._fail_verification(

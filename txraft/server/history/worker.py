@@ -30,7 +30,7 @@ from txraft.server.history.replay_plan import Refused, ReplayPlan, code_in
 from txraft.server.history.replaying import Replayer
 from txraft.server.history.service import Task
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Report
+from txraft.sessions.comparisons import DigestReport
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter
@@ -150,9 +150,9 @@ class _Replica:
     def apply(self, runs: Iterable[EntryRun]) -> None:
         self._send(Kind.RUNS, channel.encode_runs(runs))
 
-    def digest(self) -> Report:
+    def digest(self) -> DigestReport:
         [(_, data)] = self._ask(Kind.DIGEST)
-        return msgspec.msgpack.decode(data, type=Report)
+        return msgspec.msgpack.decode(data, type=DigestReport)
 
     def save(self, writer: SnapshotFileWriter) -> None:
         for kind, data in self._ask(Kind.SAVE):

@@ -1,5 +1,6 @@
 """
-Decides up to which entry a server's state is verified enough for a timed snapshot. See `node.snapshots.replay_limit`.
+Delays the timed snapshots of `max_replay_time` until they can't make a wrong state permanent: the probation must have
+ended, and a check must agree with the state. See `node.snapshots.replay_limit`.
 """
 
 from __future__ import annotations
@@ -18,15 +19,12 @@ from txraft.node.local_server import LocalServer
 LEAD_SHARE = 0.1
 """
 A timed snapshot starts only in this final fraction of the interval between two checks. An earlier snapshot would just
-become outdated while it waits for the next check to verify it.
+become outdated while it waits for the next check to agree with it.
 """
 
 
-class Vouching:
-    """
-    Decides whether the state is sufficiently verified for a timed snapshot, which `max_replay_time` requests to keep
-    restarts short. For this purpose, it tracks the last replica comparison that this server has passed since startup.
-    """
+class TimedSnapshotGate:
+    """Passes `Verification` what the log, the clock and the peers show, and requests the checks that are needed."""
 
     def __init__(self, server: LocalServer, state: TrackedState, deployments: Deployments) -> None:
         self._server = server
@@ -64,7 +62,7 @@ class Vouching:
         return term < raft.term or (term, index) <= self._verification.replay.last_entry
 
     def applied(self, raft: Raft) -> None:
-        """Record whether the last comparison of replicas has verified this state. Call this after each CHECK entry."""
+        """Record whether the last check has agreed with this state. Call this after each CHECK entry."""
         findings = self._replicas.findings
         own = self._replicas.own.report
         if findings is None or own is None or own.problem:
@@ -90,8 +88,8 @@ class Vouching:
 
     def request_verification(self, raft: Raft, index: int) -> bool:
         """
-        Request that a later replica comparison verifies the state at entry `index`. Call this repeatedly until it
-        returns True.
+        Request a check after entry `index`. Call this repeatedly until it returns True, which means that such a check
+        has agreed with this state.
 
         This may propose an entry that asks the leader for a comparison. If the cluster doesn't compare its replicas, it
         returns True immediately.
@@ -106,7 +104,7 @@ class Vouching:
     def is_check_near(self) -> bool:
         """
         Return whether the next replica comparison can happen soon, so that a snapshot taken now wouldn't wait long to
-        be verified. The interval between two comparisons depends on the cost of hashing.
+        be compared. The interval between two comparisons depends on the cost of hashing.
         """
         findings = self._replicas.findings
         pause_s = self._replicas.checks.pause_s(findings) or 0.0
