@@ -5,7 +5,7 @@ from twisted.internet.defer import Deferred
 
 from tests.support.http import Admin
 from tests.support.simulated_deployments import show_code
-from tests.support.working_worlds import Typed
+from tests.support.working_worlds import files_of, roles, wait_for_service, work, working_world
 from txraft.admin.operations.log_search import LIMIT_S, LogSearch
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.stopped import Paths
@@ -27,8 +27,8 @@ def admin_of(world, name="s1"):
 
 
 def after_work(**settings):
-    world = Typed(size=1, max_replay_time=500, **settings)
-    world.work(8)
+    world = working_world(size=1, max_replay_time=500, **settings)
+    work(world, 8)
     assert world.node("s1").raft.log.first_index > 15
     return world
 
@@ -48,27 +48,27 @@ def test_pages_reach_as_far_back_as_without_timed_snapshots_also_after_a_restart
     assert_pages_begin_at(admin_of(world), 1)
     assert "configuration" in admin_of(world).ask("GET", "/stat?first=1&count=1").text
     world.start_again("s1")
-    world.wait_for_service()
+    wait_for_service(world)
     assert_pages_begin_at(admin_of(world), 1)
     index = admin_of(world).post("/v1/snapshot", {}).json["last_index"]
-    world.work(4)
+    work(world, 4)
     assert_pages_begin_at(admin_of(world), index - 4)
 
 
 def test_after_a_transfer_the_log_begins_at_that_snapshot():
-    world = Typed(max_replay_time=500)
-    late = world.roles()[-1]
+    world = working_world(max_replay_time=500)
+    late = roles(world)[-1]
     world.kill(late)
-    world.work(8)
+    work(world, 8)
     world.start_again(late)
-    world.wait_for_service()
+    wait_for_service(world)
     assert world.node(late).status().snapshots.received
     assert_pages_begin_at(admin_of(world, late), world.node(late).raft.log.first_index)
 
 
 def test_first_index_shows_that_files_are_lost():
     world = after_work()
-    for path in world.files_of("s1", "raft.log.0"):
+    for path in files_of(world, "s1", "raft.log.0"):
         world.cluster.servers["s1"].disk.unlink(path)
     page = admin_of(world).operations.log(1)
     assert page["first_index"] == page["entries"][0]["index"] > 1

@@ -25,21 +25,17 @@ def sale(number=1, amount=1):
     return {"number": number, "amount": amount}
 
 
-class Site(World):
+class Site:
     """Three servers with HTTP ports. s1 is on standby."""
 
     def __init__(self, code=capped, **settings):
-        super().__init__(**settings)
-        self.ports = Ports(self.cluster)
-        self.cluster.on_start = lambda server: (self.network._open_port(server), self.ports.open(server))
+        self.world = world = World(**settings)
+        self.ports = Ports(world.cluster)
+        world.cluster.on_start = lambda server: (world.network._open_port(server), self.ports.open(server))
         for name in "s2", "s3":
-            self.ports.open(self.cluster.servers[name])
-        self.deploy("s1", code)
-        self.run(0.5)
-
-    @property
-    def leader(self):
-        return self.cluster.elect().raft.server_id
+            self.ports.open(world.cluster.servers[name])
+        world.deploy("s1", code)
+        world.run(0.5)
 
     def ask(self, *request, **headers):
         return self.ports.ask(*request, at="s1", **headers)
@@ -48,11 +44,11 @@ class Site(World):
         return self.ports.connect("s1").begin(*request, **headers)
 
     def receipts(self, name):
-        return self.cluster.servers[name].machine.machine.receipts
+        return self.world.cluster.servers[name].machine.machine.receipts
 
     def intercept(self, name, change):
         """Let `change` turn each tunnel's frame that a server sends into a list of frames."""
-        transport = self.node(name)._server.transport
+        transport = self.world.node(name)._server.transport
         send = transport.send
 
         def changed(receiver, message):
@@ -82,12 +78,12 @@ def test_the_active_code_answers_at_a_standby():
 
 def test_the_leader_learns_that_the_client_of_a_query_has_closed_its_side():
     site, waiters = Site(), []
-    site.node(site.leader)._reads.add = lambda requests, is_many, waiter: waiters.append(waiter)
+    site.world.node(site.world.leader())._reads.add = lambda requests, is_many, waiter: waiters.append(waiter)
     client = site.begin("GET", RECEIPTS)
-    site.wait(lambda: waiters)
+    site.world.wait(lambda: waiters)
     assert presence_of(waiters[0]) is Presence.WAITING
     client.connection.readConnectionLost()
-    site.wait(lambda: presence_of(waiters[0]) is Presence.HALF_CLOSED, 1)
+    site.world.wait(lambda: presence_of(waiters[0]) is Presence.HALF_CLOSED, 1)
 
 
 def test_a_standby_shows_only_the_methods_of_the_active_class():
@@ -113,16 +109,16 @@ def test_a_rollout_under_load_answers_each_call_once_and_a_watch_goes_on():
             if client.transport.value():
                 answers.append(client.response.json)
                 client.begin("POST", SELL, sale(next(numbers)))
-        loop[0] = site.cluster.clock.callLater(0.03, go_on)
+        loop[0] = site.world.cluster.clock.callLater(0.03, go_on)
 
-    loop = [site.cluster.clock.callLater(0, go_on)]
+    loop = [site.world.cluster.clock.callLater(0, go_on)]
     for name in "s2", "s3":
-        site.deploy(name, capped)
-    site.wait(lambda: site.all_serve(capped))
+        site.world.deploy(name, capped)
+    site.world.wait(lambda: site.world.all_serve(capped))
     loop[0].cancel()
     assert [each for each in answers if type(each) is not int] == []
     answers += [client.wait().json for client in clients]
-    site.run(1)
+    site.world.run(1)
     assert sorted(answers) == [*range(1, next(numbers) + 1)]
     sizes = [len(each) for each in watching.response.events]
     assert (sizes == sorted({*sizes}), sizes[-1], watching.is_closed) == (True, len(answers), False)
@@ -130,49 +126,49 @@ def test_a_rollout_under_load_answers_each_call_once_and_a_watch_goes_on():
 
 def test_a_watch_goes_on_when_its_server_goes_on_standby():
     site = Site()
-    site.deploy("s2", capped)
+    site.world.deploy("s2", capped)
     watching = site.ports.connect("s3").begin("GET", RECEIPTS, **EVENTS)
     watching.wait()
-    site.node("s3").leave()
-    site.wait(lambda: site.serves("s1"))
-    site.run(1)
+    site.world.node("s3").leave()
+    site.world.wait(lambda: site.world.serves("s1"))
+    site.world.run(1)
     site.ask("POST", SELL, sale())
-    site.run(1)
+    site.world.run(1)
     assert watching.response.events == [{}, {"1": 1}]
 
 
 def test_a_call_that_waits_at_the_last_old_server_is_answered_before_that_one_stops():
     site = Site()
-    site.deploy("s2", capped)
-    node = site.node("s3")
+    site.world.deploy("s2", capped)
+    node = site.world.node("s3")
     node.leave().addCallback(lambda _: (site.ports.factories["s3"].finish(), node.stopService()))
-    site.wait(node.why_not_serving)
+    site.world.wait(node.why_not_serving)
     assert site.ports.connect("s3").begin("POST", SELL, sale(amount=5000)).wait().json == 1000
 
 
 def test_a_standby_that_stops_keeps_its_links_for_a_slow_answer():
     site, frames = Site(), []
     site.ask("GET", RECEIPTS)
-    site.intercept(site.leader, lambda frame: frames.append(frame) or [])
+    site.intercept(site.world.leader(), lambda frame: frames.append(frame) or [])
     client, stopped = site.begin("POST", SELL, sale()), []
     site.ports.factories["s1"].finish()
-    site.node("s1").stopService().addCallback(stopped.append)
-    site.run(2)
+    site.world.node("s1").stopService().addCallback(stopped.append)
+    site.world.run(2)
     for frame in frames:
-        site.node("s1").tunnels.receive(site.leader, frame.payload)
+        site.world.node("s1").tunnels.receive(site.world.leader(), frame.payload)
     assert client.wait().json == 1
-    site.wait(lambda: stopped, 2)
+    site.world.wait(lambda: stopped, 2)
 
 
 @pytest.mark.parametrize("key", [{}, {"Idempotency_Key": "k"}])
 def test_a_command_whose_answer_is_lost_runs_once(key):
     site = Site()
     site.ask("GET", RECEIPTS)
-    leader, client = site.leader, site.begin("POST", SELL, sale(), **key)
+    leader, client = site.world.leader(), site.begin("POST", SELL, sale(), **key)
     site.intercept(leader, lambda frame: [])
     reading = site.begin("GET", RECEIPTS)
-    site.wait(lambda: site.receipts("s1"))
-    site.kill(leader)
+    site.world.wait(lambda: site.receipts("s1"))
+    site.world.kill(leader)
     assert client.wait().status == (200 if key else 504)
     assert reading.wait().json == site.ask("GET", RECEIPTS).json == {"1": 1}
 
@@ -181,9 +177,9 @@ def test_after_a_lost_answer_no_status_says_that_nothing_was_done():
     site = Site()
     site.ask("GET", RECEIPTS)
     client = site.begin("POST", SELL, sale(), Idempotency_Key="k")
-    site.intercept(site.leader, lambda frame: [])
-    site.wait(lambda: site.receipts("s1"))
-    site.kill("s2", "s3")
+    site.intercept(site.world.leader(), lambda frame: [])
+    site.world.wait(lambda: site.receipts("s1"))
+    site.world.kill("s2", "s3")
     assert client.wait().problem == (504, "outcome_unknown")
     assert site.begin("POST", SELL, sale(2)).wait(6).problem == (503, "not_done")
 
@@ -194,31 +190,31 @@ def test_a_repeated_frame_runs_no_command_twice_and_a_lost_one_is_noticed_soon()
     assert site.ask("POST", SELL, sale(1)).json == 1
     copies[0] = 0
     client = site.begin("POST", SELL, sale(2))
-    site.run(0.01)
+    site.world.run(0.01)
     copies[0] = 1
     assert client.wait(1).problem == (504, "outcome_unknown")
     for frame in frames:
-        site.node(site.leader).tunnels.receive("s1", frame.payload)
-    site.run(1)
+        site.world.node(site.world.leader()).tunnels.receive("s1", frame.payload)
+    site.world.run(1)
     assert site.ask("POST", SELL, sale(3)).json == 2
 
 
 def test_a_leader_that_stays_silent_is_given_up():
     site = Site()
     site.ask("GET", RECEIPTS)
-    site.intercept(site.leader, lambda frame: [])
+    site.intercept(site.world.leader(), lambda frame: [])
     assert site.begin("POST", SELL, sale()).wait(7).problem == (504, "outcome_unknown")
 
 
 def test_a_request_waits_as_for_any_answer_and_is_never_passed_on_twice():
     site = Site()
-    site.node(site.leader).why_not_serving = site.node("s1").why_not_serving
+    site.world.node(site.world.leader()).why_not_serving = site.world.node("s1").why_not_serving
     client = site.begin("POST", SELL, sale())
-    site.run(connection.ANSWER_S - 2)
+    site.world.run(connection.ANSWER_S - 2)
     assert client.response is None
     assert (client.wait(2).problem, client.is_closed) == ((503, "not_done"), True)
     assert "on standby" in client.response.json["detail"]
-    assert site.node(site.leader).tunnels._opened == {}
+    assert site.world.node(site.world.leader()).tunnels._opened == {}
 
 
 def test_long_messages_travel_in_few_small_frames_at_a_time():
@@ -227,7 +223,7 @@ def test_long_messages_travel_in_few_small_frames_at_a_time():
     assert site.ask("POST", SELL, b'{"number": 1,' + b" " * 20_000 + b'"amount": 3}').json == 3
     site.intercept("s1", lambda frame: sizes.append(len(frame.payload)) or [])
     site.begin("POST", SELL, b" " * 20_000)
-    site.run(1)
+    site.world.run(1)
     assert len([size for size in sizes if size > 1024]) == tunnels.WINDOW
     assert (max(sizes) < 1100, document) == (True, site.ports.ask("GET", "/openapi.json").json)
 
@@ -240,14 +236,14 @@ def test_a_slow_client_of_a_watch_skips_results_and_its_end_frees_the_leader():
     for number in range(3):
         site.ask("POST", SELL, sale(number))
     watching.connection.resumeProducing()
-    site.run(1)
+    site.world.run(1)
     assert [len(each) for each in watching.response.events] == [0, 3]
-    assert len(site.node(site.leader).watches) == 1
+    assert len(site.world.node(site.world.leader()).watches) == 1
     watching.connection.connectionLost()
-    site.run(0.1)
-    assert len(site.node(site.leader).watches) == 0
-    site.run(11)
-    assert site.node(site.leader).tunnels._accepted["s1"].is_closed
+    site.world.run(0.1)
+    assert len(site.world.node(site.world.leader()).watches) == 0
+    site.world.run(11)
+    assert site.world.node(site.world.leader()).tunnels._accepted["s1"].is_closed
 
 
 def test_the_leader_checks_the_rights_and_slows_down_only_the_client_that_guesses():
@@ -259,7 +255,7 @@ def test_the_leader_checks_the_rights_and_slows_down_only_the_client_that_guesse
     guessing = site.ports.connect("s1")
     guessing.connection.address = "10.0.0.9:1"
     guessing.begin("GET", RECEIPTS, user="ann", password="wrong")
-    site.run(0.1)
+    site.world.run(0.1)
     assert site.begin("POST", SELL, sale(), user="ann").wait(WRONG_S / 4).json == 1
     assert (guessing.response, guessing.wait().problem) == (None, (401, "login_needed"))
     watching = site.begin("GET", RECEIPTS, user="bob", **EVENTS)
@@ -272,13 +268,13 @@ def test_a_client_that_needs_a_login_at_the_standby_gets_no_rights_without_one()
     site = Site()
     site.ports.factories["s1"].host.logins.present = lambda: None
     client = site.begin("POST", SELL, sale())
-    site.run(1)
+    site.world.run(1)
     assert (client.response, site.receipts("s1")) == (None, {})
 
 
 def test_a_standby_refuses_if_the_leader_has_release_0_4():
     site = Site()
-    transport = site.node("s1")._server.transport
+    transport = site.world.node("s1")._server.transport
     old = {name: attrs.evolve(each, level=Level.V0_4) for name, each in transport.identities().items()}
     transport.identities = lambda: old
     for request in ("POST", SELL, sale()), ("GET", "/call/x"), ("GET", "/openapi.json"):

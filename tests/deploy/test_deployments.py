@@ -416,14 +416,7 @@ def test_the_active_code_starts_although_its_own_commands_are_not_deterministic(
 
 
 def test_no_code_is_active_while_each_host_has_its_own():
-    class Mixed(World):
-        def start(self, name, code=None):
-            super().start(name, capped if name == "s1" else first)
-
-        def active(self, name):
-            return not super().active(name)
-
-    world = Mixed()
+    world = World(code={"s1": capped, "s2": first, "s3": first})
     world.run(3)
     assert [world.sell(1, name) for name in world.ids] == [1, 2, 3]
     assert (

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.simulated_deployments import show_code
-from tests.support.simulated_plugins import HashedPluginWorld, PluginWorld
+from tests.support.machine_kinds import HASHED, PLUGIN
+from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import (
     plain,
     plain_capped,
@@ -31,7 +31,7 @@ def has_failed(world, name):
 
 
 def with_failed_standbys(*names, **settings):
-    world = PluginWorld(**settings).with_other_hosts()
+    world = World(kind=PLUGIN, **settings).with_other_hosts()
     world.sell(20)
     for name in names:
         world.deploy(name, plain_failing)
@@ -93,7 +93,7 @@ def test_a_standby_that_has_raised_keeps_its_log_short():
 
 @pytest.mark.parametrize("has_copies", [True, False])
 def test_a_state_with_skipped_commands_never_becomes_the_clusters(has_copies):
-    world = PluginWorld(size=1, has_copies=has_copies).with_other_hosts()
+    world = World(kind=PLUGIN, size=1, has_copies=has_copies).with_other_hosts()
     assert [world.sell(20), world.sell(5000)] == [20, 5020]
     world.kill("s1")
     world.start("s1", plain_failing)
@@ -106,7 +106,7 @@ def test_a_state_with_skipped_commands_never_becomes_the_clusters(has_copies):
 
 
 def test_an_equal_digest_confirms_no_state_with_skipped_commands():
-    world = HashedPluginWorld().with_other_hosts()
+    world = World(kind=HASHED).with_other_hosts()
     world.sell(20)
     world.deploy("s1", plain_reformatted)
     machine_of(world, "s1").sell = lambda *sale: 1 / (plain.Till.sell(machine_of(world, "s1"), *sale) * 0)
@@ -122,7 +122,7 @@ def test_an_equal_digest_confirms_no_state_with_skipped_commands():
 
 
 def test_the_active_code_that_raises_still_stops_its_server():
-    world = PluginWorld(size=1, code=plain_failing)
+    world = World(kind=PLUGIN, size=1, code=plain_failing)
     world.sell(20)
     world.begin_sale(world.client(timeout_s=1), 1)
     node = world.node("s1")
@@ -134,7 +134,7 @@ def test_the_active_code_that_raises_still_stops_its_server():
 
 
 def with_confirmed_standbys(*names, **settings):
-    world = HashedPluginWorld(**settings)
+    world = World(kind=HASHED, **settings)
     world.sell(20)
     for name in names:
         world.deploy(name, plain_reformatted)
@@ -169,7 +169,7 @@ def test_a_confirmed_standby_takes_the_leaders_snapshot_when_one_is_due():
 
 
 def test_a_confirmed_standby_shares_its_state_if_a_majority_with_other_code_needs_it():
-    world = PluginWorld(size=3).with_other_hosts()
+    world = World(kind=PLUGIN, size=3).with_other_hosts()
     assert [world.sell(20), world.sell(5000)] == [20, 5020]
     world.totals()
     world.kill(*world.ids)
@@ -187,7 +187,7 @@ def test_a_confirmed_standby_shares_its_state_if_a_majority_with_other_code_need
 def test_a_crash_and_a_harmless_edit_keep_what_the_service_has_set_up(monkeypatch):
     # The children's 12 and the server's 21 have the same bytes in another order.
     monkeypatch.setattr(plain.Till, "most", 12)
-    world = PluginWorld(size=1).with_other_hosts()
+    world = World(kind=PLUGIN, size=1).with_other_hosts()
     machine_of(world, "s1").most = 21
     assert world.sell(5000) == 21
     world.kill("s1")
@@ -197,7 +197,7 @@ def test_a_crash_and_a_harmless_edit_keep_what_the_service_has_set_up(monkeypatc
 
 
 def test_a_switch_to_code_that_has_computed_the_same_state_restores_nothing():
-    world = PluginWorld()
+    world = World(kind=PLUGIN)
     for name in world.ids:
         world.sell(5000)
         world.deploy(name, plain_reworded)

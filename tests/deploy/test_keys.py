@@ -4,9 +4,9 @@ import attrs
 import pytest
 from msgspec.structs import replace
 
+from tests.support.machine_kinds import HASHED, PLUGIN, keyed
 from tests.support.seeds import seeds
-from tests.support.simulated_deployments import show_code
-from tests.support.simulated_keys import HashedKeyWorld, KeyWorld, keyed
+from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import plain, plain_capped, plain_hashed
 from txraft.admin.operations.operations import Operations
 from txraft.core.change import Change
@@ -34,7 +34,12 @@ def visible_code(request, monkeypatch):
 
 def world_of(codes, **settings):
     first = codes["s1"] if isinstance(codes, dict) else codes
-    return (HashedKeyWorld if first.Till is plain_hashed.Till else KeyWorld)(code=codes, **settings)
+    return World(kind=HASHED if first.Till is plain_hashed.Till else PLUGIN, code=codes, **settings)
+
+
+def recorded(world):
+    """Return the keys of the active code, as the first running server knows them."""
+    return world.node(world.up()[0]).sessions.comparisons.code.keys
 
 
 def with_a_past(codes, **settings):
@@ -56,7 +61,7 @@ def join(world, name, code):
 
 
 def wait_for(world, keys):
-    world.wait(lambda: world.recorded() == keys and all(map(world.serves, world.up())))
+    world.wait(lambda: recorded(world) == keys and all(map(world.serves, world.up())))
 
 
 @BOTH
@@ -116,7 +121,7 @@ def test_of_standbys_with_different_values_only_one_serves_after_the_switch(code
     world.stop("s3")
     world.sell(5000)
     (serving,) = filter(world.serves, world.up())
-    assert world.recorded() == {"s1": first, "s2": second}[serving]
+    assert recorded(world) == {"s1": first, "s2": second}[serving]
 
 
 def test_a_key_of_one_host_does_not_count_while_that_host_is_being_replaced():
@@ -136,7 +141,7 @@ def test_a_limit_that_no_command_reaches_for_a_long_time_still_counts(monkeypatc
     world.deploy("s2", keyed(plain_hashed, limit="1000"))
     world.sell(20)
     world.run(4)
-    assert (world.sell(5000, "s2"), world.recorded()) == (5020, {})
+    assert (world.sell(5000, "s2"), recorded(world)) == (5020, {})
 
 
 def test_with_digests_the_first_server_that_joins_may_have_a_file_and_a_key_of_its_own(monkeypatch):
@@ -173,7 +178,7 @@ def test_only_the_first_server_that_joins_a_cluster_of_one_ends_the_counting_of_
     join(world, "s2", keyed(code, node="s2", limit="9000", peer="s1"))
     wait_for(world, {"node": "", "limit": "9000", "peer": ""})
     join(world, "s3", keyed(code, node="s3", limit="1000", peer="s1"))
-    assert (world.sell(5000, "s3"), world.serves("s3"), world.recorded()["limit"]) == (10020, False, "9000")
+    assert (world.sell(5000, "s3"), world.serves("s3"), recorded(world)["limit"]) == (10020, False, "9000")
 
 
 def test_a_server_that_joins_with_another_limit_gets_the_past_from_the_first():
@@ -187,13 +192,13 @@ def test_a_server_that_joins_with_another_release_is_a_deployment_with_its_keys(
     world = with_a_past(keyed(plain, limit="9000"), size=1, passive=1, files={"s2": {"plugin.py": "new"}})
     join(world, "s2", keyed(plain, limit="1000"))
     world.run(2)
-    assert world.recorded() == {"limit": "9000"}
+    assert recorded(world) == {"limit": "9000"}
 
 
 def test_a_cluster_that_shrinks_to_one_can_grow_again():
     world = with_a_past({name: keyed(plain, node=name) for name in IDS[:2]}, size=2, passive=1)
     world.cluster.elect().change_membership(Change(removed=("s2",)))
-    world.wait(lambda: world.recorded() == {"node": "s1"})
+    world.wait(lambda: recorded(world) == {"node": "s1"})
     world.kill("s2")
     join(world, "s3", keyed(plain, node="s3"))
     wait_for(world, {"node": ""})
@@ -202,7 +207,7 @@ def test_a_cluster_that_shrinks_to_one_can_grow_again():
 def test_keys_begin_to_count_when_all_members_show_theirs_and_then_a_snapshot_keeps_the_past():
     world = with_a_past(attrs.evolve(keyed(plain), keys=None), check_percent=0)
     for name in IDS:
-        assert world.recorded() is None
+        assert recorded(world) is None
         world.stop(name)
         world.start(name, keyed(plain, node=name, limit="9000"))
         world.wait(lambda name=name: world.serves(name))
@@ -233,7 +238,7 @@ def test_each_acknowledged_result_outlasts_changed_keys_under_faults(code, seed)
     world.goes_on()
     amounts.clear()
     world.check(new)
-    assert world.recorded() == {"limit": "1000"}
+    assert recorded(world) == {"limit": "1000"}
 
 
 # -- one host has a typo, and then a rolling restart rotates a token
@@ -281,7 +286,7 @@ def test_the_switch_waits_for_the_voter_that_outvotes_a_typo(code, order, leader
     for name in later:
         world.stop(name)
         world.start(name, keyed(code, **TYPO))
-    assert (world.sell(5000, "s1"), world.recorded(), minority_warnings(world)) == (3000, RIGHT, [])
+    assert (world.sell(5000, "s1"), recorded(world), minority_warnings(world)) == (3000, RIGHT, [])
 
 
 @BOTH

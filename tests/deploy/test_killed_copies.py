@@ -31,7 +31,7 @@ def before_the_last_stop(kind, has_learner=False):
         world.stop(name)
         world.sell(5000)
         world.start(name, rollout.new)
-        world.wait(lambda name=name: world.node(name).deployments.differs or not world.has_digests)
+        world.wait(lambda name=name: world.node(name).deployments.differs or not world.kind.has_digests)
     world.goes_on()
     world.set_times(snapshot_s=1, restore_s=4, transfer_s=1)
     world.set_times(OTHER, transfer_s=3)
@@ -47,14 +47,14 @@ def copy_until(world, step):
         return any(world.now >= job.began_at + seconds for job in world.jobs_of(kind, name, since=stop.began_at))
 
     is_reached = {
-        "chosen": lambda: last.deployments.hand_over.is_copying or not world.has_digests,
+        "chosen": lambda: last.deployments.hand_over.is_copying or not world.kind.has_digests,
         "writing": lambda: has_run("snapshot", LAST, 0.5),
         "written": lambda: last.snapshots.newest_index >= last._state.changed_index,
         "sending": lambda: has_run("transfer", SUCCESSOR, 0.7),
         "stored": lambda: successor.snapshots.newest_index >= last._state.changed_index,
         "restoring": lambda: has_run("restore", SUCCESSOR, 3),
         "restored": lambda: not successor._state.provenance.unconfirmed,
-        "checked": lambda: has_run("digest", SUCCESSOR, 0) or not world.has_digests,
+        "checked": lambda: has_run("digest", SUCCESSOR, 0) or not world.kind.has_digests,
         "transferred": lambda: successor.raft.leader_id == SUCCESSOR,
     }
     for each in STEPS[: STEPS.index(step) + 1]:

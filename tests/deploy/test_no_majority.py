@@ -2,24 +2,29 @@
 
 import pytest
 
+from tests.support.machine_kinds import HASHED, PLUGIN, TYPED
 from tests.support.nodes import Outcome
-from tests.support.slow_worlds import SlowPluginWorld
-from tests.support.switches import STANDBYS, PluginRollout, Rollout, TypedRollout, visible_code  # noqa: F401
-from tests.support.tills import plain, plain_capped, plain_hashed_tight, plain_tight, third
+from tests.support.switches import (  # noqa: F401
+    STANDBYS,
+    before_switch,
+    put_on_standby,
+    rollout_world,
+    signal,
+    start_changed,
+    visible_code,
+    wait_for_exit,
+)
+from tests.support.tills import plain_capped, plain_hashed_tight, plain_tight, third
 from txraft.errors import Quarantined
 from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History, Monitor
 
-KINDS = pytest.mark.parametrize("kind", [TypedRollout, PluginRollout])
+KINDS = pytest.mark.parametrize("kind", [TYPED, HASHED], ids=["TypedRollout", "PluginRollout"])
 
 
-class UnhashedRollout(Rollout, SlowPluginWorld):
-    pass
-
-
-def with_one_down(kind=PluginRollout):
-    world = kind(stop_timeout=5000)
-    world.put_on_standby("s1")
+def with_one_down(kind=HASHED):
+    world = rollout_world(kind, stop_timeout=5000)
+    put_on_standby(world, "s1")
     world.kill("s2")
     # The end of a process closes its links.
     world.cluster.network.partition(["s2"], ["s1", "s3"])
@@ -28,18 +33,18 @@ def with_one_down(kind=PluginRollout):
     return world
 
 
-def with_two_releases(kind=PluginRollout):
-    world = kind(stop_timeout=5000)
-    world.put_on_standby("s1")
-    world.deploy("s2", third if kind is TypedRollout else plain_hashed_tight)
+def with_two_releases(kind=HASHED):
+    world = rollout_world(kind, stop_timeout=5000)
+    put_on_standby(world, "s1")
+    world.deploy("s2", third if kind is TYPED else plain_hashed_tight)
     return world
 
 
 def stop_with_a_held_call(world):
     """Return the outcome of a command that reaches s3 during its hand-over, and the seconds of the stop."""
-    world.signal()
+    signal(world)
     outcome = Outcome(world.node("s3").propose(b"[99, 1]"))
-    return outcome, world.wait_for_exit()
+    return outcome, wait_for_exit(world)
 
 
 def health_of(world):
@@ -61,7 +66,7 @@ def test_held_calls_are_refused_and_do_not_delay_the_stop(prepare):
 
 
 def test_held_calls_are_answered_if_the_standbys_differ_only_in_their_hosts_files():
-    world = PluginRollout(stop_timeout=5000)
+    world = rollout_world(HASHED, stop_timeout=5000)
     world.files["s2"] = {"notes": "old", "host": "s2"}
     for name in STANDBYS:
         world.deploy(name, plain_hashed_tight)
@@ -69,14 +74,14 @@ def test_held_calls_are_answered_if_the_standbys_differ_only_in_their_hosts_file
 
 
 def test_held_calls_are_answered_if_a_plugin_without_digests_activates_a_minoritys_code():
-    world = UnhashedRollout(code=plain, stop_timeout=5000)
+    world = rollout_world(PLUGIN, stop_timeout=5000)
     world.deploy("s1", plain_capped)
     world.deploy("s2", plain_tight)
     assert stop_with_a_held_call(world)[0].value == 2
 
 
 def test_held_calls_wait_for_a_standby_that_its_restore_blocks():
-    world = PluginRollout(stop_timeout=5000, forward_timeout=20_000)
+    world = rollout_world(HASHED, stop_timeout=5000, forward_timeout=20_000)
     for name in STANDBYS:
         world.deploy(name, plain_hashed_tight)
     total = world.sell(5000, "s3")
@@ -90,12 +95,12 @@ def test_held_calls_wait_for_a_standby_that_its_restore_blocks():
 def test_held_calls_are_answered_if_the_missing_server_returns_during_the_hand_over():
     world = with_one_down()
     world.set_times(digest_s=3)
-    world.signal()
+    signal(world)
     outcome = Outcome(world.node("s3").propose(b"[99, 1]"))
     world.run(1)
     world.cluster.network.heal()
-    world.start_changed("s2")
-    world.wait_for_exit()
+    start_changed(world, "s2")
+    wait_for_exit(world)
     assert outcome.value == 2
 
 
@@ -119,9 +124,9 @@ def test_the_cluster_is_not_healthy_while_the_last_old_server_stops_without_a_ma
 @KINDS
 @pytest.mark.parametrize("size", [2, 3])
 def test_standbys_stay_proven_and_raise_no_alarm_during_an_ordinary_hand_over(kind, size):
-    world = kind(size=size)
+    world = rollout_world(kind, size=size)
     *standbys, last = world.ids
-    world.put_on_standby(*standbys)
+    put_on_standby(world, *standbys)
     world.sell(1, last)
     world.set_times(digest_s=6)
     hand_over = world.node(last).deployments.hand_over
@@ -136,9 +141,9 @@ def test_standbys_stay_proven_and_raise_no_alarm_during_an_ordinary_hand_over(ki
 
 @KINDS
 def test_a_standby_that_is_still_hashing_stays_ready_after_the_others_have_switched(kind):
-    world = kind().before_switch(digest_s=1)
+    world = before_switch(rollout_world(kind), digest_s=1)
     world.set_times("s2", digest_s=8)
-    world.signal().wait_for_exit()
+    wait_for_exit(signal(world))
     slow = world.node("s2")
     assert not world.cluster.run_until(lambda: not (slow.inspector.is_fit_for_clients() and world.is_ready("s2")), 4)
     assert world.serves("s1") and not world.serves("s2")
@@ -150,7 +155,7 @@ def test_a_standby_that_is_still_hashing_stays_ready_after_the_others_have_switc
 @KINDS
 def test_a_lone_standby_says_that_no_code_has_a_majority(kind):
     world = with_one_down(kind)
-    world.signal().wait_for_exit()
+    wait_for_exit(signal(world))
     world.wait(lambda: "no_common_code" in world.reasons("s1"), 5)
     sentence = world.reasons("s1")["no_common_code"].sentence
     assert "no majority has the same code (s1 has " in sentence and "Start s2, s3, or deploy" in sentence

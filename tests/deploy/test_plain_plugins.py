@@ -2,9 +2,9 @@
 
 import pytest
 
+from tests.support.machine_kinds import PLUGIN
 from tests.support.seeds import seeds
-from tests.support.simulated_deployments import show_code
-from tests.support.simulated_plugins import PluginWorld
+from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import plain, plain_capped, plain_tight
 from txraft.core.change import Change
 from txraft.core.levels import Level
@@ -20,7 +20,7 @@ def visible_code(request, monkeypatch):
 
 
 def with_a_past(**settings):
-    world = PluginWorld(**settings)
+    world = World(kind=PLUGIN, **settings)
     assert [world.sell(20), world.sell(5000)] == [20, 5020]
     return world
 
@@ -54,7 +54,7 @@ def test_the_archive_replays_after_a_crash(size):
 
 @pytest.mark.parametrize("size", [2, 3, 5])
 def test_a_clean_rollout_needs_neither_an_archive_nor_a_check(size):
-    world = PluginWorld(size=size, has_copies=False)
+    world = World(kind=PLUGIN, size=size, has_copies=False)
     for name in world.ids:
         world.sell(5000)
         world.deploy(name, plain_capped)
@@ -66,7 +66,7 @@ def test_a_clean_rollout_needs_neither_an_archive_nor_a_check(size):
 
 
 def test_the_last_old_server_passes_on_a_command_that_comes_with_its_stop():
-    world = PluginWorld(has_copies=False)
+    world = World(kind=PLUGIN, has_copies=False)
     for name in ("s1", "s2"):
         world.deploy(name, plain_capped)
     world.wait(lambda: world.node("s3").raft.leader_id == "s3")
@@ -101,7 +101,7 @@ def test_without_an_archive_the_new_code_goes_on_and_a_returning_server_takes_it
 
 
 def test_without_an_archive_a_short_partition_of_the_last_old_server_loses_nothing():
-    world = PluginWorld(has_copies=False)
+    world = World(kind=PLUGIN, has_copies=False)
     world.sell(20)
     for name in ("s1", "s2"):
         world.deploy(name, plain_capped)
@@ -121,7 +121,7 @@ def test_a_new_member_with_new_code_takes_the_past_from_the_leader():
 
 
 def test_a_child_that_lacks_the_services_setup_replaces_no_state():
-    world = PluginWorld(size=1, code=plain_tight).with_other_hosts()
+    world = World(kind=PLUGIN, size=1, code=plain_tight).with_other_hosts()
     world.cluster.servers["s1"].machine.most = 3000
     assert world.sell(5000) == 3000
     crash_into(world, plain_capped)
@@ -210,7 +210,7 @@ def test_protection_waits_for_a_member_that_is_down():
 
 
 def test_a_new_cluster_with_mixed_code_is_protected_once_all_have_the_same():
-    world = PluginWorld(code={"s1": plain, "s2": plain, "s3": plain_capped})
+    world = World(kind=PLUGIN, code={"s1": plain, "s2": plain, "s3": plain_capped})
     assert (world.sell(20), world.active("s1")) == (20, None)
     assert world.node("s1").upgrades.active_level is Level.V0_7
     world.stop(*world.ids)
@@ -254,7 +254,7 @@ def test_a_check_compares_snapshots_and_quarantines_nobody(protected):
 
 
 def test_a_check_leaves_a_standby_out():
-    world = PluginWorld()
+    world = World(kind=PLUGIN)
     world.deploy("s1", plain_capped)
     world.sell(5000)
     found = check(world)
@@ -264,7 +264,9 @@ def test_a_check_leaves_a_standby_out():
 
 @pytest.mark.parametrize("seed", seeds(2, 60))
 def test_each_acknowledged_result_outlasts_deployments_under_faults(seed):
-    world = PluginWorld(seed, snapshot_log_bytes=[1000, 1 << 20][seed % 2], log_keep_entries=[0, 1000][seed // 2 % 2])
+    world = World(
+        seed, kind=PLUGIN, snapshot_log_bytes=[1000, 1 << 20][seed % 2], log_keep_entries=[0, 1000][seed // 2 % 2]
+    )
     rng, amounts = world.rng, [1, 5000]
     world.keep_selling(amounts)
     for _ in range(12):

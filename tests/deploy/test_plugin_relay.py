@@ -9,8 +9,9 @@ from twisted.internet.defer import Deferred
 from twisted.logger import capturedLogs, formatEvent
 from zope.interface import implementer
 
+from tests.support.machine_kinds import PLUGIN
 from tests.support.nodes import Outcome
-from tests.support.simulated_plugins import PluginWorld
+from tests.support.simulated_deployments import World
 from tests.support.tills import first, plain_capped
 from txraft.core.change import Change
 from txraft.deploy import plugin_relay
@@ -402,7 +403,7 @@ def test_under_a_leader_without_such_tunnels_the_standby_refuses_at_once(monkeyp
 
 @pytest.mark.parametrize("size", [1, 3])
 def test_calls_wait_while_a_child_replays_with_the_old_code(size):
-    world, results = PluginWorld(size=size), []
+    world, results = World(kind=PLUGIN, size=size), []
     world.sell(5000)
     world.kill(*world.ids)
     for name in world.ids:

@@ -3,9 +3,10 @@
 import msgspec
 import pytest
 
+from tests.support.machine_kinds import HASHED, TYPED, UNPROTECTED
 from tests.support.simulated_deployments import show_code
 from tests.support.tills import capped, priced, stamped
-from tests.support.working_worlds import Hashed, Typed, Unprotected
+from tests.support.working_worlds import roles, wait_for_service, with_extras, work, working_world
 from txraft.deploy import timed_snapshots
 from txraft.deploy.tracked_state import TrackedState
 from txraft.parts.coordinator import Coordinator
@@ -21,9 +22,9 @@ def visible_code(monkeypatch):
 
 def saving(world):
     """Work for two snapshots, and return the servers that have taken one."""
-    world.wait_for_service()
-    world.work(7)
-    return world.with_extras()
+    wait_for_service(world)
+    work(world, 7)
+    return with_extras(world)
 
 
 def sell_after_a_digest(world):
@@ -43,19 +44,19 @@ def crash_before_checksums(world, names):
         world.notes[name].slots = slots
 
 
-@pytest.mark.parametrize(("kind", "size"), [(Hashed, 1), (Hashed, 3), (Unprotected, 3)])
+@pytest.mark.parametrize(("kind", "size"), [(HASHED, 1), (HASHED, 3), (UNPROTECTED, 3)])
 def test_after_a_crash_of_all_a_plugin_waits_whatever_work_follows(kind, size, monkeypatch):
     monkeypatch.setattr(timed_snapshots, "RESTART_DELAY_S", 30)
-    world = kind(size=size)
+    world = working_world(kind, size=size)
     sell_after_a_digest(world)
     world.start_again(*world.ids)
     assert not saving(world)
-    world.wait(lambda: len(world.with_extras()) == size, 30)
+    world.wait(lambda: len(with_extras(world)) == size, 30)
 
 
-@pytest.mark.parametrize("kind", [Typed, Hashed, Unprotected])
+@pytest.mark.parametrize("kind", [TYPED, HASHED, UNPROTECTED])
 def test_a_clean_restart_of_all_needs_none(kind):
-    world = kind()
+    world = working_world(kind)
     sell_after_a_digest(world)
     world.stop(*world.ids)
     world.start_again(*world.ids)
@@ -65,7 +66,7 @@ def test_a_clean_restart_of_all_needs_none(kind):
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("has_unanswered_call", [False, True])
 def test_checksums_that_match_do_not_end_it(size, has_unanswered_call):
-    world = Typed(size=size, code=priced)
+    world = working_world(size=size, code=priced)
     sell_after_a_digest(world)
     if has_unanswered_call:
         crash_before_checksums(world, world.ids)
@@ -74,9 +75,9 @@ def test_checksums_that_match_do_not_end_it(size, has_unanswered_call):
 
 
 @pytest.mark.parametrize("size", [1, 3])
-@pytest.mark.parametrize("kind", [Typed, Hashed])
+@pytest.mark.parametrize("kind", [TYPED, HASHED])
 def test_a_digest_after_the_last_command_ends_it(kind, size):
-    world = kind(size=size)
+    world = working_world(kind, size=size)
     world.sell(1)
     world.run(4)
     world.start_again(*world.ids)
@@ -86,14 +87,14 @@ def test_a_digest_after_the_last_command_ends_it(kind, size):
 @pytest.mark.parametrize("size", [1, 3])
 @pytest.mark.parametrize("has_checksums", [False, True])
 def test_a_wrong_replay_is_taken_back_after_much_work(size, has_checksums):
-    world = Typed(size=size, code=priced)
+    world = working_world(size=size, code=priced)
     world.sell(0)
     world.run(4)
     crash_before_checksums(world, () if has_checksums else world.ids)
     world.start_again(*world.ids, price="2")
     assert world.sell(0) == 40
-    world.work(7, amount=0)
-    assert not world.with_extras()
+    work(world, 7, amount=0)
+    assert not with_extras(world)
     world.start_again(*world.ids)
     world.wait(world.all_refuse)
     code = world.refusal("s1").partition("--set accept_changed_code=")[2].split()[0].strip("`.,")
@@ -103,7 +104,7 @@ def test_a_wrong_replay_is_taken_back_after_much_work(size, has_checksums):
 
 
 def test_a_call_without_a_result_verifies_nothing():
-    world, answers = Typed(size=1, code=stamped), []
+    world, answers = working_world(size=1, code=stamped), []
     sell_after_a_digest(world)
     world.network.client(60, stamped.Till, servers="s1:1").call(stamped.Till.tip, (), {}, answers.append)
     world.wait(lambda: answers)
@@ -112,16 +113,16 @@ def test_a_call_without_a_result_verifies_nothing():
 
 
 def test_the_server_with_the_only_checksums_may_start_late():
-    world = Typed(code=priced)
+    world = working_world(code=priced)
     sell_after_a_digest(world)
-    leader, *followers = world.roles()
+    leader, *followers = roles(world)
     crash_before_checksums(world, followers)
     world.start_again(*followers, limit="10")
     assert not saving(world)
     world.start_again(leader, limit="10")
     world.wait(lambda: world.refusal(leader))
-    world.work(5)
-    assert not world.with_extras()
+    work(world, 5)
+    assert not with_extras(world)
 
 
 def as_release_0_9(world, name):
@@ -133,9 +134,9 @@ def as_release_0_9(world, name):
 @pytest.mark.parametrize("are_peers_old", [False, True])
 @pytest.mark.parametrize("have_peers_crashed", [False, True])
 def test_only_a_check_with_a_peer_that_has_kept_running_ends_it(are_peers_old, have_peers_crashed):
-    world = Hashed()
+    world = working_world(HASHED)
     sell_after_a_digest(world)
-    *peers, crashed = world.roles()
+    *peers, crashed = roles(world)
     world.start_again(crashed, *peers * have_peers_crashed)
     for name in peers * are_peers_old:
         as_release_0_9(world, name)
@@ -143,31 +144,31 @@ def test_only_a_check_with_a_peer_that_has_kept_running_ends_it(are_peers_old, h
 
 
 def test_a_check_from_before_the_crash_is_no_news():
-    world = Hashed()
+    world = working_world(HASHED)
     sell_after_a_digest(world)
-    *_, crashed = world.roles()
-    world.node(world.roles()[0]).replicas.checks.append_if_due = lambda *facts: None
+    *_, crashed = roles(world)
+    world.node(roles(world)[0]).replicas.checks.append_if_due = lambda *facts: None
     world.start_again(crashed)
-    world.wait_for_service()
+    wait_for_service(world)
     world.run(3)
     assert world.node(crashed)._state.verification.replay.probation
 
 
 def test_a_deployment_that_changes_results_ends_it():
-    world = Typed()
+    world = working_world()
     for name in "s1", "s2":
         world.stop(name)
-        world.work(0.4, amount=5000)
+        work(world, 0.4, amount=5000)
         world.start(name, capped)
-        world.work(2, amount=5000)
+        work(world, 2, amount=5000)
     world.kill("s3")
     world.wait(lambda: world.all_serve(capped))
     assert len(saving(world)) == 2
 
 
-@pytest.mark.parametrize("kind", [Typed, Hashed])
+@pytest.mark.parametrize("kind", [TYPED, HASHED])
 def test_a_second_wrong_start_is_not_verified_by_the_first(kind):
-    world = kind(code=priced) if kind is Typed else kind()
+    world = working_world(kind, code=priced if kind is TYPED else None)
     world.sell(20)
     world.start_again(*world.ids, price="2")
     world.sell(0)
@@ -177,10 +178,10 @@ def test_a_second_wrong_start_is_not_verified_by_the_first(kind):
 
 
 def test_an_unprotected_server_that_has_missed_the_crash_waits_too():
-    world = Unprotected()
+    world = working_world(UNPROTECTED)
     world.sell(1)
-    world.stop(world.roles()[1])
-    world.work(1)
+    world.stop(roles(world)[1])
+    work(world, 1)
     world.start_again(*world.ids)
     assert not saving(world)
 

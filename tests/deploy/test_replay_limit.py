@@ -4,9 +4,20 @@ import re
 
 import pytest
 
+from tests.support.machine_kinds import HASHED, PLUGIN, TYPED, UNPROTECTED
 from tests.support.simulated_deployments import show_code
 from tests.support.tills import capped, first, priced
-from tests.support.working_worlds import COMMAND_S, Hashed, Typed, Unhashed, Unprotected
+from tests.support.timed_worlds import ForkedSnapshots, sell_and_save
+from tests.support.working_worlds import (
+    COMMAND_S,
+    extra_of,
+    files_of,
+    roles,
+    wait_for_service,
+    with_extras,
+    work,
+    working_world,
+)
 from txraft.core.change import Change
 from txraft.deploy.replicas import checks
 from txraft.interfaces import SnapshotWay
@@ -22,65 +33,73 @@ def visible_code(monkeypatch):
     monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
+def replay_s(world):
+    return max(node.status().snapshots.replay_s for node in world.cluster.running())
+
+
+def sentences(world, name, code):
+    return [each.sentence for each in world.node(name).reasons() if each.code == code]
+
+
 def until_one_waits(world, name):
     """Work until this server has written a snapshot that no check has followed yet."""
-    world.work(2.8)
+    work(world, 2.8)
     world.run(3)
-    world.work(0.4)
-    world.wait(lambda: world.files_of(name, ".tmp"), 1)
+    work(world, 0.4)
+    world.wait(lambda: files_of(world, name, ".tmp"), 1)
     world.run(0.2)
 
 
 # -- when one is due
 
 
-@pytest.mark.parametrize(("kind", "size"), [(Typed, 1), (Typed, 3), (Hashed, 3), (Unprotected, 3)])
+@pytest.mark.parametrize(("kind", "size"), [(TYPED, 1), (TYPED, 3), (HASHED, 3), (UNPROTECTED, 3)])
 def test_the_restart_is_short_however_long_the_cluster_has_worked(kind, size):
-    world = kind(size=size)
+    world = working_world(kind, size=size)
     for _ in range(16):
-        world.work(1)
-        assert world.replay_s() < 5.5
+        work(world, 1)
+        assert replay_s(world) < 5.5
     assert 3 <= world.node("s1").status().snapshots.taking.taken <= 5
     world.start_again(*world.ids)
-    world.wait_for_service(9)
+    wait_for_service(world, 9)
     assert (world.sell(0), world.alarms()) == (80, [])
 
 
 def test_the_status_says_how_long_the_replay_would_take():
-    world = Typed(size=1)
-    world.work(2.6)
+    world = working_world(size=1)
+    work(world, 2.6)
     world.run(10)
-    assert world.replay_s() == pytest.approx(2.6) and not world.with_extras()
+    assert replay_s(world) == pytest.approx(2.6) and not with_extras(world)
     world.node("s1").take_snapshot()
     world.run(1)
-    assert world.replay_s() == 0
+    assert replay_s(world) == 0
 
 
 @pytest.mark.parametrize("cost", ["duration", "size"])
 def test_a_costly_snapshot_must_save_ten_times_its_cost(cost, monkeypatch):
-    world = Typed(size=1)
+    world = working_world(size=1)
     server = world.cluster.servers["s1"]
     server.witness.snapshot_way = SnapshotWay.FORK
     if cost == "duration":
         monkeypatch.setattr(simulated, "HANG_S", 10)
         server.snapshot_seconds = lambda: 1.0
-    world.work(2.8)
+    work(world, 2.8)
     server.apply_seconds = 0.3
     world.sell(1)
     server.apply_seconds = COMMAND_S
-    world.wait(world.with_extras)
+    world.wait(lambda: with_extras(world))
     if cost == "size":
         monkeypatch.setattr(taking, "DISK_BYTES_PER_S", server.node.snapshots.newest_size)
-    before = world.extra_of("s1")
-    world.work(9)
+    before = extra_of(world, "s1")
+    work(world, 9)
     world.run(5)
-    assert world.extra_of("s1") == before
-    world.work(2)
-    world.wait(lambda: world.extra_of("s1") != before, 9)
+    assert extra_of(world, "s1") == before
+    work(world, 2)
+    world.wait(lambda: extra_of(world, "s1") != before, 9)
 
 
 def test_the_time_of_slow_commands_is_no_cost_of_the_snapshot():
-    world = Hashed(size=1)
+    world = working_world(HASHED, size=1)
     world.cluster.servers["s1"].witness.snapshot_way = SnapshotWay.FORK
     node = world.node("s1")
 
@@ -94,13 +113,13 @@ def test_the_time_of_slow_commands_is_no_cost_of_the_snapshot():
 
 
 def test_it_waits_for_other_children_and_then_asks_an_idle_cluster_for_a_check(monkeypatch):
-    world = Typed()
+    world = working_world()
     monkeypatch.setattr(keeper, "has_children", lambda: True)
-    world.work(4)
+    work(world, 4)
     world.run(5)
-    assert not world.files_of("s1", "/snapshots/")
+    assert not files_of(world, "s1", "/snapshots/")
     monkeypatch.setattr(keeper, "has_children", lambda: False)
-    world.wait(lambda: len(world.with_extras()) == 3, 5)
+    world.wait(lambda: len(with_extras(world)) == 3, 5)
     world.run(5)
     index = world.node("s1").raft.log.last_index
     world.run(20)
@@ -109,34 +128,34 @@ def test_it_waits_for_other_children_and_then_asks_an_idle_cluster_for_a_check(m
 
 
 def test_with_rare_checks_it_is_written_just_before_one(monkeypatch):
-    world = Typed(size=1)
+    world = working_world(size=1)
     monkeypatch.setattr(checks.Checks, "cost_s", lambda _, findings: 0.6)
-    world.work(15)
-    world.wait(world.with_extras)
-    world.wait(lambda: world.replay_s() == 0, 1)
+    work(world, 15)
+    world.wait(lambda: with_extras(world))
+    world.wait(lambda: replay_s(world) == 0, 1)
 
 
 def test_it_is_taken_if_the_leader_checks_more_often_than_this_server_would():
-    world = Typed()
-    *_, follower = world.roles()
+    world = working_world()
+    *_, follower = roles(world)
     world.node(follower).replicas.checks.pause_s = lambda findings: 100.0
-    world.work(10)
-    assert world.extra_of(follower)
+    work(world, 10)
+    assert extra_of(world, follower)
 
 
 def test_a_failure_is_silent_and_a_later_attempt_makes_up_for_it(monkeypatch):
-    world = Typed(size=1)
+    world = working_world(size=1)
     world.cluster.servers["s1"].witness.snapshot_way = SnapshotWay.FORK
     monkeypatch.setattr(replay_limit, "LONG_REPLAY_S", 1)
     monkeypatch.setattr(simulated, "DEATHS", 1)
-    world.work(7)
+    work(world, 7)
     world.run(20)
     status = world.node("s1").status()
-    assert not (world.with_extras() or status.snapshots.taking.failure or status.waiting_for)
-    assert "the last one has failed" in world.sentences("s1", "long_replay")[0]
+    assert not (with_extras(world) or status.snapshots.taking.failure or status.waiting_for)
+    assert "the last one has failed" in sentences(world, "s1", "long_replay")[0]
     monkeypatch.setattr(simulated, "DEATHS", 0)
-    world.work(10)
-    world.wait(world.with_extras)
+    work(world, 10)
+    world.wait(lambda: with_extras(world))
 
 
 @pytest.mark.parametrize(
@@ -148,103 +167,103 @@ def test_a_failure_is_silent_and_a_later_attempt_makes_up_for_it(monkeypatch):
     ],
 )
 def test_without_them_a_note_says_why_the_replay_takes_a_minute(settings, words):
-    world = Hashed(size=1, **settings)
+    world = working_world(HASHED, size=1, **settings)
     world.cluster.servers["s1"].apply_seconds = 20
     for count in range(1, 5):
-        assert count > 3 or not world.sentences("s1", "long_replay")
+        assert count > 3 or not sentences(world, "s1", "long_replay")
         world.node("s1").propose(b"[%d, 1]" % count)
         world.run(25)
-    notes = world.sentences("s1", "long_replay")
+    notes = sentences(world, "s1", "long_replay")
     assert all(each in note and "about 80 s" in note for each, note in zip(words, notes, strict=True))
-    assert not (world.with_extras() or world.node("s1").status().waiting_for)
+    assert not (with_extras(world) or world.node("s1").status().waiting_for)
 
 
 # -- when it counts
 
 
 def test_it_is_a_temporary_file_until_a_later_check_has_agreed():
-    world = Typed()
+    world = working_world()
     until_one_waits(world, "s1")
-    assert not world.files_of("s1", ".snapshot")
-    world.wait(lambda: world.extra_of("s1"), 3)
-    assert world.node("s1").sessions.comparisons.last.agreed["s1"].index > world.extra_of("s1").last_index
+    assert not files_of(world, "s1", ".snapshot")
+    world.wait(lambda: extra_of(world, "s1"), 3)
+    assert world.node("s1").sessions.comparisons.last.agreed["s1"].index > extra_of(world, "s1").last_index
 
 
 def test_a_server_whose_state_differs_keeps_none():
-    world = Typed()
-    *_, odd = world.roles()
+    world = working_world()
+    *_, odd = roles(world)
     until_one_waits(world, odd)
     world.cluster.record.skews[odd] = b"differs"
     world.run(5)
-    assert {*world.with_extras()} == {*world.ids} - {odd}
-    assert not world.files_of(odd, "/snapshots/")
+    assert {*with_extras(world)} == {*world.ids} - {odd}
+    assert not files_of(world, odd, "/snapshots/")
 
 
 def test_a_digest_without_a_majority_vouches_for_nothing():
-    world = Typed()
+    world = working_world()
     for name in "s2", "s3":
         world.cluster.servers[name].witness.digest_method = name
-    world.work(6)
-    assert not world.with_extras() and world.files_of("s1", ".tmp")
+    work(world, 6)
+    assert not with_extras(world) and files_of(world, "s1", ".tmp")
 
 
 def test_another_snapshot_aborts_the_one_that_waits():
-    world, taken = Typed(), []
+    world, taken = working_world(), []
     until_one_waits(world, "s1")
     for _ in range(2):
         world.node("s1").take_snapshot().addBoth(taken.append)
     world.wait(lambda: len(taken) == 2, 0.3)
     world.run(5)
     assert [*world.node("s1")._store.snapshots.kept()] * 2 == taken
-    assert len(world.files_of("s1", "/snapshots/")) == 1
+    assert len(files_of(world, "s1", "/snapshots/")) == 1
 
 
 def test_an_operators_snapshot_is_regular_even_if_nothing_was_applied_since():
-    world = Unprotected(size=1, max_replay_time=100)
-    world.work(COMMAND_S)
-    world.wait(world.with_extras)
-    index = world.extra_of("s1").last_index
+    world = working_world(UNPROTECTED, size=1, max_replay_time=100)
+    work(world, COMMAND_S)
+    world.wait(lambda: with_extras(world))
+    index = extra_of(world, "s1").last_index
     world.node("s1").take_snapshot()
     world.run(1)
-    assert world.node("s1").snapshots.timed.regular_index == index and not world.files_of("s1", ".timed")
+    assert world.node("s1").snapshots.timed.regular_index == index and not files_of(world, "s1", ".timed")
 
 
-@pytest.mark.parametrize("kind", [Typed, Hashed])
+@pytest.mark.parametrize("kind", [TYPED, HASHED])
 @pytest.mark.parametrize("has_crashed", [False, True])
 def test_a_clean_stop_makes_it_regular_if_it_has_the_last_command(kind, has_crashed):
-    world = kind(size=1, max_replay_time=100)
-    world.work(COMMAND_S)
-    world.wait(world.with_extras)
-    index = world.extra_of("s1").last_index
+    world = working_world(kind, size=1, max_replay_time=100)
+    work(world, COMMAND_S)
+    world.wait(lambda: with_extras(world))
+    index = extra_of(world, "s1").last_index
     if has_crashed:
         world.start_again("s1")
-        world.wait_for_service()
+        wait_for_service(world)
     world.stop("s1")
     world.start("s1")
     assert world.node("s1").snapshots.timed.regular_index == index
 
 
 def test_it_stays_a_timed_one_at_a_stop_before_the_replay():
-    world = Typed()
+    world = working_world()
     until_one_waits(world, "s1")
-    world.wait(lambda: len(world.with_extras()) == 3)
-    leader, *_ = world.roles()
+    world.wait(lambda: len(with_extras(world)) == 3)
+    leader, *_ = roles(world)
     world.sell(1)
     world.kill(*world.ids)
     world.start(leader)
     world.run(2)
     world.stop(leader)
-    assert world.files_of(leader, ".timed")
+    assert files_of(world, leader, ".timed")
 
 
 def test_only_a_regular_snapshot_is_an_event():
-    world = Typed()
+    world = working_world()
     histories = {name: History() for name in world.ids}
     for name, history in histories.items():
         clock = world.cluster.servers[name].clock
         Monitor(Health(world.node(name), clock.seconds), history, clock).startService()
-    world.work(7)
-    assert len(world.with_extras()) == 3
+    work(world, 7)
+    assert len(with_extras(world)) == 3
     world.node("s2").take_snapshot()
     world.run(3)
     sentence = f"s2 has a new snapshot, up to entry {world.node('s2').snapshots.timed.regular_index}."
@@ -253,43 +272,43 @@ def test_only_a_regular_snapshot_is_an_event():
 
 
 def test_the_last_server_with_the_active_code_vouches_for_itself_and_a_standby_takes_none():
-    world = Typed()
+    world = working_world()
     for name in "s2", "s3":
         world.deploy(name, capped)
-    world.work(6, amount=5000)
-    assert world.with_extras() == ["s1"]
+    work(world, 6, amount=5000)
+    assert with_extras(world) == ["s1"]
 
 
 def test_checks_do_not_wait_for_a_server_that_replays():
-    world = Typed(insists_on_kept_entries=True)
-    leader, _, late = world.roles()
+    world = working_world(insists_on_kept_entries=True)
+    leader, _, late = roles(world)
     world.kill(late)
-    world.work(10)
+    work(world, 10)
     world.start(late)
-    world.work(10)
+    work(world, 10)
     assert world.node(late)._server.is_replaying
     assert world.node(leader).status().snapshots.replay_s < 5.5
 
 
 def test_a_wrong_replay_from_it_meets_a_digest():
-    world = Typed(code=priced)
-    world.work(5)
+    world = working_world(code=priced)
+    work(world, 5)
     world.run(3)
     world.start_again(*world.ids, price="2")
     world.wait(world.all_refuse)
-    assert len(world.with_extras()) == 3
+    assert len(with_extras(world)) == 3
     world.start_again(*world.ids)
     assert (world.sell(0), world.alarms()) == (25, [])
 
 
 @pytest.mark.parametrize("has_lost_the_older", [False, True])
 def test_a_refusal_advises_moving_it_away_only_if_the_log_can_replace_it(has_lost_the_older):
-    world = Typed(size=1, code=priced, log_keep_entries=0)
-    world.work(12)
+    world = working_world(size=1, code=priced, log_keep_entries=0)
+    work(world, 12)
     world.node("s1").take_snapshot()
-    world.work(5)
+    work(world, 5)
     world.run(3)
-    older, timed = sorted(world.files_of("s1", ".snapshot"))
+    older, timed = sorted(files_of(world, "s1", ".snapshot"))
     world.kill("s1")
     if has_lost_the_older:
         world.cluster.servers["s1"].disk.remove_file(older)
@@ -301,116 +320,118 @@ def test_a_refusal_advises_moving_it_away_only_if_the_log_can_replace_it(has_los
 
 
 def test_the_warning_about_other_results_names_it_too():
-    world = Typed(size=1, code=priced, max_replay_time=100)
-    world.work(COMMAND_S)
-    world.wait(world.with_extras)
+    world = working_world(size=1, code=priced, max_replay_time=100)
+    work(world, COMMAND_S)
+    world.wait(lambda: with_extras(world))
     world.sell(1)
     world.start_again("s1", price="2")
     node = world.node("s1")
     node.deployments.removable_snapshot = node._store._store.removable_snapshot
     world.wait(world.alarms)
-    [path] = world.files_of("s1", ".snapshot")
+    [path] = files_of(world, "s1", ".snapshot")
     assert f"without the timed snapshot {path.rpartition('/')[2]}" in world.alarms()[0]
 
 
 # -- the log
 
 
-@pytest.mark.parametrize("kind", [Typed, Hashed])
+@pytest.mark.parametrize("kind", [TYPED, HASHED])
 def test_a_server_that_has_missed_much_gets_one_transfer(kind):
-    world = kind()
-    leader, follower, late = world.roles()
+    world = working_world(kind)
+    leader, follower, late = roles(world)
     world.kill(late)
-    world.work(10)
+    work(world, 10)
     world.start(late)
     world.wait(lambda: world.serves(late), 8)
-    world.work(8)
+    work(world, 8)
     assert [world.node(name).status().snapshots.received for name in (leader, follower, late)] == [0, 0, 1]
 
 
 def test_without_digests_a_returning_server_does_not_get_the_state_of_a_wrong_leader():
-    world = Unhashed()
-    leader, _, late = world.roles()
+    world = working_world(PLUGIN, forks=ForkedSnapshots())
+    leader, _, late = roles(world)
     world.cluster.servers[leader].machine.most = 1
     world.kill(late)
     for _ in range(2):
-        world.sell_and_save(20)
+        sell_and_save(world, 20)
     world.start(late)
     world.wait(lambda: world.cluster.servers[late].machine.total == 40)
     assert world.node(late).status().snapshots.received == 0
 
 
 def test_without_a_history_a_rolling_restart_keeps_each_log():
-    world = Typed(has_history=False)
+    world = working_world(has_history=False)
     for name in world.ids:
         world.stop(name)
-        world.work(10)
-        assert world.with_extras()
+        work(world, 10)
+        assert with_extras(world)
         world.start(name)
-        world.wait_for_service()
+        wait_for_service(world)
     assert [node.raft.log.first_index for node in world.cluster.running()] == [1, 1, 1]
 
 
 def test_a_new_server_gets_a_transfer_also_after_all_have_restarted():
-    world = Typed(passive=1)
-    world.work(12)
+    world = working_world(passive=1)
+    work(world, 12)
     world.start_again(*world.ids)
-    world.wait_for_service()
-    assert all(world.node(each).raft.log.base_index == world.extra_of(each).extra.previous_index for each in world.ids)
+    wait_for_service(world)
+    assert all(world.node(each).raft.log.base_index == extra_of(world, each).extra.previous_index for each in world.ids)
     world.start("s4", first)
     world.cluster.elect().change_membership(Change(voters=("s4",)))
     world.wait(lambda: world.node("s4").snapshots.timed.regular_index and world.serves("s4"), 8)
 
 
 @pytest.mark.parametrize(
-    ("kind", "settings"), [(Typed, {"insists_on_kept_entries": True}), (Unhashed, {"max_replay_time": None})]
+    ("kind", "settings"),
+    [(TYPED, {"insists_on_kept_entries": True}), (PLUGIN, {"max_replay_time": None, "forks": ForkedSnapshots()})],
+    ids=["Typed-settings0", "Unhashed-settings1"],
 )
 def test_the_log_stays_in_memory_for_a_user_who_has_chosen_so(kind, settings):
-    world = kind(size=1, **settings)
-    world.work(24)
+    world = working_world(kind, size=1, **settings)
+    work(world, 24)
     assert world.node("s1").status().snapshots.taking.taken > 1
     assert world.node("s1").raft.log.first_index == 1
 
 
 def test_a_connected_follower_with_a_slow_disk_gets_entries():
-    world = Unprotected(max_replay_time=100, max_append_bytes=50, max_inflight_bytes=100)
-    leader, _, slow = world.roles()
+    world = working_world(UNPROTECTED, max_replay_time=100, max_append_bytes=50, max_inflight_bytes=100)
+    leader, _, slow = roles(world)
     world.cluster.servers[slow].disk_seconds = lambda: 0.9
     for _ in range(20):
         world.sell(1, leader)
         world.run(0.1)
-    assert world.node(slow).raft.log.last_index < world.extra_of(leader).extra.previous_index
+    assert world.node(slow).raft.log.last_index < extra_of(world, leader).extra.previous_index
     assert world.totals() == [20] * 3
     assert world.node(leader).status().snapshots.sent == 0 < world.node(leader).raft.log.base_index
 
 
 def test_the_snapshot_that_is_being_sent_stays_the_newest():
-    world = Typed()
-    leader, _, late = world.roles()
+    world = working_world()
+    leader, _, late = roles(world)
     world.kill(late)
-    world.work(9)
+    work(world, 9)
     world.cluster.servers[late].snapshot_seconds = lambda: 6.0
     world.start(late)
     world.wait(lambda: world.node(leader).status().snapshots.transfers)
-    sent = world.extra_of(leader)
-    world.work(7)
-    assert world.node(leader).status().snapshots.transfers and world.extra_of(leader) == sent
+    sent = extra_of(world, leader)
+    work(world, 7)
+    assert world.node(leader).status().snapshots.transfers and extra_of(world, leader) == sent
     world.cluster.servers[late].snapshot_seconds = lambda: 0.0
-    world.wait(lambda: world.extra_of(leader) != sent)
+    world.wait(lambda: extra_of(world, leader) != sent)
 
 
 def files_and_regular_snapshots(**settings):
     """Return, after each stretch of work and a crash, the newest regular snapshot and the oldest file of the log."""
-    world = Typed(size=1, snapshot_log_bytes=6000, log_keep_entries=60, **settings)
+    world = working_world(size=1, snapshot_log_bytes=6000, log_keep_entries=60, **settings)
     world.cluster.servers["s1"].apply_seconds = 0.1
     found = []
     for _ in range(8):
-        world.work(5)
+        work(world, 5)
         world.run(3)
         on_disk = world.node("s1")._store._store._wal.segments[0].header.first_index
-        found.append((world.node("s1").snapshots.timed.regular_index, on_disk, bool(world.extra_of("s1"))))
+        found.append((world.node("s1").snapshots.timed.regular_index, on_disk, bool(extra_of(world, "s1"))))
         world.start_again("s1")
-        world.wait_for_service()
+        wait_for_service(world)
     return found
 
 
@@ -425,24 +446,24 @@ def test_regular_snapshots_and_the_files_of_the_log_still_go_by_bytes_across_res
 
 
 def test_a_server_whose_timed_snapshot_is_gone_replays_the_whole_log():
-    world = Typed(size=1, log_keep_entries=0)
-    world.work(12)
+    world = working_world(size=1, log_keep_entries=0)
+    work(world, 12)
     assert world.node("s1").raft.log.base_index > 30
-    [path] = world.files_of("s1", ".snapshot")
+    [path] = files_of(world, "s1", ".snapshot")
     world.kill("s1")
     world.cluster.servers["s1"].disk.remove_file(path)
     world.start("s1")
-    assert not world.files_of("s1", ".timed")
+    assert not files_of(world, "s1", ".timed")
     assert world.sell(0) == 60
 
 
 def test_the_leader_still_knows_who_was_removed():
-    world = Typed()
-    leader, _, removed = world.roles()
+    world = working_world()
+    leader, _, removed = roles(world)
     world.node(leader).change_membership(Change(removed=(removed,)))
     world.run(1)
     world.kill(removed)
-    world.work(9)
+    work(world, 9)
     raft = world.node(leader).raft
     assert raft.log.base_index > raft.memberships.current_index
     assert raft.memberships.index_at(0) == 1
@@ -453,8 +474,8 @@ def test_the_leader_still_knows_who_was_removed():
 
 @pytest.mark.parametrize("has_ready_voter", [True, False])
 def test_a_new_leader_that_is_behind_gives_way(has_ready_voter):
-    world = Typed()
-    leader, other, slow = world.roles()
+    world = working_world()
+    leader, other, slow = roles(world)
     world.run(1)
     for name, seconds in (leader, 0), (other, 0 if has_ready_voter else 0.1), (slow, 0.1):
         world.cluster.servers[name].apply_seconds = seconds
@@ -472,12 +493,12 @@ def test_a_new_leader_that_is_behind_gives_way(has_ready_voter):
 
 
 def test_a_leader_that_falls_behind_in_its_own_term_stays():
-    world = Hashed()
+    world = working_world(HASHED)
     world.run(1)
     leader = world.cluster.elect()
     term = leader.raft.term
     leader.succession.speed.update = lambda *facts: None
-    for name in world.roles()[1:]:
+    for name in roles(world)[1:]:
         world.cluster.servers[name].apply_seconds = 0
     session = []
     leader.open_session().addCallback(session.append)
@@ -492,17 +513,17 @@ def test_a_leader_that_falls_behind_in_its_own_term_stays():
 
 @pytest.mark.parametrize("is_gaining", [True, False])
 def test_a_server_that_replays_says_how_long_that_will_last(is_gaining):
-    world = Typed(max_replay_time=0)
-    *_, late = world.roles()
-    world.work(12)
+    world = working_world(max_replay_time=0)
+    *_, late = roles(world)
+    work(world, 12)
     world.start_again(late)
     if not is_gaining:
         world.cluster.servers[late].apply_seconds = 0.5
-        world.work(5)
-        assert world.sentences(late, "replaying")[0].endswith("It isn't catching up with the leader.")
+        work(world, 5)
+        assert sentences(world, late, "replaying")[0].endswith("It isn't catching up with the leader.")
         return
     world.run(6)
-    told_s = int(re.search(r"Catching up will take about (\d+) s\.", world.sentences(late, "replaying")[0])[1])
+    told_s = int(re.search(r"Catching up will take about (\d+) s\.", sentences(world, late, "replaying")[0])[1])
     began = world.cluster.clock.seconds()
     world.wait(lambda: world.serves(late))
     assert world.cluster.clock.seconds() - began == pytest.approx(told_s, abs=2.5)

@@ -410,12 +410,7 @@ def test_the_time_without_a_leader_does_not_count_as_a_wait_for_the_old_librarie
 
 
 def test_libraries_count_only_once_all_members_have_had_the_same():
-    class Mixed(World):
-        def new_machine(self, name, code=None):
-            self.libraries.setdefault("s3", NEWER)
-            return super().new_machine(name, code)
-
-    world = Mixed()
+    world = World(libraries={"s3": NEWER})
     world.run(2)
     assert all(map(world.serves, world.ids))
     world.stop("s3")

@@ -4,49 +4,60 @@ import random
 
 import pytest
 
-from tests.support.scanned_worlds import OFTEN, PAUSE_S, SCAN_S, ScannedWorld, database_as_on_disk  # noqa: F401
+from tests.support.scanned_worlds import (  # noqa: F401
+    OFTEN,
+    PAUSE_S,
+    SCAN_S,
+    database_as_on_disk,
+    findings,
+    forget_history,
+    has_scanned_all,
+    plant_wrong_row,
+    save,
+    scanned_world,
+    stays_idle,
+    work,
+)
 from tests.support.seeds import seeds
-from tests.support.switches import STANDBYS
+from tests.support.switches import STANDBYS, compare, finish_switch, last_stop, put_on_standby, signal, start_changed
 from tests.support.tills import booked
 from txraft.deploy.replicas.confirmation import Result
 
 
 def with_standbys(price="1", **options):
     """Return a world in which s1 and s2 have had their first comparison, and a sale has followed."""
-    world = ScannedWorld(**options)
-    world.new_files = {"price": price}
-    world.put_on_standby(*STANDBYS)
-    world.work(world.times["s1"].scan_s + 6)
-    world.forget_history()
+    world = scanned_world(**options)
+    put_on_standby(world, *STANDBYS, files={"price": price})
+    work(world, world.slowness.times["s1"].scan_s + 6)
+    forget_history(world)
     return world
 
 
 def wait_at_switch(world):
     """Stop s3, and return for how many seconds a sale has waited."""
-    world.signal().sell(1)
-    waited_s = world.now - world.last_stop.began_at
-    world.finish_switch()
-    assert not world.alarmed
+    signal(world).sell(1)
+    waited_s = world.now - last_stop(world).began_at
+    finish_switch(world)
+    assert not world.checks.alarmed
     return waited_s
 
 
 def test_only_the_standby_scans_and_only_at_its_first_comparison():
-    world = ScannedWorld()
-    world.put_on_standby("s1")
-    world.work(SCAN_S + 10)
+    world = scanned_world()
+    put_on_standby(world, "s1")
+    work(world, SCAN_S + 10)
     assert [(job.name, job.has_ended) for job in world.jobs_of("scan")] == [("s1", True)]
-    assert world.node("s1")._state.verification.comparison.last.result is Result.EQUAL and world.kinds.startswith(
-        "cccc"
-    )
+    assert world.node("s1")._state.verification.comparison.last.result is Result.EQUAL
+    assert world.checks.kinds.startswith("cccc")
 
 
 def test_a_right_sum_does_not_confirm_a_standby_with_a_wrong_row():
-    world = ScannedWorld()
-    world.plant_wrong_row("s1")
-    world.save("s1")
-    world.put_on_standby("s1")
-    world.work(SCAN_S + 4)
-    assert world.findings.changed == {"s1": ("db sales",)}
+    world = scanned_world()
+    plant_wrong_row(world, "s1")
+    save(world, "s1")
+    put_on_standby(world, "s1")
+    work(world, SCAN_S + 4)
+    assert findings(world).changed == {"s1": ("db sales",)}
 
 
 def test_a_harmless_switch_takes_under_a_second_without_a_scan_or_a_transfer():
@@ -63,25 +74,25 @@ def test_a_switch_waits_for_no_running_scan(scanning, after_s):
     world.set_times(*scanning, scan_s=20)
     world.sell(1, "s3")
     world.node("s3").replicas.check().addErrback(lambda _: None)
-    world.work(after_s)
+    work(world, after_s)
     assert wait_at_switch(world) < 1 and not world.jobs_of("transfer")
 
 
 def test_a_switch_right_after_a_scan_is_quick():
     world = with_standbys()
-    world.compare()
+    compare(world)
     world.sell(1, "s3")
     assert wait_at_switch(world) < 1 and not world.jobs_of("transfer")
 
 
 def test_a_switch_ends_the_standbys_first_scans_and_a_scan_follows_it():
-    world = ScannedWorld(**OFTEN)
-    world.put_on_standby(*STANDBYS)
-    world.work(3)
+    world = scanned_world(**OFTEN)
+    put_on_standby(world, *STANDBYS)
+    work(world, 3)
     assert [job.has_ended for job in world.jobs_of("scan")] == [False, False]
     assert wait_at_switch(world) < 1 and not world.jobs_of("transfer")
-    world.start_changed("s3")
-    world.wait(world.has_scanned_all, PAUSE_S + SCAN_S)
+    start_changed(world, "s3")
+    world.wait(lambda: has_scanned_all(world), PAUSE_S + SCAN_S)
 
 
 @pytest.mark.parametrize("snapshot_s", [4, 20])
@@ -96,7 +107,7 @@ def test_a_switch_with_a_changed_price_takes_one_snapshot_and_no_scan(snapshot_s
 def test_a_switch_with_unknown_sums_reads_the_table_once_or_copies(scan_s, copies):
     world = with_standbys(scan_s=scan_s)
     world.set_times(snapshot_s=1)
-    world.wait(lambda: world.kinds, 3)
+    world.wait(lambda: world.checks.kinds, 3)
     world.sell(booked.PURGE, "s3")
     assert wait_at_switch(world) < 4
     assert bool(world.jobs_of("transfer")) is copies
@@ -106,25 +117,28 @@ def test_a_switch_with_unknown_sums_reads_the_table_once_or_copies(scan_s, copie
 def test_crashes_rollouts_and_purges_raise_no_alarm_and_end_with_a_scan(seed):
     rng = random.Random(seed)
     scan_s = rng.choice([0.5, 3, 6])
-    world = ScannedWorld(scan_s, seed=seed, log_keep_entries=rng.choice([0, 1000]), **OFTEN)
+    world = scanned_world(scan_s, seed=seed, log_keep_entries=rng.choice([0, 1000]), **OFTEN)
     for name in world.ids:
         world.set_times(name, scan_s=scan_s * rng.uniform(0.5, 1), snapshot_s=rng.random(), restore_s=rng.random())
     amounts = [1] * rng.choice([3, 30]) + [booked.PURGE]
     world.keep_selling(amounts, pause_s=5)
-    world.new_files = {"price": rng.choice("12")}
+    new_files = {"price": rng.choice("12")}
     steps = [("deploy", name) for name in world.ids]
     steps += [(rng.choice(["crash", "crash", "crash all", "stop"]), rng.choice(world.ids)) for _ in range(4)]
     for step, name in rng.sample(steps, len(steps)):
         world.run(rng.uniform(0, 3 + scan_s))
         print(f"{world.now:7.2f}", step, name)
         if step.startswith("crash"):
-            world.restart(*world.ids if step == "crash all" else [name])
+            world.start_again(*world.ids if step == "crash all" else [name])
+        elif step == "deploy":
+            world.stop(name)
+            start_changed(world, name, new_files)
         else:
             world.stop(name)
-            (world.start_changed if step == "deploy" else world.start)(name)
+            world.start(name)
     amounts.clear()
     world.check(booked)
     world.run(5)
     is_stale = lambda: any(node.sessions.comparisons.is_stale for node in world.cluster.running())  # noqa: E731
-    world.wait(lambda: world.has_scanned_all() and not is_stale(), 5 + 8 * scan_s)
-    assert not world.alarmed and not world.alarms() and world.stays_idle(3 + 5 * scan_s)
+    world.wait(lambda: has_scanned_all(world) and not is_stale(), 5 + 8 * scan_s)
+    assert not world.checks.alarmed and not world.alarms() and stays_idle(world, 3 + 5 * scan_s)

@@ -2,8 +2,24 @@
 
 import pytest
 
+from tests.support.machine_kinds import HASHED
 from tests.support.nodes import Outcome
-from tests.support.switches import LARGE_SALE, STANDBYS, PluginRollout, TypedRollout, visible_code  # noqa: F401
+from tests.support.switches import (  # noqa: F401
+    LARGE_SALE,
+    STANDBYS,
+    before_switch,
+    compare,
+    finish_switch,
+    last_stop,
+    put_on_standby,
+    rollout_world,
+    signal,
+    since_signal,
+    start_changed,
+    switch,
+    visible_code,
+    wait_for_exit,
+)
 from tests.support.tills import capped
 from txraft.deploy.replicas.confirmation import Result
 from txraft.monitoring.health import Health
@@ -31,88 +47,88 @@ def last_check_of_old_code(world):
 
 
 def test_a_plugins_standbys_are_confirmed_by_their_first_comparison_and_calls_wait_under_10_seconds():
-    world = PluginRollout()
+    world = rollout_world(HASHED)
     world.set_times(digest_s=20, snapshot_s=2)
-    world.compare()
+    compare(world)
     world.keep_selling([1], pause_s=6)
     for name in STANDBYS:
         world.stop(name)
         started_at = world.now
         world.sell(1)
-        world.start_changed(name)
+        start_changed(world, name)
         world.wait(lambda name=name: confirmation(world, name) is Result.EQUAL and world.is_ready(name), 65)
         assert len(world.jobs_of("digest", name, since=started_at)) == 1
-    world.signal().sell(1)
-    assert world.now - world.last_stop.began_at < 10
-    world.finish_switch()
+    signal(world).sell(1)
+    assert world.now - last_stop(world).began_at < 10
+    finish_switch(world)
 
 
 def test_a_slow_comparison_during_the_replay_is_not_repeated():
-    world = PluginRollout()
+    world = rollout_world(HASHED)
     world.stop("s1")
     world.set_times(digest_s=3)
     world.sell(1)
-    world.compare()
+    compare(world)
     world.sell(1)
     since = world.now
-    world.start_changed("s1")
+    start_changed(world, "s1")
     world.wait(lambda: world.is_ready("s1"))
     assert [job.name for job in world.jobs_of("digest", since=since)] == ["s1"]
 
 
 @pytest.mark.parametrize("own_s", [1, 35])
 def test_a_standby_waits_for_peers_that_hash_for_over_30_seconds(own_s):
-    world = TypedRollout()
-    world.put_on_standby("s1")
+    world = rollout_world()
+    put_on_standby(world, "s1")
     world.sell(1)
     world.set_times(digest_s=40)
     world.set_times("s1", digest_s=own_s)
-    assert world.compare().result == "equal"
+    assert compare(world).result == "equal"
     assert confirmation(world, "s1") is Result.EQUAL
 
 
 def test_a_standbys_30_seconds_begin_when_its_own_digest_ends(monkeypatch):
     # Servers of 0.10 don't say that they are hashing.
     monkeypatch.setattr("txraft.deploy.replicas.own_digest.OwnDigest.is_hashing", False)
-    world = TypedRollout()
-    world.put_on_standby("s1")
+    world = rollout_world()
+    put_on_standby(world, "s1")
     world.sell(1)
     world.set_times(digest_s=35)
     world.set_times("s1", digest_s=10)
-    assert world.compare().result == "equal"
+    assert compare(world).result == "equal"
 
 
 @pytest.mark.parametrize(("digest_s", "count"), [(1, 2), (3, 0)])
 def test_a_standby_that_has_differed_hashes_again_only_if_that_is_quick(digest_s, count):
-    world = TypedRollout().before_switch(digest_s, LARGE_SALE)
+    world = before_switch(rollout_world(), digest_s, LARGE_SALE)
     since = world.now
-    assert world.compare().with_changed_code == STANDBYS
+    assert compare(world).with_changed_code == STANDBYS
     assert len(world.jobs_of("digest", *STANDBYS, since=since)) == count
 
 
 def test_a_standby_gives_up_its_digest_for_a_check_that_another_has_replaced():
-    world = TypedRollout().before_switch(digest_s=0)
+    world = before_switch(rollout_world(), digest_s=0)
     world.set_times(digest_s=10)
     world.node("s3").replicas.check()
     world.run(3)
     since = world.now
-    assert world.compare().result == "equal"
+    assert compare(world).result == "equal"
     assert world.now - since < 12
 
 
 def test_a_standby_gives_up_its_digest_for_the_snapshot():
-    world = TypedRollout().before_switch()
+    world = before_switch(rollout_world())
     world.set_times(*STANDBYS, digest_s=8, restore_s=6)
     Outcome(world.node("s3").replicas.check())
     world.run(4)
     running = world.jobs_of("digest", "s1")[-1]
     world.sell(1)
-    world.signal().finish_switch()
+    switch(world)
     assert not running.has_ended
 
 
 def test_a_standby_that_pauses_for_a_comparison_is_neither_slow_nor_lagging():
-    world = TypedRollout().before_switch(digest_s=0)
+    world = before_switch(rollout_world(), digest_s=0)
     health = monitored(world, "s1")
     monitored(world, "s3")
     world.set_times(digest_s=20)
@@ -133,17 +149,17 @@ def test_a_standby_that_pauses_for_a_comparison_is_neither_slow_nor_lagging():
 
 
 def test_a_check_waits_for_digests_that_are_still_running():
-    world = TypedRollout()
+    world = rollout_world()
     world.set_times(*{*world.ids} - {world.cluster.elect().raft.server_id}, digest_s=35)
-    assert world.compare().result == "equal"
+    assert compare(world).result == "equal"
 
 
 def test_a_check_gives_peers_of_an_earlier_release_twice_the_time_of_the_leaders_digest(monkeypatch):
     monkeypatch.setattr("txraft.deploy.replicas.own_digest.OwnDigest.is_hashing", False)
-    world = TypedRollout()
+    world = rollout_world()
     world.set_times(digest_s=43)
     world.set_times(world.cluster.elect().raft.server_id, digest_s=5)
-    assert world.compare().result == "equal"
+    assert compare(world).result == "equal"
 
 
 # -- the last check of the old code
@@ -151,13 +167,13 @@ def test_a_check_gives_peers_of_an_earlier_release_twice_the_time_of_the_leaders
 
 @pytest.mark.parametrize("event", ["nothing", "kill", "check", "successor of 0.10"])
 def test_the_log_gets_a_digest_of_the_state_that_the_old_code_leaves(event):
-    world = TypedRollout().before_switch(restore_s=2)
+    world = before_switch(rollout_world(), restore_s=2)
     changed_index = world.node("s3")._state.changed_index
     for name in STANDBYS if event == "successor of 0.10" else ():
         world.node(name).replicas.check_copied_state = lambda leader: None
-    world.signal()
+    signal(world)
     if event == "kill":
-        world.wait(lambda: len(world.since_signal("restore")) == 2)
+        world.wait(lambda: len(since_signal(world, "restore")) == 2)
         world.kill("s3")
     world.wait(lambda: all(map(world.serves, STANDBYS)), 10)
     last = last_check_of_old_code(world)
@@ -165,29 +181,29 @@ def test_the_log_gets_a_digest_of_the_state_that_the_old_code_leaves(event):
     assert not last.compared, "the switch has waited for the reports"
     world.sell(1)
     if event == "check":
-        assert world.compare().index > last.at.index
+        assert compare(world).index > last.at.index
     world.wait(lambda: len(last.compared) == 2, 5)
-    assert len(world.since_signal("digest", "s1")) == 1 + (event == "check")
+    assert len(since_signal(world, "digest", "s1")) == 1 + (event == "check")
 
 
 def test_a_plugins_copy_is_checked_right_after_the_switch_since_its_digest_may_have_changed():
-    world = PluginRollout().before_switch(digest_s=16)
-    world.signal().finish_switch()
+    world = before_switch(rollout_world(HASHED), digest_s=16)
+    switch(world)
     table = world.node("s1").sessions.comparisons
     assert table.last.current.at.index == table.code.first_index + 1
-    assert len(world.since_signal("digest", "s1")) == 1
+    assert len(since_signal(world, "digest", "s1")) == 1
 
 
 def test_the_last_check_confirms_a_server_that_returns_late():
-    world = TypedRollout(log_keep_entries=1000).before_switch()
+    world = before_switch(rollout_world(log_keep_entries=1000))
     world.kill("s2")
     world.sell(1)
     changed_index = world.node("s3")._state.changed_index
-    world.signal().wait_for_exit()
-    world.start_changed("s3")
+    wait_for_exit(signal(world))
+    start_changed(world, "s3")
     world.sell(LARGE_SALE)
     index = last_check_of_old_code(world).at.index
-    world.compare()
+    compare(world)
     world.start("s2")
     world.check(capped)
     assert world.node("s2")._state.verification.comparison.last.index == index > changed_index

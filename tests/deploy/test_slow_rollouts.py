@@ -38,7 +38,7 @@ class Operator:
         for name in self.world.cluster.ids:
             times = {job: round(seconds * rng.uniform(0.6, 1), 2) for job, seconds in usual.items()}
             self.world.set_times(name, **times, **blocks)
-            self.say(name, self.world.times[name])
+            self.say(name, self.world.slowness.times[name])
 
     def _some_seconds(self):
         return self.longest_s * self.rng.random() ** 2
@@ -65,7 +65,7 @@ class Operator:
             self._await_moment()
             self._cause_fault(name)
         # A snapshot may be running when the server begins its final one.
-        times = world.times[name]
+        times = world.slowness.times[name]
         world.wait(lambda: not world.stopping, LONGEST_WAIT_S + 3 * times.snapshot_s + times.restore_s + 15)
         self.say("all stops have ended")
         world.run(self.rng.choice([0, 1, self._some_seconds()]))
@@ -77,8 +77,10 @@ class Operator:
     def _await_moment(self):
         """Run for a random time, or until shortly after a job begins."""
         world = self.world
-        count = len(world.jobs) + self.rng.randrange(1, 5)
-        world.cluster.run_until(lambda: len(world.jobs) >= count or not world.stopping, 3 * self._some_seconds())
+        count = len(world.slowness.jobs) + self.rng.randrange(1, 5)
+        world.cluster.run_until(
+            lambda: len(world.slowness.jobs) >= count or not world.stopping, 3 * self._some_seconds()
+        )
         world.run(self.rng.choice([0, 0.002, 0.1]))
 
     def _cause_fault(self, stopping):

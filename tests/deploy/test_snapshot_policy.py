@@ -4,8 +4,9 @@ import errno
 
 import pytest
 
+from tests.support.machine_kinds import HASHED
 from tests.support.simulated_deployments import show_code
-from tests.support.working_worlds import Hashed, Typed
+from tests.support.working_worlds import files_of, with_extras, work, working_world
 from txraft.deploy.rules import snapshots as rows
 from txraft.node.snapshots import policy
 from txraft.node.snapshots.policy import Cause, Kind, Obstacle, OnFailure
@@ -22,7 +23,7 @@ def quick(monkeypatch):
 
 @pytest.fixture
 def world():
-    world = Typed(size=1, max_replay_time=60_000)
+    world = working_world(size=1, max_replay_time=60_000)
     world.sell(1)
     return world
 
@@ -70,7 +71,7 @@ def test_a_timed_snapshot_replaces_the_one_before_and_leaves_the_regular_one(wor
 def test_only_an_obstacle_aborts_a_snapshot_that_awaits_a_check(world, keeper, cell, is_kept):
     keeper.conditions[RAINING] = lambda raft: keeper.is_taking
     run(world, keeper, Cause(Kind.TIMED, awaits_check=True, **{cell: (RAINING,)}))
-    assert bool(keeper.newest_index) == bool(world.files_of("s1", "snapshots/")) == is_kept
+    assert bool(keeper.newest_index) == bool(files_of(world, "s1", "snapshots/")) == is_kept
 
 
 RAISED = {
@@ -92,8 +93,8 @@ def test_a_failure_raises_the_obstacle_of_its_row(world, keeper, on_failure):
 @pytest.mark.parametrize("cannot_restore", [False, True])
 def test_after_a_failed_restore_the_replay_time_causes_no_snapshot(cannot_restore):
     """The server may have started with new code that has digests, which ends the timed checks."""
-    world = Hashed(size=1, max_replay_time=100)
+    world = working_world(HASHED, size=1, max_replay_time=100)
     world.node("s1").timed_start.cannot_restore = cannot_restore
-    world.work(1)
+    work(world, 1)
     world.run(3)
-    assert bool(world.with_extras()) != cannot_restore
+    assert bool(with_extras(world)) != cannot_restore

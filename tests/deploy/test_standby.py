@@ -3,9 +3,9 @@
 import pytest
 from twisted.python.failure import Failure
 
+from tests.support.machine_kinds import PLUGIN, TYPED
 from tests.support.manhole import Telnet
 from tests.support.simulated_deployments import World, show_code
-from tests.support.simulated_plugins import PluginWorld
 from tests.support.tills import capped, first, plain, plain_capped
 from txraft.admin.operations.operations import Operations
 from txraft.admin.problems import problem_of
@@ -21,7 +21,7 @@ def visible_code(monkeypatch):
 
 
 def with_standbys(*names):
-    world = PluginWorld()
+    world = World(kind=PLUGIN)
     world.sell(5000)
     for name in names:
         world.deploy(name, plain_capped)
@@ -104,10 +104,11 @@ def test_a_standby_sends_clients_only_to_a_leader_that_serves():
 
 @pytest.mark.parametrize(
     ("kind", "previous", "active", "code"),
-    [(World, first, capped, "code_differs"), (PluginWorld, plain, plain_capped, "changed_code")],
+    [(TYPED, first, capped, "code_differs"), (PLUGIN, plain, plain_capped, "changed_code")],
+    ids={TYPED: "World", PLUGIN: "PluginWorld"}.get,
 )
 def test_a_new_host_with_the_previous_code_is_told_to_install_the_active_code(kind, previous, active, code):
-    world = kind(size=1, passive=1, code=active)
+    world = World(kind=kind, size=1, passive=1, code=active)
     world.sell(5000)
     world.start("s2", previous)
     world.node("s1").change_membership(Change(learners=("s2",)))

@@ -2,17 +2,17 @@
 
 import pytest
 
+from tests.support.machine_kinds import PLUGIN, TYPED
 from tests.support.simulated_deployments import World, show_code
-from tests.support.simulated_plugins import PluginWorld
 from tests.support.tills import capped, first, plain, plain_capped, plain_failing
 from txraft.errors import SnapshotRefused
 from txraft.node.snapshots import keeper
 from txraft.testing.world import server as simulated
 
 CANARIES = {
-    "a plugin": (PluginWorld, plain, plain_capped),
-    "a plugin that has raised": (PluginWorld, plain, plain_failing),
-    "a typed class": (World, first, capped),
+    "a plugin": (PLUGIN, plain, plain_capped),
+    "a plugin that has raised": (PLUGIN, plain, plain_failing),
+    "a typed class": (TYPED, first, capped),
 }
 
 
@@ -25,7 +25,7 @@ def visible_code(monkeypatch):
 @pytest.fixture(params=CANARIES.values(), ids=CANARIES)
 def world(request):
     kind, world_code, canary = request.param
-    world = kind().with_other_hosts()
+    world = World(kind=kind).with_other_hosts()
     world.sell(20)
     world.deploy("s1", canary)
     world.old_code = world_code
@@ -105,7 +105,7 @@ def test_a_purge_leaves_one_snapshot_and_the_release_can_be_rolled_back(world, i
 
 def test_a_leader_that_takes_no_snapshot_ends_the_wait(monkeypatch):
     monkeypatch.setattr(keeper, "FETCH_TIMEOUT_S", 3.0)
-    world = PluginWorld().with_other_hosts()
+    world = World(kind=PLUGIN).with_other_hosts()
     world.deploy("s1", plain_capped)
     world.sell(5000)
     for name in ("s2", "s3"):

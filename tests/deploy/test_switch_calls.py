@@ -4,10 +4,20 @@ from datetime import timedelta
 
 import pytest
 
+from tests.support.machine_kinds import HASHED, SELL
 from tests.support.nodes import Outcome
 from tests.support.simulated_api import Ports
-from tests.support.simulated_deployments import SELL
-from tests.support.switches import LARGE_SALE, PluginRollout, TypedRollout, visible_code  # noqa: F401
+from tests.support.switches import (  # noqa: F401
+    LARGE_SALE,
+    ask,
+    before_switch,
+    finish_switch,
+    rollout_world,
+    signal,
+    since_signal,
+    visible_code,
+    wait_for_exit,
+)
 from tests.support.tills import capped, first, locked
 from txraft.api.connection import ANSWER_S
 from txraft.client.calls import Goodbye
@@ -20,17 +30,17 @@ SOLD = {0: 1, 1: 2, 2: 3}
 
 
 def copying(**options):
-    return TypedRollout(**options).before_switch(snapshot_s=2, transfer_s=2, restore_s=2)
+    return before_switch(rollout_world(**options), snapshot_s=2, transfer_s=2, restore_s=2)
 
 
 def comparing():
-    return TypedRollout(has_copies=False).before_switch(digest_s=6)
+    return before_switch(rollout_world(has_copies=False), digest_s=6)
 
 
 def with_session(world, *names, timeout_s=60):
     """Return a client that has sent a command, which leaves the receipts as they are."""
     client = world.client(names, timeout_s)
-    world.ask(client, SELL, 2, 0, within_s=10)
+    ask(world, client, SELL, 2, 0, within_s=10)
     return client
 
 
@@ -47,13 +57,13 @@ def with_http(world):
 def test_queries_pass_a_command_that_waits_for_the_new_code(prepare, has_session):
     world = prepare()
     client = with_session(world, "s3", "s1") if has_session else world.client(["s3", "s1"])
-    number = world.signal().begin_sale(client, LARGE_SALE)
+    number = signal(world).begin_sale(client, LARGE_SALE)
     for _ in range(10):
         world.run(0.5)
-        assert world.ask(client, RECEIPTS, within_s=0.05) == SOLD
+        assert ask(world, client, RECEIPTS, within_s=0.05) == SOLD
     world.wait(lambda: number in world.told, 5)
-    assert world.ask(client, RECEIPTS) == {**SOLD, number: 1003}
-    world.finish_switch()
+    assert ask(world, client, RECEIPTS) == {**SOLD, number: 1003}
+    finish_switch(world)
 
 
 @pytest.mark.parametrize("prepare", [copying, comparing])
@@ -62,19 +72,19 @@ def test_queries_through_a_standby_pass_another_clients_command(prepare):
     world.network.unreachable = {"s2", "s3"}
     reader = with_session(world, "s1")
     writer = with_session(world, "s1")
-    number = world.signal().begin_sale(writer, LARGE_SALE)
+    number = signal(world).begin_sale(writer, LARGE_SALE)
     for _ in range(10):
         world.run(0.5)
-        assert world.ask(reader, RECEIPTS, within_s=0.05) == SOLD
+        assert ask(world, reader, RECEIPTS, within_s=0.05) == SOLD
     world.wait(lambda: number in world.told, 5)
-    assert world.ask(reader, RECEIPTS) == {**SOLD, number: 1003}
+    assert ask(world, reader, RECEIPTS) == {**SOLD, number: 1003}
 
 
 @pytest.mark.parametrize("name", ["s3", "s1"])
 def test_http_queries_pass_a_command_that_waits_for_the_new_code(name):
     world = copying()
     ports = with_http(world)
-    world.signal()
+    signal(world)
     selling = ports.connect(name).begin("POST", "/call/sell", {"number": 9, "amount": LARGE_SALE})
     for _ in range(10):
         world.run(0.5)
@@ -84,19 +94,19 @@ def test_http_queries_pass_a_command_that_waits_for_the_new_code(name):
 
 @pytest.mark.parametrize("name", ["s3", "s1"])
 def test_an_http_command_that_outwaits_its_limit_is_not_done(name):
-    world = TypedRollout().before_switch(snapshot_s=37)
+    world = before_switch(rollout_world(), snapshot_s=37)
     ports = with_http(world)
-    world.signal()
+    signal(world)
     response = ports.connect(name).begin("POST", "/call/sell", {"number": 9, "amount": 1}).wait(36)
     assert response.problem == (503, "not_done")
-    world.wait_for_exit()
+    wait_for_exit(world)
     assert world.sell(1) == 4
 
 
 def test_an_http_commands_wait_counts_from_its_arrival_in_the_queue():
-    world = TypedRollout().before_switch(snapshot_s=ANSWER_S - 0.8)
+    world = before_switch(rollout_world(), snapshot_s=ANSWER_S - 0.8)
     ports = with_http(world)
-    world.signal()
+    signal(world)
     early = ports.connect("s3").begin("POST", "/call/sell", {"number": 9, "amount": 100})
     world.run(5)
     late = ports.connect("s3").begin("POST", "/call/sell", {"number": 10, "amount": 1})
@@ -108,14 +118,14 @@ def test_an_http_commands_wait_counts_from_its_arrival_in_the_queue():
 def test_a_goodbye_stays_queued_after_its_timeout():
     world = copying()
     client = with_session(world, "s3", "s1")
-    admission = world.signal().node("s3").admission
+    admission = signal(world).node("s3").admission
     outcomes = []
     client.call(SELL, (9, 100), {}, outcomes.append, timeout_s=Goodbye(1))
     world.wait(lambda: outcomes, 1.1)
     world.run(0.5)
     assert isinstance(outcomes[0], OutcomeUnknown)
     assert admission.waiting == 1
-    assert world.ask(client, RECEIPTS, within_s=0.05) == SOLD
+    assert ask(world, client, RECEIPTS, within_s=0.05) == SOLD
 
 
 @pytest.mark.parametrize("has_session", [True, False])
@@ -123,16 +133,16 @@ def test_a_command_whose_time_is_up_is_withdrawn_and_never_executed(has_session)
     world = copying()
     client = with_session(world, "s3", "s1", timeout_s=2) if has_session else world.client(["s3", "s1"], 2)
     with pytest.raises(Unavailable, match="switches to changed code"):
-        world.signal().ask(client, SELL, 9, 100, within_s=3)
-    world.wait_for_exit()
-    assert world.ask(client, SELL, 10, 1, within_s=2) == 4
+        ask(signal(world), client, SELL, 9, 100, within_s=3)
+    wait_for_exit(world)
+    assert ask(world, client, SELL, 10, 1, within_s=2) == 4
 
 
 def test_all_waiting_commands_are_refused_as_not_executed_at_the_transfer():
     world = copying()
     client = with_session(world, "s3", timeout_s=10)
     world.network.unreachable = {*world.ids}
-    world.signal()
+    signal(world)
     # The end of this watch makes the client leave, so the commands must be refused before it.
     watched = []
     client.call(RECEIPTS, (), {}, watched.append, b"")
@@ -148,21 +158,21 @@ def test_all_waiting_commands_are_refused_as_not_executed_at_the_transfer():
 
 
 def test_a_caller_that_cannot_withdraw_is_refused_at_once():
-    world = copying().signal()
+    world = signal(copying())
     assert isinstance(Outcome(world.node("s3").open_session()).value, Quarantined)
 
 
 def test_an_http_command_that_skips_the_queue_also_waits_for_the_new_code():
     world = copying()
     ports = with_http(world)
-    world.signal()
+    signal(world)
     selling = ports.connect("s3").begin("POST", "/call/sell", {"number": 9, "amount": LARGE_SALE})
     selling.connection.readConnectionLost()
     assert selling.wait(10).json == 1003
 
 
 def test_a_plugins_queries_wait_with_its_commands():
-    world = PluginRollout().before_switch().signal()
+    world = signal(before_switch(rollout_world(HASHED)))
     assert not world.node("s3").may_read_machine
     reading = Outcome(world.node("s3").read(b""))
     world.run(2)
@@ -177,41 +187,41 @@ def test_a_command_that_was_appended_before_the_signal_is_in_the_copy():
     raft = world.node("s3").raft
     number = world.begin_sale(client, LARGE_SALE)
     world.wait(lambda: raft.log.last_index > raft.commit_index)
-    world.signal().run(1)
-    assert world.ask(client, RECEIPTS) == {**SOLD, number: 5003}
-    world.finish_switch()
-    assert len(world.since_signal("snapshot", "s3")) == 1
+    signal(world).run(1)
+    assert ask(world, client, RECEIPTS) == {**SOLD, number: 5003}
+    finish_switch(world)
+    assert len(since_signal(world, "snapshot", "s3")) == 1
     world.check(capped)
 
 
 def test_a_command_that_a_learner_forwards_during_the_copy_waits_for_the_new_code():
-    world = TypedRollout(passive=1)
+    world = rollout_world(passive=1)
     world.start("s4", first)
     added = Outcome(world.cluster.elect().change_membership(Change(learners=("s4",))))
     world.wait(lambda: added.fired and world.serves("s4"))
-    world.before_switch(snapshot_s=2, restore_s=2)
+    before_switch(world, snapshot_s=2, restore_s=2)
     world.network.unreachable = {*world.ids}
     client = with_session(world, "s4")
-    number = world.signal().begin_sale(client, LARGE_SALE)
+    number = signal(world).begin_sale(client, LARGE_SALE)
     world.wait(lambda: number in world.told, 10)
-    assert (world.told[number], len(world.since_signal("snapshot", "s3"))) == (1003, 1)
+    assert (world.told[number], len(since_signal(world, "snapshot", "s3"))) == (1003, 1)
 
 
 def test_a_lease_of_30_seconds_survives_the_switch():
     world = copying(code=locked)
     locks = locked.Till.locks
     client = world.network.client(60, locked.Till)
-    token = world.ask(client, locks.acquire, "report", "ann", timedelta(seconds=30))
+    token = ask(world, client, locks.acquire, "report", "ann", timedelta(seconds=30))
     # A holder renews after a third of its lease.
     world.run(10)
-    world.signal()
-    assert world.ask(client, locks.acquire, "report", "bob", within_s=10) is None
-    assert world.ask(client, locks.acquire, "report", "ann") == token
+    signal(world)
+    assert ask(world, client, locks.acquire, "report", "bob", within_s=10) is None
+    assert ask(world, client, locks.acquire, "report", "ann") == token
 
 
 def test_a_timer_that_is_due_during_the_copy_fires_once_at_the_successor():
     world = copying()
     assert world.sell(7) == 10
-    world.signal().wait_for_exit()
+    wait_for_exit(signal(world))
     world.run(2)
-    assert (world.sell(1), len(world.since_signal("snapshot", "s3"))) == (12, 1)
+    assert (world.sell(1), len(since_signal(world, "snapshot", "s3"))) == (12, 1)

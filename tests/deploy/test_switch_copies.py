@@ -5,8 +5,25 @@ from unittest import mock
 
 import pytest
 
+from tests.support.machine_kinds import HASHED, TYPED
 from tests.support.nodes import Outcome
-from tests.support.switches import LARGE_SALE, STANDBYS, PluginRollout, TypedRollout, visible_code  # noqa: F401
+from tests.support.switches import (  # noqa: F401
+    LARGE_SALE,
+    STANDBYS,
+    ask,
+    before_switch,
+    compare,
+    finish_switch,
+    last_stop,
+    put_on_standby,
+    rollout_world,
+    signal,
+    since_signal,
+    start_changed,
+    switch,
+    visible_code,
+    wait_for_exit,
+)
 from tests.support.tills import capped, first, plain_hashed_tight, tabled
 from txraft.errors import Quarantined
 from txraft.testing.checks.machine_truth import Witness
@@ -15,9 +32,16 @@ COPIES = ("snapshot", 0)
 COMPARES = ("digest", 0)
 
 
+def steps(world):
+    """Return the digests and snapshots that s3 has begun since the signal, each with the second of its start."""
+    jobs = [*since_signal(world, "digest", "s3"), *since_signal(world, "snapshot", "s3")]
+    jobs.sort(key=lambda job: job.began_at)
+    return [(job.kind, int(job.began_at - last_stop(world).began_at)) for job in jobs]
+
+
 def first_step(world):
-    world.signal().finish_switch()
-    return world.steps()[0]
+    switch(world)
+    return steps(world)[0]
 
 
 def fail_snapshots(world, *names):
@@ -30,126 +54,126 @@ def fail_snapshots(world, *names):
 
 
 def test_a_small_states_rollout_sends_no_snapshot():
-    world = TypedRollout().before_switch(digest_s=0)
+    world = before_switch(rollout_world(), digest_s=0)
     assert first_step(world) == COMPARES
-    assert world.last_stop.seconds < 2
-    world.start_changed("s3")
+    assert last_stop(world).seconds < 2
+    start_changed(world, "s3")
     world.check(capped)
     assert world.jobs_of("transfer") == []
 
 
 @pytest.mark.parametrize(("digest_s", "step"), [(1.9, COMPARES), (2.1, COPIES)], ids=["quick", "slow"])
 def test_attributes_are_copied_if_a_check_takes_over_2_seconds(digest_s, step):
-    world = TypedRollout().before_switch(digest_s)
+    world = before_switch(rollout_world(), digest_s)
     assert first_step(world) == step
     assert len(world.jobs_of("transfer")) == (2 if step == COPIES else 0)
 
 
 @pytest.mark.parametrize(("snapshot_s", "step"), [(2, COPIES), (6, COMPARES)], ids=["records", "files"])
 def test_attributes_are_compared_if_they_are_as_slow_to_write_as_to_hash(snapshot_s, step):
-    world = TypedRollout()
+    world = rollout_world()
     world.set_times("s3", snapshot_s=snapshot_s)
     taken = Outcome(world.node("s3").take_snapshot())
     world.wait(lambda: taken.fired)
-    world.before_switch(digest_s=6, transfer_s=25 if step == COMPARES else 0)
+    before_switch(world, digest_s=6, transfer_s=25 if step == COMPARES else 0)
     assert first_step(world) == step
-    assert world.last_stop.seconds < 8 + snapshot_s
+    assert last_stop(world).seconds < 8 + snapshot_s
 
 
 @pytest.mark.parametrize(("amount", "step"), [(1, COMPARES), (LARGE_SALE, COPIES)], ids=["equal", "different"])
 def test_without_a_source_archive_only_standbys_that_have_differed_get_a_copy(amount, step):
-    assert first_step(TypedRollout(has_copies=False).before_switch(amount=amount)) == step
+    assert first_step(before_switch(rollout_world(has_copies=False), amount=amount)) == step
 
 
 @pytest.mark.parametrize(("digest_s", "step"), [(14, COMPARES), (16, COPIES)], ids=["14", "16"])
 def test_a_plugin_is_copied_if_a_check_takes_over_15_seconds(digest_s, step):
-    assert first_step(PluginRollout().before_switch(digest_s)) == step
+    assert first_step(before_switch(rollout_world(HASHED), digest_s)) == step
 
 
 def test_a_state_that_is_mostly_a_database_is_compared(monkeypatch):
     monkeypatch.setattr(Witness, "txraft_files", property(lambda witness: witness._machine.txraft_files))
-    world = TypedRollout(code=tabled).with_other_hosts()
+    world = rollout_world(code=tabled).with_other_hosts()
     world.node("s3").take_snapshot()
-    assert first_step(world.before_switch()) == COMPARES
+    assert first_step(before_switch(world)) == COMPARES
     assert world.jobs_of("transfer") == []
 
 
 def test_with_an_alarm_the_server_compares():
-    world = TypedRollout().with_other_hosts()
+    world = rollout_world().with_other_hosts()
     world.cluster.servers["s1"].machine.machine.total += 1
-    assert world.compare().quarantined == ("s1",)
+    assert compare(world).quarantined == ("s1",)
     world.kill("s1")
-    world.put_on_standby("s2")
+    put_on_standby(world, "s2")
     world.set_times(digest_s=3)
-    world.compare()
+    compare(world)
     world.sell(1)
-    world.signal().wait_for_exit()
-    assert world.steps()[0] == COMPARES
+    wait_for_exit(signal(world))
+    assert steps(world)[0] == COMPARES
 
 
-@pytest.mark.parametrize("kind", [TypedRollout, PluginRollout])
+@pytest.mark.parametrize("kind", [TYPED, HASHED], ids=["TypedRollout", "PluginRollout"])
 def test_a_standby_that_was_confirmed_after_the_last_command_succeeds_at_once(kind):
-    world = kind().before_switch(is_idle=True, snapshot_s=5).signal()
+    world = signal(before_switch(rollout_world(kind), is_idle=True, snapshot_s=5))
     world.wait(lambda: all(map(world.serves, STANDBYS)), 1)
-    assert world.since_signal("transfer") + world.since_signal("digest") == []
+    assert since_signal(world, "transfer") + since_signal(world, "digest") == []
 
 
 def test_a_status_from_before_the_last_command_makes_no_successor():
-    world = PluginRollout()
+    world = rollout_world(HASHED)
     for name in STANDBYS:
         world.deploy(name, plain_hashed_tight)
     world.sell(LARGE_SALE, "s3")
     assert world.node("s3").deployments.facts(world.node("s3").raft).others["s2"].is_confirmed
-    world.signal().finish_switch()
-    assert world.last_stop.seconds < 2
+    switch(world)
+    assert last_stop(world).seconds < 2
 
 
 # -- the copy
 
 
 def test_a_copy_ends_a_running_digest_and_needs_one_snapshot_for_both_standbys():
-    world = TypedRollout().before_switch(snapshot_s=4)
+    world = before_switch(rollout_world(), snapshot_s=4)
     world.node("s3").replicas.check().addErrback(lambda _: None)
     world.sell(LARGE_SALE)
     running = world.jobs_of("digest", "s3")[-1]
-    world.signal().finish_switch()
+    switch(world)
     assert not running.has_ended
-    assert world.steps() == [COPIES, ("digest", 4)]
+    assert steps(world) == [COPIES, ("digest", 4)]
     assert sorted(job.name for job in world.jobs_of("transfer")) == [*STANDBYS]
 
 
 def test_no_periodic_check_begins_during_a_copy():
-    world = TypedRollout(check_percent=100).before_switch(snapshot_s=6)
-    world.signal().finish_switch()
-    assert world.steps() == [COPIES, ("digest", 6)]
+    world = before_switch(rollout_world(check_percent=100), snapshot_s=6)
+    switch(world)
+    assert steps(world) == [COPIES, ("digest", 6)]
 
 
 def test_a_restore_that_blocks_the_standbys_does_not_end_the_hand_over():
-    world = TypedRollout().before_switch(restore_s=6, restore_blocks=True).signal()
-    assert world.wait_for_exit() > 6
-    world.finish_switch()
+    world = signal(before_switch(rollout_world(), restore_s=6, restore_blocks=True))
+    assert wait_for_exit(world) > 6
+    finish_switch(world)
 
 
 def test_the_server_stays_if_the_links_drop_while_the_standbys_restore():
-    world = TypedRollout().before_switch(restore_s=6).signal()
-    world.wait(lambda: len(world.since_signal("restore")) == 2)
+    world = signal(before_switch(rollout_world(), restore_s=6))
+    world.wait(lambda: len(since_signal(world, "restore")) == 2)
     world.cluster.network.partition(["s3"], ["s1"], ["s2"])
     with mock.patch.object(world.cluster.servers["s3"].transport, "link_status", lambda name: "no answer"):
         world.run(3)
-    assert not world.last_stop.has_ended
+    assert not last_stop(world).has_ended
     world.cluster.network.heal()
-    world.finish_switch()
+    finish_switch(world)
 
 
 def test_the_server_says_why_commands_wait():
-    world = TypedRollout().before_switch(snapshot_s=4)
+    world = before_switch(rollout_world(), snapshot_s=4)
     assert world.reasons("s3") == {}
-    world.signal().wait(lambda: world.since_signal("snapshot"))
+    signal(world).wait(lambda: since_signal(world, "snapshot"))
     assert "Commands wait until a standby has its state" in world.reasons("s3")["changed_code"].sentence
 
 
 def test_a_standby_does_not_count_as_out_while_it_receives_the_copy():
-    world = TypedRollout().before_switch(transfer_s=4).signal()
+    world = signal(before_switch(rollout_world(), transfer_s=4))
     node = world.node("s1")
     world.wait(lambda: any(each.bytes for each in node.snapshots.receiver.status()))
     reasons = node.inspector.inspect()[1]
@@ -158,15 +182,15 @@ def test_a_standby_does_not_count_as_out_while_it_receives_the_copy():
 
 
 def test_a_kill_during_the_final_snapshot_finds_the_record_of_a_clean_stop():
-    world = TypedRollout().before_switch(snapshot_s=4).signal()
-    world.wait(lambda: world.since_signal("snapshot"))
+    world = signal(before_switch(rollout_world(), snapshot_s=4))
+    world.wait(lambda: since_signal(world, "snapshot"))
     world.kill("s3")
     assert "/data/stopped" in world.cluster.servers["s3"].disk.file_names("/data/")
 
 
 def test_queries_end_if_the_state_changes_after_that_record():
-    world = TypedRollout().before_switch(snapshot_s=4).signal()
-    world.wait(lambda: world.since_signal("snapshot"))
+    world = signal(before_switch(rollout_world(), snapshot_s=4))
+    world.wait(lambda: since_signal(world, "snapshot"))
     node = world.node("s3")
     assert node.why_not_serving() is None
     before = node._state.changed_index
@@ -179,71 +203,71 @@ def test_queries_end_if_the_state_changes_after_that_record():
 
 
 def test_after_15_seconds_of_comparing_the_server_copies():
-    world = TypedRollout().before_switch(digest_s=0)
+    world = before_switch(rollout_world(), digest_s=0)
     world.set_times(digest_s=60)
-    world.signal().finish_switch()
-    assert world.steps() == [COMPARES, ("snapshot", 15), ("digest", 15)]
-    assert world.last_stop.seconds < 18
+    switch(world)
+    assert steps(world) == [COMPARES, ("snapshot", 15), ("digest", 15)]
+    assert last_stop(world).seconds < 18
 
 
 @pytest.mark.parametrize("names", [["s3"], STANDBYS], ids=["sender", "receivers"])
 def test_without_space_for_the_snapshot_the_server_compares(names):
-    world = TypedRollout().before_switch()
+    world = before_switch(rollout_world())
     fail_snapshots(world, *names)
-    world.signal().finish_switch()
-    assert [kind for kind, _ in world.steps()[:2]] == ["snapshot", "digest"]
-    assert world.last_stop.seconds < 7
-    assert world.since_signal("restore") == []
+    switch(world)
+    assert [kind for kind, _ in steps(world)[:2]] == ["snapshot", "digest"]
+    assert last_stop(world).seconds < 7
+    assert since_signal(world, "restore") == []
 
 
 @pytest.mark.parametrize("names", [["s3"], ["s1"], STANDBYS], ids=["sender", "receiver", "receivers"])
 def test_a_disk_that_fills_at_the_signal_neither_prolongs_the_stop_nor_loses_a_sale(names):
-    world = TypedRollout().before_switch(amount=LARGE_SALE)
+    world = before_switch(rollout_world(), amount=LARGE_SALE)
     for name in names:
         world.cluster.servers[name].disk.fill()
-    assert world.signal().wait_for_exit() < 20
+    assert wait_for_exit(signal(world)) < 20
     for name in names:
         world.cluster.servers[name].disk.fill(False)
     world.check(capped)
 
 
 def test_an_obstacle_to_the_final_snapshot_also_prevents_the_copy():
-    world = TypedRollout().before_switch()
+    world = before_switch(rollout_world())
     world.node("s3")._protection.timed_start.cannot_restore = True
-    world.signal().finish_switch()
-    assert world.steps() == [COMPARES]
+    switch(world)
+    assert steps(world) == [COMPARES]
 
 
 def test_without_a_standby_that_takes_the_state_the_stop_ends_after_15_seconds():
-    world = TypedRollout().before_switch(digest_s=0, amount=LARGE_SALE)
+    world = before_switch(rollout_world(), digest_s=0, amount=LARGE_SALE)
     fail_snapshots(world, *STANDBYS)
-    assert 15 < world.signal().wait_for_exit() < 19
+    assert 15 < wait_for_exit(signal(world)) < 19
 
 
 def test_over_a_slow_link_the_server_also_compares_after_5_seconds():
-    world = TypedRollout().before_switch(transfer_s=60)
-    world.signal().finish_switch()
-    assert world.steps() == [COPIES, ("digest", 5)]
-    assert world.last_stop.seconds < 11
+    world = before_switch(rollout_world(), transfer_s=60)
+    switch(world)
+    assert steps(world) == [COPIES, ("digest", 5)]
+    assert last_stop(world).seconds < 11
 
 
 def test_the_server_stays_for_a_slow_transfer():
-    world = TypedRollout().before_switch(amount=LARGE_SALE, transfer_s=25)
-    world.signal().finish_switch()
-    assert 25 < world.last_stop.seconds < 29
+    world = before_switch(rollout_world(), amount=LARGE_SALE, transfer_s=25)
+    switch(world)
+    assert 25 < last_stop(world).seconds < 29
 
 
 def test_the_server_leaves_15_seconds_after_a_transfer_has_stalled():
-    world = TypedRollout().before_switch(amount=LARGE_SALE, transfer_s=20).signal()
+    world = signal(before_switch(rollout_world(), amount=LARGE_SALE, transfer_s=20))
     world.run(10)
     world.set_times(transfer_s=10**6)
-    assert 25 < world.wait_for_exit() < 29
+    assert 25 < wait_for_exit(world) < 29
 
 
 @pytest.mark.parametrize(("transfer_s", "is_abandoned"), [(68, False), (80, True)])
 def test_a_transfer_that_would_outlast_75_seconds_is_abandoned_early(transfer_s, is_abandoned):
-    world = TypedRollout().before_switch(amount=LARGE_SALE, transfer_s=transfer_s).signal()
-    seconds = world.wait_for_exit()
+    world = signal(before_switch(rollout_world(), amount=LARGE_SALE, transfer_s=transfer_s))
+    seconds = wait_for_exit(world)
     assert 15 < seconds < 24 if is_abandoned else transfer_s < seconds < 75
     world.set_times(digest_s=0, transfer_s=0)
     world.check(capped)
@@ -251,22 +275,22 @@ def test_a_transfer_that_would_outlast_75_seconds_is_abandoned_early(transfer_s,
 
 
 def test_the_server_waits_for_no_restore_beyond_75_seconds():
-    world = TypedRollout().before_switch(amount=LARGE_SALE, restore_s=100).signal()
-    assert 75 < world.wait_for_exit() < 79
+    world = signal(before_switch(rollout_world(), amount=LARGE_SALE, restore_s=100))
+    assert 75 < wait_for_exit(world) < 79
     world.wait(lambda: world.serves("s1"), 30)
-    world.finish_switch()
+    finish_switch(world)
 
 
 def test_a_typed_class_answers_queries_throughout_a_long_restore():
-    world = TypedRollout().before_switch(restore_s=25).signal()
+    world = signal(before_switch(rollout_world(), restore_s=25))
     world.run(24)
-    assert world.ask(world.client(["s3"]), first.Till.all_receipts) == world.told
-    assert world.steps() == [COPIES]
-    world.finish_switch()
+    assert ask(world, world.client(["s3"]), first.Till.all_receipts) == world.told
+    assert steps(world) == [COPIES]
+    finish_switch(world)
 
 
 def test_a_plugins_server_does_not_stay_for_a_long_restore():
-    world = PluginRollout().before_switch(digest_s=16, restore_s=22).signal()
-    assert world.wait_for_exit() < 19
+    world = signal(before_switch(rollout_world(HASHED), digest_s=16, restore_s=22))
+    assert wait_for_exit(world) < 19
     world.wait(lambda: world.serves("s1"), 10)
-    world.finish_switch()
+    finish_switch(world)

@@ -10,15 +10,15 @@ from txraft.testing.checks.machine_truth import Witness
 from txraft.user_code.fingerprint import code_of
 
 
-class Monitored(World):
+class Monitors:
+    """Monitors each server of a world."""
+
     def __init__(self):
         self.health, self.history = {}, {}
-        super().__init__()
 
-    def start(self, name, code=None):
-        super().start(name, code)
-        clock = self.cluster.servers[name].clock
-        self.health[name], self.history[name] = Health(self.node(name), clock.seconds), History()
+    def start(self, world, name):
+        clock = world.cluster.servers[name].clock
+        self.health[name], self.history[name] = Health(world.node(name), clock.seconds), History()
         Monitor(self.health[name], self.history[name], clock).startService()
 
     def events(self, name):
@@ -34,17 +34,18 @@ def test_each_switch_is_one_event_also_if_only_a_library_has_changed(monkeypatch
         return attrs.evolve(code := shown(witness), release=releases[code.fingerprint])
 
     monkeypatch.setattr(Witness, "code", property(installed))
-    world = Monitored()
+    monitors = Monitors()
+    world = World(on_start=monitors.start)
     world.sell(1)
     for active, release in (old, "till 1.0"), (new, "till 1.1"):
         world.deploy("s1", capped)
         world.run(1.5)
-        assert [each.distribution for each in world.health["s2"].look().servers] == ["till 1.1", release, release]
+        assert [each.distribution for each in monitors.health["s2"].look().servers] == ["till 1.1", release, release]
         for name in "s2", "s3":
             world.deploy(name, capped)
         world.wait(lambda: world.all_serve(capped))
         world.run(1.5)
-        began, switched = world.events("s1")
+        began, switched = monitors.events("s1")
         assert began.startswith(f"The active code is {active}")
         assert switched == f"The cluster has switched to code {new} (till 1.1)."
         world.libraries = {name: {"rates": "2.0"} for name in world.ids}

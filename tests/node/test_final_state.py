@@ -2,9 +2,10 @@
 
 import pytest
 
+from tests.support.machine_kinds import TYPED, UNPROTECTED
 from tests.support.simulated_deployments import show_code
 from tests.support.tills import first
-from tests.support.working_worlds import Typed, Unprotected
+from tests.support.working_worlds import working_world
 from txraft.deploy.rules import snapshots as rows
 from txraft.errors import DatabaseFailed, MachineError, OutdatedData, SnapshotRefused
 from txraft.testing.world import server as simulated
@@ -17,8 +18,8 @@ def quick(monkeypatch):
     monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
-def working(kind=Typed, size=1):
-    world = kind(size=size)
+def working(kind=TYPED, size=1):
+    world = working_world(kind, size=size)
     world.sell(1)
     return world, world.node("s1")
 
@@ -97,4 +98,4 @@ def test_a_state_that_is_not_restored_or_is_quarantined_is_not_saved(owner, name
 def test_a_stub_of_snapshot_gives_no_backup(monkeypatch):
     monkeypatch.setattr("txraft.node.snapshots.keeper.chunks_of", lambda machine: iter([b""]))
     with pytest.raises(SnapshotRefused, match="no bytes"):
-        final_state(working(Unprotected)[1])
+        final_state(working(UNPROTECTED)[1])

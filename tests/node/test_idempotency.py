@@ -8,9 +8,10 @@ import attrs
 import pytest
 from twisted.internet.defer import Deferred
 
+from tests.support.machine_kinds import SELL
 from tests.support.nodes import Outcome, started
 from tests.support.seeds import seeds
-from tests.support.simulated_deployments import SELL, World, show_code
+from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped
 from txraft.core.levels import Level
 from txraft.errors import AnswerNotKept, NotAllowed, NotLeader, OutcomeUnknown, Refusal, UpgradePending

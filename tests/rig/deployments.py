@@ -25,10 +25,10 @@ import traceback
 
 import pytest
 
+from tests.support.machine_kinds import HASHED, PLUGIN, TYPED
 from tests.support.simulated_deployments import World, show_code
-from tests.support.simulated_plugins import HashedPluginWorld, PluginWorld
 from tests.support.slow_rollouts import FEW_TICKS
-from tests.support.slow_worlds import SlowHashedPluginWorld, SlowPluginWorld, SlowWorld, wrap
+from tests.support.slow_worlds import wrap
 from tests.support.tills import (
     capped,
     first,
@@ -47,15 +47,14 @@ from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of
 
 CHANGES = {
-    "fix": (World, first, capped),
-    "addition": (World, listing, unguarded),
-    "plugin": (PluginWorld, plain, plain_capped),
-    "rewording": (PluginWorld, plain, plain_reworded),
-    "exception": (PluginWorld, plain, plain_failing),
-    "format": (HashedPluginWorld, plain_hashed, plain_reformatted),
+    "fix": (TYPED, first, capped),
+    "addition": (TYPED, listing, unguarded),
+    "plugin": (PLUGIN, plain, plain_capped),
+    "rewording": (PLUGIN, plain, plain_reworded),
+    "exception": (PLUGIN, plain, plain_failing),
+    "format": (HASHED, plain_hashed, plain_reformatted),
 }
 SETTLE_S, COMPARED_S, ANSWER_S = 0.9, 2.5, 5.0
-SLOW_WORLDS = {World: SlowWorld, PluginWorld: SlowPluginWorld, HashedPluginWorld: SlowHashedPluginWorld}
 
 
 class Trial:
@@ -72,7 +71,7 @@ class Trial:
         """An entry at or after each acknowledged sale, and the code that has answered it."""
 
     def _new_world(self, kind, size, code):
-        return kind(size=size, code=code)
+        return World(kind=kind, size=size, code=code)
 
     def _staying(self):
         return self.world.up()
@@ -144,7 +143,7 @@ class Trial:
         sound = [code for name, code in own.items() if world.node(name)._state.failure is None]
         if world.active(newest) in sound:
             return True
-        return any(2 * (sound.count(each) if world.has_digests else len(sound)) > len(world.ids) for each in sound)
+        return any(2 * (sound.count(each) if world.kind.has_digests else len(sound)) > len(world.ids) for each in sound)
 
     def _machine(self, name):
         return self.world.cluster.servers[name].machine.machine
@@ -195,7 +194,7 @@ class SlowTrial(Trial):
     answer_s = 45.0
 
     def _new_world(self, kind, size, code):
-        world = SLOW_WORLDS[kind](size=size, code=code, **FEW_TICKS)
+        world = World(kind=kind, size=size, code=code, slow=True, **FEW_TICKS)
         world.set_times(digest_s=2.2, snapshot_s=1.0, transfer_s=1.0, restore_s=1.0)
         wrap(world, "kill", self._record_end)
         return world

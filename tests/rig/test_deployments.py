@@ -53,7 +53,7 @@ def test_a_slow_trial_passes_each_stage_of_a_copy(monkeypatch):
     world = trial.world
     assert world.node("s3").deployments.hand_over.is_copying
     for kind in ("snapshot", "transfer", "restore"):
-        assert (world.jobs[-1].kind, world.jobs[-1].has_ended) == (kind, False)
+        assert (world.slowness.jobs[-1].kind, world.slowness.jobs[-1].has_ended) == (kind, False)
         trial.take("pass")
 
 

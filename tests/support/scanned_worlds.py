@@ -5,8 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.simulated_deployments import show_code
-from tests.support.slow_worlds import wrap
-from tests.support.switches import TypedRollout
+from tests.support.switches import rollout_world
 from tests.support.tills import booked
 from txraft.testing.checks.machine_truth import Witness
 
@@ -27,127 +26,77 @@ def database_as_on_disk(monkeypatch):
     monkeypatch.setattr(Witness, "digest_method", property(lambda witness: witness._machine.digest_method))
 
 
-class ScannedWorld(TypedRollout):
-    """
-    It begins right after a scan, so the servers know what one costs. Their snapshots have the sums.
+def scanned_world(scan_s=SCAN_S, code=booked, **options):
+    """Return a `rollout_world` right after a scan, so that the servers know its cost. Their snapshots have the sums."""
+    world = rollout_world(code=code, **options).with_other_hosts()
+    world.set_times(scan_s=scan_s)
+    leader = world.cluster.elect()
+    leader.replicas.append_check(leader.raft, scans=True)
+    world.run(scan_s + 0.2)
+    for node in world.cluster.running():
+        node.take_snapshot()
+    world.run(0.3)
+    forget_history(world)
+    return world
 
-    :ivar checks: the time and the field `scans` of each check since then, by its index.
-    :ivar alarmed: the servers that have had an alarm at any time.
-    :ivar new_files: the dependencies of the changed code.
-    """
 
-    def __init__(self, scan_s=SCAN_S, code=booked, **options):
-        self.checks = {}
-        self.alarmed = set()
-        self.new_files = {"notes": "new"}
-        self._newest_check = 0
-        super().__init__(code=code, **options)
-        self.with_other_hosts()
-        self.set_times(scan_s=scan_s)
-        leader = self.cluster.elect()
-        leader.replicas.append_check(leader.raft, scans=True)
-        self.run(scan_s + 0.2)
-        for node in self.cluster.running():
-            node.take_snapshot()
-        self.run(0.3)
-        self.forget_history()
+def work(world, seconds, amount=1):
+    """Sell about twice a second."""
+    end = world.now + seconds
+    while world.now < end:
+        world.sell(amount, *filter(world.serves, world.up()))
+        world.run(0.5)
 
-    def start(self, name, code=None, **settings):
-        self.environment.setdefault(name, {})
-        super().start(name, code, **settings)
-        table = self.node(name).sessions.comparisons
 
-        def watch(apply, at, data):
-            apply(at, data)
-            if table.last is not None:
-                self.alarmed.update(table.last.alarms)
-                if table.last.current.at.index > self._newest_check:
-                    self._newest_check = at.index
-                    self.checks[at.index] = self.now, table.last.current.check.scans
+def save(world, name):
+    """Sell, and take a snapshot on this server."""
+    work(world, 0.5)
+    world.node(name).take_snapshot()
+    world.run(0.5)
 
-        wrap(table, "apply", watch)
 
-    def start_changed(self, name):
-        self.files[name] = self.new_files
-        self.start(name)
+# -- faults
 
-    def restart(self, *names):
-        """Kill these servers, and start them again."""
-        self.kill(*names)
-        for name in names:
-            self.start(name)
 
-    def work(self, seconds, amount=1):
-        """Sell about twice a second."""
-        end = self.now + seconds
-        while self.now < end:
-            self.sell(amount, *filter(self.serves, self.up()))
-            self.run(0.5)
+def _store_of(world, name):
+    store = world.cluster.servers[name].machine.transactions.store
+    store.freeze()
+    return store
 
-    def save(self, name):
-        """Sell, and take a snapshot on this server."""
-        self.work(0.5)
-        self.node(name).take_snapshot()
-        self.run(0.5)
 
-    # -- faults
+def plant_wrong_sum(world, name):
+    _store_of(world, name).sums._tables["sales"].change += 1
 
-    def sell_differently(self, *names):
-        """Let each of these servers book one sale at a price of its own. A replay books the usual price."""
-        for price, name in enumerate(names, 2):
-            self.environment[name]["price"] = price
-        self.work(0.5)
-        for name in names:
-            self.environment[name].clear()
 
-    def _store_of(self, name):
-        store = self.cluster.servers[name].machine.transactions.store
-        store.freeze()
-        return store
+def plant_wrong_row(world, name):
+    """Change a row, and leave the running sum as it is."""
+    table = _store_of(world, name).sums._tables["sales"]
+    change = table.change
+    _store_of(world, name).connection.own("UPDATE sales SET amount = -1 WHERE rowid = 1")
+    assert _store_of(world, name).sums._tables["sales"].change != change
+    table.change = change
 
-    def plant_wrong_sum(self, name):
-        self._store_of(name).sums._tables["sales"].change += 1
 
-    def plant_wrong_row(self, name):
-        """Change a row, and leave the running sum as it is."""
-        table = self._store_of(name).sums._tables["sales"]
-        change = table.change
-        self._store_of(name).connection.own("UPDATE sales SET amount = -1 WHERE rowid = 1")
-        assert self._store_of(name).sums._tables["sales"].change != change
-        table.change = change
+# -- looking
 
-    # -- looking
 
-    def forget_history(self):
-        self.checks.clear()
-        self.jobs.clear()
+def forget_history(world):
+    world.checks.clear()
+    world.slowness.jobs.clear()
 
-    def times_of_checks(self, scans):
-        return [at for at, kind in self.checks.values() if kind is scans]
 
-    @property
-    def kinds(self):
-        """A letter for each check: "S" for a scan, "c" for a comparison of sums, and "-" without the field."""
-        return "".join({True: "S", False: "c"}.get(kind, "-") for _, kind in self.checks.values())
+def findings(world):
+    return max(world.cluster.running(), key=lambda node: node.raft.applied_index).sessions.comparisons.last
 
-    @property
-    def findings(self):
-        return max(self.cluster.running(), key=lambda node: node.raft.applied_index).sessions.comparisons.last
 
-    @property
-    def quarantined(self):
-        return [name for name in self.up() if self.node(name).replicas.is_quarantined]
+def has_scanned_all(world):
+    """Return whether the last check is a scan at which all servers have agreed."""
+    last = findings(world)
+    return last and world.checks.kinds.endswith("S") and last.all_agreed == last.current.at
 
-    def has_scanned_all(self):
-        """Return whether the last check is a scan at which all servers have agreed."""
-        findings = self.findings
-        return findings and self.kinds.endswith("S") and findings.all_agreed == findings.current.at
 
-    def stays_idle(self, seconds):
-        leader = self.cluster.elect()
-        index = leader.raft.log.last_index
-        self.run(seconds)
-        return leader.raft.log.last_index == index
-
-    def reason_codes(self, name):
-        return {reason.code for reason in self.node(name).reasons()}
+def stays_idle(world, seconds):
+    leader = world.cluster.elect()
+    index = leader.raft.log.last_index
+    world.run(seconds)
+    return leader.raft.log.last_index == index

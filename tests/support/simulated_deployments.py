@@ -12,10 +12,9 @@ from twisted.internet.task import deferLater
 from zope.interface import implementer
 
 from tests.support.checked_verification import CheckedVerification
-from tests.support.simulated_clients import Network
-from tests.support.tills import first, host
-from txraft.client.driver import result_of
-from txraft.config.plugins import id_of
+from tests.support.machine_kinds import TYPED, keys_of
+from tests.support.slow_worlds import Slowness, wrap
+from tests.support.tills import host
 from txraft.deploy import replay_job, tracked_state
 from txraft.deploy.replay_job import ISourceArchive
 from txraft.deploy.same_state import control_result
@@ -26,10 +25,7 @@ from txraft.sessions.active_code import CodeId
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.model.stores import fingerprinted
-from txraft.typed.plugin import TypedPlugin
-from txraft.typed.state_machine import TypedStateMachine
 
-SELL = first.Till.sell
 WAY = SnapshotWay.INLINE
 
 
@@ -79,7 +75,8 @@ class KeptCode:
         return self._key_of(code) is not None
 
     def _key_of(self, code):
-        return next((key for key in reversed(self.copies) if code.has_source(CodeId(key[0], None, dict(key[1])))), None)
+        ids = {key: CodeId(key[0], None, dict(key[1]), keys=keys_of(each)) for key, each in self.copies.items()}
+        return next((key for key in reversed(ids) if code.has_source(ids[key])), None)
 
     def keep_only(self, codes):
         keys = {*map(self._key_of, codes), self._world.key_of(self._name)}
@@ -134,25 +131,101 @@ class KeptCode:
             raise
 
 
+class CheckHistory:
+    """
+    The comparisons of replicas that any server has applied.
+
+    :ivar alarmed: the servers that have had an alarm at any time.
+    """
+
+    def __init__(self, clock):
+        self.alarmed = set()
+        self._clock, self._checks, self._newest_index = clock, [], 0
+
+    def watch(self, table):
+        def record(apply, at, data):
+            apply(at, data)
+            if table.last is not None:
+                self.alarmed.update(table.last.alarms)
+                if table.last.current.at.index > self._newest_index:
+                    self._newest_index = at.index
+                    self._checks.append((self._clock.now, table.last.current.check.scans))
+
+        wrap(table, "apply", record)
+
+    def clear(self):
+        self._checks.clear()
+
+    def times(self, scans):
+        return [at for at, kind in self._checks if kind is scans]
+
+    @property
+    def kinds(self):
+        """A letter for each check: "S" for a scan, "c" for a comparison of sums, and "-" without the field `scans`."""
+        return "".join({True: "S", False: "c"}.get(kind, "-") for _, kind in self._checks)
+
+
 class World:
     """
-    Servers that begin with the same code.
+    A running cluster of the servers s1, s2 and so on. Its state machine is a till, to which clients add sales.
+
+        World()                                           # three servers with a typed class
+        World(kind=PLUGIN, size=1)                        # a plugin; `machine_kinds` also has UNPROTECTED
+        World(kind=HASHED)                                # a plugin with digests
+        World(kind=PLUGIN, code=keyed(plain, limit="9"))  # a plugin with configuration keys
+        World(slow=True).set_times(digest_s=20)           # a state that is as slow as a large one
+
+    The options can be combined. Four functions return common combinations, and their modules have helpers for them:
+    `switches.rollout_world` (slow, before a switch of code), `scanned_worlds.scanned_world` (the same with a
+    `Database`), `timed_worlds.timed_world` (a plugin with timed snapshots) and `working_worlds.working_world` (slow
+    commands). Call `show_code` first.
+
+    :param code: a module of `tills`, or a dict with one for each server. By default, the kind's code.
+    :param passive: the number of additional servers, which aren't members and haven't started.
+    :param slow: whether jobs take time. This adds `slowness`, with its `set_times` and `jobs_of`; see `slow_worlds`.
+    :param forks: a plugin's `ForkedSnapshots`. Without it, each start picks a random way to take snapshots.
+    :param on_start: called with the world and a server's name after each start.
+    :param settings: fields of `NodeSettings`.
 
     :ivar told: the result of each acknowledged sale, by its number.
     :ivar snapshots: the machine's chunks of each snapshot that has reached a disk.
     :ivar kept: each server's copies. Without `has_copies`, they stay empty, as for a class in `__main__`.
     :ivar libraries: those that are installed on each host. A server finds them at its start.
     :ivar files: the same for dependencies, whose text is also their hash. So are `builds` and `environment`.
+    :ivar limits: the same for the largest amount that a plugin counts.
+    :ivar protected: the plugin's attribute, for the servers that start from now on. By default, the kind's.
+    :ivar stopping: the jobs of `begin_stop` that are in progress, by server.
     """
 
-    has_digests = True
-
-    def __init__(self, seed=0, size=3, passive=0, code=first, has_copies=True, files=None, **settings):
-        self.files, self.builds, self.environment, self.notes = files or {}, {}, {}, {}
-        self.has_copies, self.kept, self.libraries = has_copies, {}, {}
-        self.codes, self.told, self.snapshots = {}, {}, []
+    def __init__(
+        self,
+        seed=0,
+        *,
+        kind=TYPED,
+        code=None,
+        protected=None,
+        size=3,
+        passive=0,
+        has_copies=True,
+        files=(),
+        libraries=(),
+        limits=(),
+        slow=False,
+        forks=None,
+        on_start=lambda world, name: None,
+        **settings,
+    ):
+        self.kind, self.forks, self.on_start = kind, forks, on_start
+        self.protected = kind.protected if protected is None else protected
+        self.files, self.libraries, self.limits = dict(files), dict(libraries), dict(limits)
+        self.has_copies, self.kept, self.builds, self.environment, self.notes = has_copies, {}, {}, {}, {}
+        self.codes, self.told, self.snapshots, self.stopping = {}, {}, [], {}
         self.rng, self._numbers = random.Random(seed), itertools.count()
         self.cluster = Cluster(seed, size, machine_of=self.new_machine, passive=passive, **settings)
+        self.slowness = Slowness(self.cluster) if slow else None
+        if slow:
+            self.set_times, self.jobs_of = self.slowness.set_times, self.slowness.jobs_of
+        self.checks = CheckHistory(self.cluster.clock)
         self.ids, self.run, self.node = self.cluster.founders, self.cluster.run, self.cluster.node
         # An unconfirmed state may differ from any replay. `check` judges snapshots and the final state instead.
         self.cluster.record.check_state = lambda position, chunks: True
@@ -161,32 +234,35 @@ class World:
         self.cluster.record.require_table = lambda *facts: (
             self.node(facts[-1])._state.provenance.unconfirmed_index or same_table(*facts)
         )
-        self.cluster.record.compares = self.has_digests
-        self.network = self.connect_clients(seed)
+        self.cluster.record.compares = kind.has_digests
+        self.network = kind.network(self.cluster, seed)
         for name in self.ids:
-            self.start(name, code[name] if isinstance(code, dict) else code)
+            self.start(name, code[name] if isinstance(code, dict) else code or kind.code)
         self.wait(lambda: all(map(self.has_begun, self.ids)))
 
-    def connect_clients(self, seed):
-        return Network(self.cluster, seed)
-
     def has_begun(self, name):
-        return self.serves(name) and self.active(name)
+        """Return whether this server serves, and has an active code if the cluster can choose one."""
+        are_alike = len({code.Till for code in self.codes.values()}) == 1
+        return self.serves(name) and (self.active(name) or self.protected is False or not are_alike)
 
-    def build(self, code):
-        return TypedStateMachine(code.Till)
-
-    def machine_id(self, code):
-        return id_of(TypedPlugin(code.Till))
+    def build(self, code, name=None):
+        machine = self.kind.build(code)
+        if self.forks:
+            self.forks.adapt(machine, name, self.cluster.clock)
+        return machine
 
     def new_machine(self, name, code=None):
-        machine = self.build(code or self.codes[name])
+        code = code or self.codes[name]
+        machine, keys = self.build(code, name), keys_of(code)
         machine.installed = {
             "libraries": self.libraries.get(name, {"rates": "1.0"}),
             "dependencies": self.files.get(name, {}),
             "builds": self.builds.get(name, {"Python": "3.11"}),
+            "keys": keys,
         }
-        apply, environment = machine.apply, self.environment.get(name, {})
+        if (limit := self.limits.get(name, (keys or {}).get("limit"))) is not None:
+            machine.most = int(limit)
+        apply, environment = machine.apply, self.environment.setdefault(name, {})
 
         def apply_here(*arguments):
             host.SEEN = machine.installed["dependencies"] | environment
@@ -196,7 +272,8 @@ class World:
         return machine
 
     def key_of(self, name):
-        return fingerprinted(self.codes[name].Till).fingerprint, tuple(self.files.get(name, {}).items())
+        code = self.codes[name]
+        return fingerprinted(code.Till).fingerprint, tuple(self.files.get(name, {}).items()), repr(keys_of(code))
 
     def with_other_hosts(self):
         """Let the same entry have other results on another host, or after a restart. The test judges them."""
@@ -207,12 +284,15 @@ class World:
 
     def start(self, name, code=None, **settings):
         self.codes[name] = code or self.codes[name]
-        self.cluster.servers[name].machine_id = self.machine_id(self.codes[name])
+        self.cluster.servers[name].machine_id = self.kind.machine_id(self.codes[name])
         usual, self.cluster.settings = self.cluster.settings, self.cluster.settings | settings
         kept, start_service = self.kept.setdefault(name, KeptCode(self, name)), RaftNode.startService
 
         def start_as_assembled(node):
             node.kept_code, node.evidence.store = kept, self.notes.setdefault(name, Notes())
+            node.deployments.is_wanted = self.protected
+            if self.slowness:
+                self.slowness.slow_down(node)
             start_service(node)
 
         with mock.patch.object(RaftNode, "startService", start_as_assembled):
@@ -220,13 +300,47 @@ class World:
         self.cluster.settings = usual
         if self.has_copies:
             kept.copies[self.key_of(name)] = self.codes[name]
+        if self.slowness and (factory := getattr(self.network, "factories", {}).get(name)):
+            self.slowness.slow_down_port(name, factory)
+        if self.forks:
+            self.forks.attach(self.cluster.servers[name])
+        self.checks.watch(self.node(name).sessions.comparisons)
+        self.on_start(self, name)
+
+    def start_again(self, *names, **environment):
+        """Kill these servers if they run, and start them in this environment."""
+        self.kill(*(name for name in names if name in self.up()))
+        for name in names:
+            self.environment[name] = {**environment}
+            self.start(name)
 
     def kill(self, *names):
         for name in names:
+            self.stopping.pop(name, None)
             self.network.crash(name)
+
+    def begin_stop(self, name):
+        """Send SIGTERM in a slow world, and return the stop's `Job`. The server may be killed before that ends."""
+        node = self.node(name)
+        clock = self.cluster.servers[name].clock
+        job = self.stopping[name] = self.slowness.begin_job("stop", name)
+
+        def leave():
+            node.leave().addCallback(lambda _: node.stopService()).addCallback(lambda _: clock.callLater(0, end))
+
+        def end():
+            job.ended_at = self.now
+            self.kill(name)
+
+        clock.when_awake(leave)
+        return job
 
     def stop(self, *names):
         """Stop these servers at once, as SIGTERM does."""
+        if self.slowness:
+            stops = [*map(self.begin_stop, names)]
+            self.wait(lambda: all(stop.has_ended for stop in stops))
+            return
         going = {*names}
 
         def end(_, name):
@@ -244,13 +358,22 @@ class World:
 
     # -- looking
 
-    def wait(self, condition, seconds=60):
+    @property
+    def now(self):
+        return self.cluster.clock.now
+
+    def wait(self, condition, seconds=None):
+        if seconds is None:
+            seconds = 600 if self.slowness else 60
         assert self.cluster.run_until(lambda: bool(condition()), seconds), {
             node.raft.server_id: node.status().waiting_for for node in self.cluster.running()
         }
 
     def up(self):
         return [name for name, server in self.cluster.servers.items() if server.node is not None]
+
+    def leader(self):
+        return self.cluster.elect().raft.server_id
 
     def active(self, name):
         code = self.node(name).sessions.comparisons.code
@@ -287,20 +410,24 @@ class World:
         wanted = fingerprinted(code.Till).fingerprint
         return all(self.serves(name) and self.active(name) == wanted for name in self.up())
 
+    def catch_up(self):
+        """Wait until each running server has applied what any of them has applied by now."""
+        index = max(node.raft.applied_index for node in self.cluster.running())
+        self.wait(lambda: all(node.raft.applied_index >= index for node in self.cluster.running()))
+
+    def totals(self):
+        """Return the total of each running server's plugin, once it has applied what the others have."""
+        self.catch_up()
+        return [self.cluster.servers[name].machine.total for name in self.up()]
+
     # -- clients
 
     def client(self, names=None, timeout_s=60):
-        return self.network.client(timeout_s, first.Till, servers=",".join(f"{name}:1" for name in names or self.ids))
+        return self.kind.client(self.network, names or self.ids, timeout_s)
 
     def begin_sale(self, client, amount, then=lambda: None):
         number = next(self._numbers)
-
-        def answered(outcome):
-            if isinstance(outcome, bytes):
-                self.told[number] = result_of(SELL, outcome)
-            then()
-
-        client.call(SELL, (number, amount), {}, answered)
+        self.kind.sell(self, client, (number, amount), lambda total: self.told.setdefault(number, total), then)
         return number
 
     def sell(self, amount, *names):
@@ -328,8 +455,7 @@ class World:
         self.wait(lambda: self.all_serve(code))
         self.sell(1)
         told = {**self.told}
-        index = max(node.raft.applied_index for node in self.cluster.running())
-        self.wait(lambda: all(node.raft.applied_index >= index for node in self.cluster.running()))
+        self.catch_up()
         for name in self.up():
             receipts = self.cluster.servers[name].machine.machine.receipts
             assert {number: receipts.get(number) for number in told} == told, name

@@ -1,4 +1,4 @@
-"""A rollout in one of the `slow_worlds`, with clients that sell and read all the time. It judges what they saw."""
+"""A rollout in a slow `World`, with clients that sell and read all the time. It judges what they saw."""
 
 from __future__ import annotations
 
@@ -6,7 +6,9 @@ import math
 from functools import partial
 from unittest import mock
 
-from tests.support.slow_worlds import SlowHashedPluginWorld, SlowPluginWorld, SlowWorld, wrap
+from tests.support.machine_kinds import HASHED, PLUGIN, TYPED
+from tests.support.simulated_deployments import World
+from tests.support.slow_worlds import wrap
 from tests.support.tills import capped, first, plain, plain_capped, plain_hashed, plain_hashed_tight
 from txraft.client.driver import result_of
 from txraft.core.change import Change
@@ -14,11 +16,11 @@ from txraft.errors import Refusal
 from txraft.user_code.fingerprint import code_of
 
 KINDS = {
-    "typed": (SlowWorld, first, capped, 1000),
-    "plugin": (SlowPluginWorld, plain, plain_capped, 1000),
-    "hashed": (SlowHashedPluginWorld, plain_hashed, plain_hashed_tight, 100),
+    "typed": (TYPED, first, capped, 1000),
+    "plugin": (PLUGIN, plain, plain_capped, 1000),
+    "hashed": (HASHED, plain_hashed, plain_hashed_tight, 100),
 }
-"""The world, the old code, the new code, and the most that the new code counts for one sale."""
+"""The kind of machine, the old code, the new code, and the most that the new code counts for one sale."""
 
 FEW_TICKS = {
     "heartbeat_rate": 320,
@@ -48,8 +50,8 @@ class Rollout:
     """
 
     def __init__(self, kind, seed=0, has_learner=False, **settings):
-        world_class, self.old, self.new, self._most = KINDS[kind]
-        self.world = world = world_class(seed, passive=has_learner, **settings)
+        machine_kind, self.old, self.new, self._most = KINDS[kind]
+        self.world = world = World(seed, kind=machine_kind, slow=True, passive=has_learner, **settings)
         self.is_typed = kind == "typed"
         self.amounts = [1, TIMER]
         self.totals = []
@@ -59,7 +61,7 @@ class Rollout:
         """The fingerprint of each code that has been active, by its first entry."""
         self._sold = {}
         self._receipts_read = set()
-        wrap(world, "start", self._start)
+        world.on_start = lambda world, name: _Observer(self, name)
         wrap(world, "begin_sale", self._begin_sale)
         for name in world.ids:
             _Observer(self, name)
@@ -67,10 +69,6 @@ class Rollout:
             world.start(LEARNER, self.old)
             world.cluster.elect().change_membership(Change(learners=(LEARNER,)))
             world.wait(lambda: world.has_begun(LEARNER))
-
-    def _start(self, start, name, code=None):
-        start(name, code)
-        _Observer(self, name)
 
     def require(self, holds, fault):
         if not holds:
@@ -152,7 +150,7 @@ class Rollout:
         assert not self.faults, self.faults
         world.wait(lambda: world.all_serve(self.new))
         self.amounts.clear()
-        world.times.clear()
+        world.slowness.times.clear()
         world.wait(lambda: not any(server.clock.is_paused for server in world.cluster.servers.values()))
         world.check(self.new)
         assert not self.faults, self.faults

@@ -1,7 +1,7 @@
 """
-The worlds of `simulated_deployments` and `simulated_plugins`, with small states that are as slow as large ones.
+The option `slow` of a `World`, which makes a small state as slow as a large one.
 
-    world = SlowWorld()
+    world = World(slow=True)
     world.set_times(digest_s=20, snapshot_s=2)
     world.set_times("s2", restore_s=5, restore_blocks=True)
     ...
@@ -13,17 +13,13 @@ from __future__ import annotations
 
 from collections import defaultdict
 from functools import partial
-from unittest import mock
 
 import attrs
 import msgspec
 from twisted.internet.defer import Deferred
 from twisted.internet.task import deferLater
 
-from tests.support.simulated_deployments import World
-from tests.support.simulated_plugins import HashedPluginWorld, PluginWorld
 from txraft.errors import ChildFailed
-from txraft.node import RaftNode
 
 CHUNK_S = 0.5
 """A slow transfer makes progress at about this interval."""
@@ -73,12 +69,12 @@ class Job:
 
 
 class _Process:
-    """Slows down the jobs of one process, and adds them to the world's `jobs`."""
+    """Slows down the jobs of one process, and adds them to `Slowness.jobs`."""
 
-    def __init__(self, world, node):
-        self._world = world
+    def __init__(self, slowness, node):
+        self._slowness = slowness
         self._name = node.settings.server_id
-        self._server = world.cluster.servers[self._name]
+        self._server = slowness.cluster.servers[self._name]
         self._clock = self._server.clock
         self._digester = node.replicas.digester
         self._digester.digest = self._digest
@@ -91,7 +87,7 @@ class _Process:
 
     @property
     def _times(self):
-        return self._world.times[self._name]
+        return self._slowness.times[self._name]
 
     def _end(self, result, job):
         job.ended_at = self._clock.seconds()
@@ -110,7 +106,7 @@ class _Process:
             scanned = {name: each._replace(cost_s=times.scan_s) for name, each in digest.scanned.items()}
             scan_s = times.scan_s * len(scanned)
             if scanned:
-                scan = self._world.begin_job("scan", self._name)
+                scan = self._slowness.begin_job("scan", self._name)
                 await self._spend(scan_s)
                 if times.scan_fails:
                     raise ChildFailed("it has run out of memory")
@@ -118,11 +114,11 @@ class _Process:
             self._digester.cost_ms = int(1000 * times.digest_s)
             return msgspec.structs.replace(digest, cost_ms=int(1000 * (times.digest_s + scan_s)), scanned=scanned)
 
-        job = self._world.begin_job("digest", self._name)
+        job = self._slowness.begin_job("digest", self._name)
         return Deferred.fromCoroutine(hash_state(self._times)).addCallback(self._end, job)
 
     def _begin_snapshot(self, begin, attempt):
-        job = self._world.begin_job("snapshot", self._name)
+        job = self._slowness.begin_job("snapshot", self._name)
         return begin(attempt).addCallback(self._end, job)
 
     async def _write_snapshot(self, before_keeping, *arguments):
@@ -133,7 +129,7 @@ class _Process:
         return open_snapshot(snapshot).addCallback(_Reader, self._begin_restore)
 
     async def _begin_restore(self):
-        self._restoring = self._world.begin_job("restore", self._name)
+        self._restoring = self._slowness.begin_job("restore", self._name)
         # Without a pending restore, the reader is the child of a replay, which blocks nobody.
         if not (self._times.restore_blocks and self._server.node.snapshots.is_restoring):
             await self._spend(self._times.restore_s)
@@ -146,14 +142,14 @@ class _Process:
 
     def _send(self, send_snapshot, receiver, snapshot, reader):
         async def read_slowly(read, offset, most):
-            seconds = max(self._times.transfer_s, self._world.times[receiver].transfer_s)
+            seconds = max(self._times.transfer_s, self._slowness.times[receiver].transfer_s)
             data = await read(offset, min(most, 1 + int(snapshot.size * CHUNK_S / seconds)) if seconds else most)
             await self._spend(seconds * len(data) / snapshot.size)
             return data
 
         wrap(reader, "read", lambda *arguments: Deferred.fromCoroutine(read_slowly(*arguments)))
         transfer = send_snapshot(receiver, snapshot, reader)
-        transfer.done.addCallback(self._end, self._world.begin_job("transfer", receiver))
+        transfer.done.addCallback(self._end, self._slowness.begin_job("transfer", receiver))
         return transfer
 
 
@@ -177,24 +173,18 @@ def wrap(owner, name, wrapper):
     setattr(owner, name, partial(wrapper, getattr(owner, name)))
 
 
-class Slow:
+class Slowness:
     """
-    Adds the times to a `World`. The cluster is quick until `set_times`, and learns a cost only by doing the job.
+    The durations of a cluster's jobs. The cluster is quick until `set_times`, and learns a cost only by doing the job.
 
     :ivar times: each server's `Times`. They outlast a restart.
     :ivar jobs: each `Job` that has begun, in that order.
-    :ivar stopping: the stops in progress, by server.
     """
 
-    def __init__(self, *arguments, **options):
+    def __init__(self, cluster):
+        self.cluster = cluster
         self.times = defaultdict(Times)
         self.jobs = []
-        self.stopping = {}
-        super().__init__(*arguments, **options)
-
-    @property
-    def now(self):
-        return self.cluster.clock.now
 
     def set_times(self, *names, **times):
         """Change these fields of `Times` on these servers, or on all. Of the running jobs, only transfers notice."""
@@ -202,7 +192,7 @@ class Slow:
             self.times[name] = attrs.evolve(self.times[name], **times)
 
     def begin_job(self, kind, name):
-        self.jobs.append(Job(kind, name, self.now))
+        self.jobs.append(Job(kind, name, self.cluster.clock.now))
         return self.jobs[-1]
 
     def jobs_of(self, kind, *names, since=0.0):
@@ -210,45 +200,12 @@ class Slow:
         names = names or self.cluster.ids
         return [job for job in self.jobs if job.kind == kind and job.name in names and job.began_at >= since]
 
-    def start(self, name, code=None, **settings):
-        start_service = RaftNode.startService
+    def slow_down(self, node):
+        """Apply the times to a node that is about to start."""
+        _Process(self, node)
 
-        def start_slow(node):
-            _Process(self, node)
-            start_service(node)
-
-        with mock.patch.object(RaftNode, "startService", start_slow):
-            super().start(name, code, **settings)
-        if factory := getattr(self.network, "factories", {}).get(name):
-            wrap(factory, "buildProtocol", partial(_read_when_awake, self.cluster.servers[name].clock))
-
-    def kill(self, *names):
-        for name in names:
-            self.stopping.pop(name, None)
-        super().kill(*names)
-
-    def begin_stop(self, name):
-        """Send SIGTERM, and return the stop's `Job` at once. The server may be killed meanwhile."""
-        node = self.node(name)
-        clock = self.cluster.servers[name].clock
-        job = self.stopping[name] = self.begin_job("stop", name)
-
-        def leave():
-            node.leave().addCallback(lambda _: node.stopService()).addCallback(lambda _: clock.callLater(0, end))
-
-        def end():
-            job.ended_at = self.now
-            self.kill(name)
-
-        clock.when_awake(leave)
-        return job
-
-    def stop(self, *names):
-        stops = [*map(self.begin_stop, names)]
-        self.wait(lambda: all(stop.has_ended for stop in stops))
-
-    def wait(self, condition, seconds=600):
-        super().wait(condition, seconds)
+    def slow_down_port(self, name, factory):
+        wrap(factory, "buildProtocol", partial(_read_when_awake, self.cluster.servers[name].clock))
 
 
 def _read_when_awake(clock, build_protocol, address):
@@ -267,15 +224,3 @@ def _read_when_awake(clock, build_protocol, address):
     wrap(protocol, "dataReceived", arrive)
     wrap(protocol, "connectionLost", arrive)
     return protocol
-
-
-class SlowWorld(Slow, World):
-    """A typed class."""
-
-
-class SlowPluginWorld(Slow, PluginWorld):
-    """A plugin without digests."""
-
-
-class SlowHashedPluginWorld(Slow, HashedPluginWorld):
-    """A plugin with digests."""

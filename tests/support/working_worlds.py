@@ -2,75 +2,47 @@
 
 from __future__ import annotations
 
+from tests.support.machine_kinds import TYPED
 from tests.support.simulated_deployments import World
-from tests.support.simulated_plugins import HashedPluginWorld, PluginWorld
-from tests.support.timed_worlds import CALM, TimedWorld
+from tests.support.timed_worlds import CALM
 
 COMMAND_S = 0.2
 DEFAULTS = {"max_replay_time": 3000, "log_keep_entries": 10_000}
 
 
-class Working:
-    """Mix this into a `World`."""
-
-    timing = CALM
-
-    def __init__(self, **options):
-        super().__init__(**{**self.timing, **DEFAULTS, **options})
-        self.with_other_hosts()
-        for server in self.cluster.servers.values():
-            server.apply_seconds = COMMAND_S
-
-    def work(self, seconds, amount=1):
-        """Sell until each server has spent this long on it."""
-        for _ in range(round(seconds / COMMAND_S)):
-            self.sell(amount, *filter(self.serves, self.up()))
-            self.run(COMMAND_S / 2)
-
-    def roles(self):
-        """Return the leader, and then the followers."""
-        leader = self.cluster.elect().raft.server_id
-        return leader, *(name for name in self.up() if name != leader)
-
-    def extra_of(self, name):
-        """Return the metadata of the server's marked snapshot, or None."""
-        return next((each.meta for each in self.node(name)._store.snapshots.kept() if each.meta.extra), None)
-
-    def with_extras(self):
-        return [name for name in self.up() if self.extra_of(name)]
-
-    def files_of(self, name, part):
-        return [each for each in self.cluster.servers[name].disk.file_names() if part in each]
-
-    def replay_s(self):
-        return max(node.status().snapshots.replay_s for node in self.cluster.running())
-
-    def sentences(self, name, code):
-        return [each.sentence for each in self.node(name).reasons() if each.code == code]
-
-    def start_again(self, *names, **environment):
-        """Kill these servers if they run, and start them in this environment."""
-        self.kill(*(name for name in names if name in self.up()))
-        for name in names:
-            self.environment[name] = environment
-            self.start(name)
-
-    def wait_for_service(self, seconds=60):
-        self.wait(lambda: all(map(self.serves, self.up())), seconds)
+def working_world(kind=TYPED, **options):
+    """Return a world in which each command takes `COMMAND_S`."""
+    world = World(kind=kind, **CALM | DEFAULTS | options).with_other_hosts()
+    for server in world.cluster.servers.values():
+        server.apply_seconds = COMMAND_S
+    return world
 
 
-class Typed(Working, World):
-    pass
+def work(world, seconds, amount=1):
+    """Sell until each server has spent this long on it."""
+    for _ in range(round(seconds / COMMAND_S)):
+        world.sell(amount, *filter(world.serves, world.up()))
+        world.run(COMMAND_S / 2)
 
 
-class Hashed(Working, HashedPluginWorld):
-    pass
+def roles(world):
+    """Return the leader, and then the followers."""
+    leader = world.leader()
+    return leader, *(name for name in world.up() if name != leader)
 
 
-class Unprotected(Working, PluginWorld):
-    def __init__(self, **options):
-        super().__init__(protected=False, **options)
+def extra_of(world, name):
+    """Return the metadata of the server's marked snapshot, or None."""
+    return next((each.meta for each in world.node(name)._store.snapshots.kept() if each.meta.extra), None)
 
 
-class Unhashed(Working, TimedWorld):
-    timing = {}
+def with_extras(world):
+    return [name for name in world.up() if extra_of(world, name)]
+
+
+def files_of(world, name, part):
+    return [each for each in world.cluster.servers[name].disk.file_names() if part in each]
+
+
+def wait_for_service(world, seconds=60):
+    world.wait(lambda: all(map(world.serves, world.up())), seconds)
