@@ -1,23 +1,15 @@
 """Pages of the log also have the entries that timed snapshots have dropped from memory."""
 
-import pytest
 from twisted.internet.defer import Deferred
 
 from tests.support.http import Admin
-from tests.support.simulated_deployments import show_code
+from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.working_worlds import files_of, roles, wait_for_service, work, working_world
 from txraft.admin.operations.log_search import LIMIT_S, LogSearch
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.stopped import Paths
-from txraft.testing.world import server as simulated
 
 PATHS = Paths("/data", "/data/raft.log", "/data/raft.state", "/data/snapshots")
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def admin_of(world, name="s1"):

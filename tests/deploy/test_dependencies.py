@@ -2,19 +2,12 @@
 
 import pytest
 
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import priced
 from txraft.core.change import Change
 from txraft.deploy.rules import recording
-from txraft.testing.world import server as simulated
 
 THREE, FIVE = {"price": "3"}, {"price": "5"}
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def shop(size=3, files=THREE, **settings):

@@ -3,18 +3,11 @@
 import pytest
 
 from tests.support.seeds import seeds
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import derived, listing, unguarded
 from txraft.errors import SnapshotRefused
 from txraft.node.upgrades import Upgrades
-from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 @pytest.fixture

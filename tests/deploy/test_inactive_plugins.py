@@ -3,7 +3,7 @@
 import pytest
 
 from tests.support.machine_kinds import HASHED, PLUGIN
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import (
     plain,
     plain_capped,
@@ -13,13 +13,6 @@ from tests.support.tills import (
     plain_reworded,
 )
 from txraft.errors import MachineError, Refusal, SnapshotRefused
-from txraft.testing.world import server as simulated
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def machine_of(world, name):

@@ -3,21 +3,14 @@
 import pytest
 from twisted.internet.defer import Deferred
 
-from tests.support.simulated_deployments import show_code
+from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.slow_rollouts import FEW_TICKS, KINDS, LEARNER, Rollout
 from txraft.deploy.rules.facts import Replay
-from txraft.testing.world import server as simulated
 
 SUCCESSOR = "s1"
 OTHER = "s2"
 LAST = "s3"
 STEPS = ["chosen", "writing", "written", "sending", "stored", "restoring", "restored", "checked", "transferred"]
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def before_the_last_stop(kind, has_learner=False):

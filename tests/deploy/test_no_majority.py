@@ -4,14 +4,14 @@ import pytest
 
 from tests.support.machine_kinds import HASHED, PLUGIN, TYPED
 from tests.support.nodes import Outcome
-from tests.support.switches import (  # noqa: F401
+from tests.support.simulated_deployments import visible_code  # noqa: F401
+from tests.support.switches import (
     STANDBYS,
     before_switch,
     put_on_standby,
     rollout_world,
     signal,
     start_changed,
-    visible_code,
     wait_for_exit,
 )
 from tests.support.tills import plain_capped, plain_hashed_tight, plain_tight, third

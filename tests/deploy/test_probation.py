@@ -4,20 +4,13 @@ import msgspec
 import pytest
 
 from tests.support.machine_kinds import HASHED, TYPED, UNPROTECTED
-from tests.support.simulated_deployments import show_code
+from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.tills import capped, priced, stamped
 from tests.support.working_worlds import roles, wait_for_service, with_extras, work, working_world
 from txraft.deploy import timed_snapshots
 from txraft.deploy.tracked_state import TrackedState
 from txraft.parts.coordinator import Coordinator
-from txraft.testing.world import server as simulated
 from txraft.typed.state_machine import TypedStateMachine
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def saving(world):

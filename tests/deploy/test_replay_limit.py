@@ -5,7 +5,7 @@ import re
 import pytest
 
 from tests.support.machine_kinds import HASHED, PLUGIN, TYPED, UNPROTECTED
-from tests.support.simulated_deployments import show_code
+from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.tills import capped, first, priced
 from tests.support.timed_worlds import ForkedSnapshots, sell_and_save
 from tests.support.working_worlds import (
@@ -25,12 +25,6 @@ from txraft.monitoring.health import Health
 from txraft.monitoring.monitor import History, Monitor
 from txraft.node.snapshots import keeper, replay_limit, taking
 from txraft.testing.world import server as simulated
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def replay_s(world):

@@ -3,24 +3,17 @@
 import pytest
 from twisted.logger import formatEvent
 
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import capped, first, listing, third, unguarded
 from txraft.core.change import Change
 from txraft.deploy.rules import recovery
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.errors import WrongVersion
 from txraft.monitoring.health import Health
-from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of
 
 ACCEPT_CAPPED = {"accept_changed_code": code_of(capped.Till).fingerprint}
 NEWER = {"rates": "2.0"}
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def with_a_past(**settings):

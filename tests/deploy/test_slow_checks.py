@@ -4,7 +4,8 @@ import pytest
 
 from tests.support.machine_kinds import HASHED
 from tests.support.nodes import Outcome
-from tests.support.switches import (  # noqa: F401
+from tests.support.simulated_deployments import visible_code  # noqa: F401
+from tests.support.switches import (
     LARGE_SALE,
     STANDBYS,
     before_switch,
@@ -17,7 +18,6 @@ from tests.support.switches import (  # noqa: F401
     since_signal,
     start_changed,
     switch,
-    visible_code,
     wait_for_exit,
 )
 from tests.support.tills import capped

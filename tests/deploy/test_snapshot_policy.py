@@ -5,20 +5,13 @@ import errno
 import pytest
 
 from tests.support.machine_kinds import HASHED
-from tests.support.simulated_deployments import show_code
+from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.working_worlds import files_of, with_extras, work, working_world
 from txraft.deploy.rules import snapshots as rows
 from txraft.node.snapshots import policy
 from txraft.node.snapshots.policy import Cause, Kind, Obstacle, OnFailure
-from txraft.testing.world import server as simulated
 
 RAINING = Obstacle("it is raining")
-
-
-@pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 @pytest.fixture

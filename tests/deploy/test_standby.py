@@ -5,19 +5,13 @@ from twisted.python.failure import Failure
 
 from tests.support.machine_kinds import PLUGIN, TYPED
 from tests.support.manhole import Telnet
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import capped, first, plain, plain_capped
 from txraft.admin.operations.operations import Operations
 from txraft.admin.problems import problem_of
 from txraft.core.change import Change
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.errors import ChangeRefused, ChangeUnderWay
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
 
 
 def with_standbys(*names):

@@ -3,23 +3,16 @@
 import pytest
 
 from tests.support.machine_kinds import PLUGIN, TYPED
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import capped, first, plain, plain_capped, plain_failing
 from txraft.errors import SnapshotRefused
 from txraft.node.snapshots import keeper
-from txraft.testing.world import server as simulated
 
 CANARIES = {
     "a plugin": (PLUGIN, plain, plain_capped),
     "a plugin that has raised": (PLUGIN, plain, plain_failing),
     "a typed class": (TYPED, first, capped),
 }
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 @pytest.fixture(params=CANARIES.values(), ids=CANARIES)

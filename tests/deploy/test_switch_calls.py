@@ -7,7 +7,8 @@ import pytest
 from tests.support.machine_kinds import HASHED, SELL
 from tests.support.nodes import Outcome
 from tests.support.simulated_api import Ports
-from tests.support.switches import (  # noqa: F401
+from tests.support.simulated_deployments import visible_code  # noqa: F401
+from tests.support.switches import (
     LARGE_SALE,
     ask,
     before_switch,
@@ -15,7 +16,6 @@ from tests.support.switches import (  # noqa: F401
     rollout_world,
     signal,
     since_signal,
-    visible_code,
     wait_for_exit,
 )
 from tests.support.tills import capped, first, locked

@@ -7,7 +7,8 @@ import pytest
 
 from tests.support.machine_kinds import HASHED, TYPED
 from tests.support.nodes import Outcome
-from tests.support.switches import (  # noqa: F401
+from tests.support.simulated_deployments import visible_code  # noqa: F401
+from tests.support.switches import (
     LARGE_SALE,
     STANDBYS,
     ask,
@@ -21,7 +22,6 @@ from tests.support.switches import (  # noqa: F401
     since_signal,
     start_changed,
     switch,
-    visible_code,
     wait_for_exit,
 )
 from tests.support.tills import capped, first, plain_hashed_tight, tabled

@@ -4,21 +4,14 @@ import msgspec
 import pytest
 from twisted.internet.defer import Deferred
 
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import priced, reordered
 from txraft.deploy.checksums import MAX_CHECKPOINTS, decode
 from txraft.deploy.rules import recovery
 from txraft.deploy.verifier import OWN, RECEIVED
 from txraft.errors import SnapshotRefused
-from txraft.testing.world import server as simulated
 
 RAISES, OTHER_RESULT = {"limit": "10"}, {"price": "2"}
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def shop(size=3, **settings):

@@ -4,21 +4,14 @@ import re
 
 import pytest
 
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import extended, priced, reordered, stamped
 from txraft.deploy import texts
 from txraft.deploy.rules import recovery
 from txraft.errors import SnapshotRefused
-from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import OVERWRITTEN
 
 RAISES, DEARER, STAMPS = {"limit": "10"}, {"price": "2"}, {"stamps": "on"}
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def shop(size=3, code=priced, **settings):

@@ -3,19 +3,12 @@
 import pytest
 
 from tests.support.machine_kinds import TYPED, UNPROTECTED
-from tests.support.simulated_deployments import show_code
+from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.tills import first
 from tests.support.working_worlds import working_world
 from txraft.deploy.rules import snapshots as rows
 from txraft.errors import DatabaseFailed, MachineError, OutdatedData, SnapshotRefused
-from txraft.testing.world import server as simulated
 from txraft.typed.state_machine import TypedStateMachine
-
-
-@pytest.fixture(autouse=True)
-def quick(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def working(kind=TYPED, size=1):

@@ -7,6 +7,7 @@ import random
 from unittest import mock
 
 import attrs
+import pytest
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 from zope.interface import implementer
@@ -38,6 +39,13 @@ def show_code(monkeypatch):
 def _code_with_libraries(witness):
     code = witness._machine.code
     return code and attrs.evolve(code, **getattr(witness._machine, "installed", {"libraries": {}}))
+
+
+@pytest.fixture(autouse=True)
+def visible_code(monkeypatch):
+    """Import this fixture into a test file to call `show_code`, and to turn off the random deaths of children."""
+    show_code(monkeypatch)
+    monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
 
 
 class Notes:
@@ -178,7 +186,7 @@ class World:
     The options can be combined. Four functions return common combinations, and their modules have helpers for them:
     `switches.rollout_world` (slow, before a switch of code), `scanned_worlds.scanned_world` (the same with a
     `Database`), `timed_worlds.timed_world` (a plugin with timed snapshots) and `working_worlds.working_world` (slow
-    commands). Call `show_code` first.
+    commands). Import the fixture `visible_code`, or call `show_code` first.
 
     :param code: a module of `tills`, or a dict with one for each server. By default, the kind's code.
     :param passive: the number of additional servers, which aren't members and haven't started.

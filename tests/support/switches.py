@@ -2,11 +2,9 @@
 
 from __future__ import annotations
 
-import pytest
-
 from tests.support.machine_kinds import TYPED
 from tests.support.nodes import Outcome
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World
 from tests.support.tills import capped, first
 from tests.support.timed_worlds import CALM
 from txraft.client.driver import result_of
@@ -16,12 +14,6 @@ LARGE_SALE = 5000
 """`first` and `capped` compute different states from this amount."""
 NEW_FILES = {"notes": "new"}
 """This change has no effect on the results."""
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
 
 
 def rollout_world(kind=TYPED, **options):
