@@ -26,8 +26,8 @@ from txraft.admin.cli.recover import carry_out, disk_state_of, plan_recovery
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
-from txraft.deploy.checksum_file import ChecksumFile
-from txraft.deploy.checksums import Checkpoints
+from txraft.deploy.replay.checksum_file import ChecksumFile
+from txraft.deploy.replay.checksums import Checkpoints
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine, IStateMachinePlugin, ITimedStateMachine
 from txraft.sessions.comparisons import Check, DigestReport, encode

@@ -5,9 +5,9 @@ from types import SimpleNamespace
 
 import pytest
 
-from txraft.deploy import hand_over
-from txraft.deploy.hand_over import FINAL, Observed, State, next_state
 from txraft.deploy.replicas.rebuilding import Reached
+from txraft.deploy.switch import hand_over
+from txraft.deploy.switch.hand_over import FINAL, Observed, State, next_state
 
 SIGNAL = {"WAITING_FOR_PEERS": 0}
 COMPARED = SIGNAL | {"COMPARING": 1}

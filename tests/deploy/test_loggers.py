@@ -10,6 +10,7 @@ from txraft.compat.moved import MOVED
 @pytest.mark.parametrize(
     "name",
     [
+        "txraft.deploy.plugin_relay",
         "txraft.node.belonging",
         "txraft.node.deployments.deployments.Deployments",
         "txraft.node.deployments.evidence",

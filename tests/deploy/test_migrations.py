@@ -18,7 +18,7 @@ from txraft.client.driver import result_of
 from txraft.config.plugins import id_of
 from txraft.core.change import Change
 from txraft.core.leader import Leader
-from txraft.deploy import migrations
+from txraft.deploy.switch import migrations
 from txraft.errors import ChangeRefused, NotLeader
 from txraft.monitoring.monitor import Monitor
 from txraft.node.report_kinds import ReportKind

@@ -14,8 +14,8 @@ from tests.support.nodes import Outcome
 from tests.support.simulated_deployments import World
 from tests.support.tills import first, plain_capped
 from txraft.core.change import Change
-from txraft.deploy import plugin_relay
 from txraft.deploy.rules.facts import Unconfirmed
+from txraft.deploy.switch import plugin_relay
 from txraft.errors import (
     CommandTooLarge,
     FatalError,

@@ -24,8 +24,8 @@ import pytest
 from google.protobuf.duration_pb2 import Duration
 from twisted.python.failure import Failure
 
-from txraft.deploy import result_codec
-from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
+from txraft.deploy.switch import result_codec
+from txraft.deploy.switch.result_codec import CannotTravel, decode_result, encode_result
 from txraft.errors import Overloaded, SessionShared
 from txraft.user_code.fingerprint import Code
 

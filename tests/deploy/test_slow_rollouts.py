@@ -7,7 +7,7 @@ import pytest
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import show_code
 from tests.support.slow_rollouts import FEW_TICKS, LEARNER, Rollout
-from txraft.deploy.hand_over import LONGEST_WAIT_S
+from txraft.deploy.switch.hand_over import LONGEST_WAIT_S
 
 
 class Operator:

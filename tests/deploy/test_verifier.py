@@ -6,9 +6,9 @@ from twisted.internet.defer import Deferred
 
 from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import priced, reordered
-from txraft.deploy.checksums import MAX_CHECKPOINTS, decode
+from txraft.deploy.replay.checksums import MAX_CHECKPOINTS, decode
+from txraft.deploy.replay.verifier import OWN, RECEIVED
 from txraft.deploy.rules import recovery
-from txraft.deploy.verifier import OWN, RECEIVED
 from txraft.errors import SnapshotRefused
 
 RAISES, OTHER_RESULT = {"limit": "10"}, {"price": "2"}

@@ -42,7 +42,7 @@ RULES = {
     "net.tcp": "net.addresses net.lookups",
     "node": "__version__ compat core errors interfaces machine_extras reason_codes seams sessions util",
     "deploy": "compat core errors interfaces machine_extras node reason_codes seams sessions user_code util",
-    "deploy.result_codec": "typed.values.records user_code.fingerprint user_code.ownership",
+    "deploy.switch.result_codec": "typed.values.records user_code.fingerprint user_code.ownership",
     "node.child_output": "",
     "node.forking": "errors node.child_output util.breakpoints util.system",
     "monitoring": "__version__ compat core deploy interfaces machine_extras reason_codes seams node util",

@@ -30,9 +30,9 @@ from txraft.core.chain import Mark, encode_marks
 from txraft.core.log import EntryKind, EntryRun, LogSlice
 from txraft.core.membership import Membership
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy import plugin_relay
-from txraft.deploy.checksums import Checkpoints, Mismatch
+from txraft.deploy.replay.checksums import Checkpoints, Mismatch
 from txraft.deploy.rules.peer_status import DeploymentStatus
+from txraft.deploy.switch import plugin_relay
 from txraft.errors import OutcomeUnknown, Overloaded
 from txraft.formats import codec
 from txraft.interfaces import Snapshot

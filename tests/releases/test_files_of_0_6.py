@@ -27,9 +27,9 @@ import pytest
 from tests.releases.replaying import digests, replay, unpack
 from tests.releases.serving import contents_of, output_of, serve_kiosk
 from tests.support.processes import RAFTCTL, wait_until
-from txraft.deploy import checksums
-from txraft.deploy.checksum_file import ChecksumFile
-from txraft.deploy.verifier import OWN
+from txraft.deploy.replay import checksums
+from txraft.deploy.replay.checksum_file import ChecksumFile
+from txraft.deploy.replay.verifier import OWN
 
 DATA = pathlib.Path(__file__).parent / "data" / "0.6"
 MODULES = {"scripted": "mill", "extended": "mill_2"}

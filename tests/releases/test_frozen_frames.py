@@ -16,10 +16,10 @@ from txraft.admin.operations import relay
 from txraft.api import passing
 from txraft.core.log import LogSlice
 from txraft.core.membership import Membership
-from txraft.deploy import checksums
+from txraft.deploy.replay import checksums
 from txraft.deploy.replicas.snapshot_hash import SnapshotHasher
-from txraft.deploy.result_codec import decode_result
 from txraft.deploy.rules import peer_status
+from txraft.deploy.switch.result_codec import decode_result
 from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.monitoring import reports

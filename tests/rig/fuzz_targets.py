@@ -19,7 +19,7 @@ from google.protobuf.duration_pb2 import Duration
 from twisted.python.failure import Failure
 
 from txraft import Machine, command, query
-from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
+from txraft.deploy.switch.result_codec import CannotTravel, decode_result, encode_result
 from txraft.errors import ProtocolError
 from txraft.formats.framing import frame
 from txraft.kv.server.parser import BrokenStream, Request, RequestSplitter, split_inline

@@ -17,7 +17,7 @@ from types import SimpleNamespace
 import attrs
 
 from tests.support.checked_verification import CheckedVerification, way_to_confirmation
-from txraft.deploy.checksums import Checkpoints, Mismatch, Overlap
+from txraft.deploy.replay.checksums import Checkpoints, Mismatch, Overlap
 from txraft.deploy.replicas.confirmation import Confirmation, Result
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.rules.recovery import OverrideReason

@@ -7,7 +7,7 @@ import msgspec
 import pytest
 
 from tests.support.projects import bank, in_asyncio, order_for, replay_all, replayed
-from txraft.deploy.replay_job import report_on
+from txraft.deploy.replay.replay_job import report_on
 from txraft.deploy.source_archive import process
 from txraft.errors import ChildFailed
 from txraft.user_code.fingerprint import code_of

@@ -10,7 +10,7 @@ from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, first, host, priced, renamed
 from txraft.core.log import EntryKind
-from txraft.deploy.replay_job import ReplayRequest, first_state, report_on
+from txraft.deploy.replay.replay_job import ReplayRequest, first_state, report_on
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.server.history.replay_plan import Refused, ReplayPlan, RestoreRequest, code_in

@@ -2,8 +2,8 @@
 
 from msgspec.msgpack import encode
 
-from txraft.deploy.checksum_file import NAME, ChecksumFile
-from txraft.deploy.checksums import MAX_CHECKPOINTS, Checkpoints, decode
+from txraft.deploy.replay.checksum_file import NAME, ChecksumFile
+from txraft.deploy.replay.checksums import MAX_CHECKPOINTS, Checkpoints, decode
 
 
 def test_each_slot_has_its_last_note(tmp_path):

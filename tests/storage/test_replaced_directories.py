@@ -18,7 +18,7 @@ from txraft.config.disk import make_store, paths_of
 from txraft.config.reading import load_config
 from txraft.core.cluster_id import next_epoch
 from txraft.core.messages import HardState
-from txraft.deploy.checksum_file import ChecksumFile
+from txraft.deploy.replay.checksum_file import ChecksumFile
 from txraft.errors import OutdatedData, StorageError
 from txraft.node.diagnosis.replay_watch import ReplayWatch
 from txraft.storage.backup_file import open_backup

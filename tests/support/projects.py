@@ -9,7 +9,7 @@ import textwrap
 
 import txraft
 from tests.support.processes import free_ports
-from txraft.deploy.replay_job import ReplayRequest
+from txraft.deploy.replay.replay_job import ReplayRequest
 from txraft.sessions.active_code import Activate
 from txraft.typed.model.stores import fingerprinted
 

@@ -16,9 +16,10 @@ from tests.support.checked_verification import CheckedVerification
 from tests.support.machine_kinds import TYPED, keys_of
 from tests.support.slow_worlds import Slowness, wrap
 from tests.support.tills import host
-from txraft.deploy import replay_job, tracked_state
-from txraft.deploy.replay_job import ISourceArchive
-from txraft.deploy.same_state import control_result
+from txraft.deploy import tracked_state
+from txraft.deploy.replay import replay_job
+from txraft.deploy.replay.replay_job import ISourceArchive
+from txraft.deploy.replay.same_state import control_result
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode

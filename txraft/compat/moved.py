@@ -19,12 +19,16 @@ _MOVES = {
     ("txraft.node.diagnosis", "txraft.node"): "meters reason",
     ("txraft.node.snapshots", "txraft.node"): "forking",
     ("txraft.node.deployments", "txraft.deploy"): (
-        "deployments rollout>deployments evidence>verifier kept_code>replay_job migrations replays reporter rules "
-        "standings>statuses stopping table_check texts"
+        "deployments rollout>deployments evidence>replay.verifier kept_code>replay.replay_job reporter rules texts "
+        "migrations>switch.migrations replays>replay.replays standings>statuses stopping>switch.stopping table_check"
     ),
+    ("txraft.deploy", "txraft.deploy.replay"): (
+        "checksum_file checksums control_run replay_job replays same_state verifier"
+    ),
+    ("txraft.deploy", "txraft.deploy.switch"): "migrations plugin_relay result_codec stopping",
     ("txraft.node.replicas", "txraft.deploy.replicas"): "comparison confirmation digests rebuilding status",
-    ("txraft.node", "txraft.deploy"): "outcomes>checksums",
-    ("txraft.storage", "txraft.deploy"): "outcome_file>checksum_file",
+    ("txraft.node", "txraft.deploy.replay"): "outcomes>checksums",
+    ("txraft.storage", "txraft.deploy.replay"): "outcome_file>checksum_file",
     ("txraft.server.kept_source", "txraft.deploy.source_archive"): (
         "channel child collecting copies>archives late_imports old_files process service shadowing"
     ),

@@ -14,10 +14,10 @@ from txraft.core.levels import Feature, Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
-from txraft.deploy.checksums import verifiable_index
-from txraft.deploy.hand_over import HandOver
 from txraft.deploy.override import Override
-from txraft.deploy.replays import Replays
+from txraft.deploy.replay.checksums import verifiable_index
+from txraft.deploy.replay.replays import Replays
+from txraft.deploy.replay.verifier import ReplayVerifier, log_mismatch
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Result, last_own_digest, unapplied
 from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, recovery, switch
@@ -25,12 +25,12 @@ from txraft.deploy.rules.facts import Facts, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.snapshots import CONFIRMATION, NEW_CODE
 from txraft.deploy.rules.switch import MAY, Step
-from txraft.deploy.standby import HostFiles, SnapshotRequests
 from txraft.deploy.statuses import PeerStatuses
+from txraft.deploy.switch.hand_over import HandOver
+from txraft.deploy.switch.standby import HostFiles, SnapshotRequests
 from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verification import Effect, LogMismatch, TakeSnapshot, WarnOperator, WithholdDigest
-from txraft.deploy.verifier import ReplayVerifier, log_mismatch
 from txraft.errors import ChangeRefused
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer

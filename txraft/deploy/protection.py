@@ -12,9 +12,8 @@ from txraft.core.change import Change
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy import hand_over, texts
+from txraft.deploy import texts
 from txraft.deploy.deployments import Deployments
-from txraft.deploy.migrations import Migrations
 from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.status import differences
 from txraft.deploy.replicas.timed_start import TimedStart
@@ -22,7 +21,9 @@ from txraft.deploy.reporter import Reporter
 from txraft.deploy.rules import peer_codes
 from txraft.deploy.rules import snapshots as rows
 from txraft.deploy.rules.own_code import id_of
-from txraft.deploy.stopping import Stopping
+from txraft.deploy.switch import hand_over
+from txraft.deploy.switch.migrations import Migrations
+from txraft.deploy.switch.stopping import Stopping
 from txraft.deploy.timed_snapshots import TimedSnapshotGate
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal, Stopped
@@ -38,7 +39,7 @@ from txraft.seams import ILogStore, Snapshot
 from txraft.sessions.active_code import Activate
 
 if TYPE_CHECKING:
-    from txraft.deploy.plugin_relay import PluginRelay
+    from txraft.deploy.switch.plugin_relay import PluginRelay
 
 _CHECK = EntryKind.CHECK
 _RUNNING = hand_over.State.RUNNING

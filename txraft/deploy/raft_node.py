@@ -8,7 +8,7 @@ from twisted.internet.defer import Deferred
 
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.protection import Protection
-from txraft.deploy.replay_job import ISourceArchive
+from txraft.deploy.replay.replay_job import ISourceArchive
 from txraft.deploy.reporter import log_failure
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import Refusal
@@ -98,7 +98,7 @@ class RaftNode(Node):
         state = self._state
         if state.extras.running_class is None and not isinstance(self.machine, MachineExtras):
             # Imported lazily, since txraft's own state machines don't need the relay's modules.
-            from txraft.deploy.plugin_relay import PluginRelay
+            from txraft.deploy.switch.plugin_relay import PluginRelay
 
             self._diversion = self._protection.relay = PluginRelay(
                 self._server, state, self.deployments, self.rollout, self._intake, self._proposals, self._reads,

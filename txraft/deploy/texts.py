@@ -8,7 +8,7 @@ from typing import NamedTuple
 from msgspec.structs import replace
 
 from txraft import reason_codes
-from txraft.deploy.checksums import Mismatch
+from txraft.deploy.replay.checksums import Mismatch
 from txraft.deploy.rules import own_code, peer_codes, recovery
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
 from txraft.errors import MachineError

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
 
-from txraft.deploy.checksums import ResultChecksums
+from txraft.deploy.replay.checksums import ResultChecksums
 from txraft.deploy.rules import own_code
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.verification import BecameEqual, Effect, Verification

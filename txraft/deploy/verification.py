@@ -60,7 +60,7 @@ from typing import Protocol
 import attrs
 
 from txraft.deploy import texts
-from txraft.deploy.checksums import Checkpoints, Mismatch, Overlap, ResultChecksums
+from txraft.deploy.replay.checksums import Checkpoints, Mismatch, Overlap, ResultChecksums
 from txraft.deploy.replicas.confirmation import Confirmation, Result
 from txraft.deploy.rules.facts import Unconfirmed, Verdict
 from txraft.deploy.rules.own_code import UnconfirmedRange

@@ -12,7 +12,7 @@ from twisted.internet.defer import Deferred
 from txraft import reason_codes
 from txraft.admin.operations.entries import call_in
 from txraft.config_values import build_with
-from txraft.deploy.control_run import setup_of
+from txraft.deploy.replay.control_run import setup_of
 from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.source_archive import archives
 from txraft.deploy.source_archive.collecting import codes_of, collect, keyed_code

@@ -29,7 +29,7 @@ from txraft.config.keys import Config, cluster_id_of
 from txraft.config.plugins import command_from_text, id_of
 from txraft.config.reading import check_client_port
 from txraft.config_values import build_with
-from txraft.deploy.checksum_file import ChecksumFile
+from txraft.deploy.replay.checksum_file import ChecksumFile
 from txraft.deploy.replicas.timed_checks import ends_timed_snapshot
 from txraft.errors import CannotStart, ConfigError, WrongVersion
 from txraft.frontend import ConnectionFactory, Host, Plugin

@@ -24,7 +24,7 @@ from twisted.python.failure import Failure
 from txraft.admin.cli.offline import packed_calls
 from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.core.log import EntryKind, EntryRun
-from txraft.deploy.checksums import Checkpoints
+from txraft.deploy.replay.checksums import Checkpoints
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import MachineError, TxraftError
 from txraft.interfaces import IStateMachine

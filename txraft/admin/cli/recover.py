@@ -40,8 +40,8 @@ from txraft.core.cluster_id import next_epoch, recoveries
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.membership import NOBODY, Membership, MembershipHistory
 from txraft.core.messages import HardState
-from txraft.deploy import checksums
-from txraft.deploy.checksum_file import ChecksumFile
+from txraft.deploy.replay import checksums
+from txraft.deploy.replay.checksum_file import ChecksumFile
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address, parse_address
 from txraft.node.diagnosis.log_lines import sentence

@@ -30,8 +30,8 @@ from twisted.python.failure import Failure
 from txraft.core.leader import Leader
 from txraft.core.progress import ReplicationState
 from txraft.core.raft import Raft
+from txraft.deploy.replay.same_state import comparer
 from txraft.deploy.rules.snapshots import PEER_NEEDS_STATE
-from txraft.deploy.same_state import comparer
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import StorageError
 from txraft.node.forking import IForker

@@ -18,7 +18,7 @@ from contextlib import suppress
 from types import FunctionType, ModuleType
 from typing import Any
 
-from txraft.deploy.control_run import outline
+from txraft.deploy.replay.control_run import outline
 from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import chunks_of
 

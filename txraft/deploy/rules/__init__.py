@@ -11,7 +11,7 @@ its state will often turn out to be correct. The state becomes confirmed by whic
 
 1. an equal exact digest in the log (`txraft.deploy.replicas.confirmation`)
 2. a snapshot from a confirmed leader
-3. a snapshot from a child process that has run the source archive of the active code (`txraft.deploy.replays`)
+3. a snapshot from a child process that has run the source archive of the active code (`txraft.deploy.replay.replays`)
 
 **A plugin without digests** can be confirmed only in the second and third way. Its cluster never waits for an operator,
 because nothing could prove a replay wrong, and an unprotected plugin would keep serving too. See `lacks_evidence`.

@@ -10,7 +10,7 @@ from msgspec import Struct
 from txraft.core.levels import Level
 from txraft.core.membership import Membership
 from txraft.core.quorum import is_quorum
-from txraft.deploy.checksums import Mismatch
+from txraft.deploy.replay.checksums import Mismatch
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.sessions.active_code import Activate, CodeId
 

@@ -11,7 +11,7 @@ from collections.abc import Iterable
 from msgspec import Struct, field, msgpack
 from msgspec.structs import asdict
 
-from txraft.deploy.checksums import Mismatch
+from txraft.deploy.replay.checksums import Mismatch
 from txraft.sessions.active_code import CodeId, Hashes
 
 CHECK = "check"

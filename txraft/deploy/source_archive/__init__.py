@@ -1,8 +1,8 @@
 """
 Source archives: copies of the user's code in a data directory, and the child processes that replay a log with them.
 
-A restarted server may no longer have the code that its log needs. `txraft.deploy.replay_job` defines the interface that
-the node uses to run such code.
+A restarted server may no longer have the code that its log needs. `txraft.deploy.replay.replay_job` defines the
+interface that the node uses to run such code.
 
 - `collecting` reads the user's modules at startup. `late_imports` makes the server's later imports use these bytes.
 - `archives` defines the file format, and manages the directory.

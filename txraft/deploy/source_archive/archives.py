@@ -69,7 +69,7 @@ class Manifest(msgspec.Struct, frozen=True):
     :ivar paths: the original path of each module.
     :ivar data: the path in the zip file of each data file, by its original path.
     :ivar surroundings: which files existed in the user's project when the archive was made; None if unknown.
-    :ivar setup: only for a plugin without digests. See `txraft.deploy.control_run.Setup`.
+    :ivar setup: only for a plugin without digests. See `txraft.deploy.replay.control_run.Setup`.
     :ivar aliases: for the fingerprint of each `Code.alias`, its key in `codes`. `dependencies` has both fingerprints.
     :ivar variables: the variables of the environment that `options` name, as in `$LIMIT`. None: it wasn't set.
     """

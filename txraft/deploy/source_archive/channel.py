@@ -20,7 +20,7 @@ from collections.abc import Iterable, Iterator
 import msgspec
 
 from txraft.core.log import EntryKind, EntryRun
-from txraft.deploy.replay_job import ReplayRequest
+from txraft.deploy.replay.replay_job import ReplayRequest
 from txraft.sessions.active_code import Activate
 from txraft.user_code.references import Reference
 

@@ -18,9 +18,9 @@ import msgspec
 from txraft.config.plugins import plugin_of
 from txraft.config_values import for_machine
 from txraft.core.log import EntryRun
-from txraft.deploy.control_run import lacked_setup
-from txraft.deploy.replay_job import ReplayRequest, first_state, replay, report_on
-from txraft.deploy.same_state import control_result
+from txraft.deploy.replay.control_run import lacked_setup
+from txraft.deploy.replay.replay_job import ReplayRequest, first_state, replay, report_on
+from txraft.deploy.replay.same_state import control_result
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Manifest
 from txraft.deploy.source_archive.channel import Job, Kind

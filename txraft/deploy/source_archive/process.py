@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 from twisted.internet.defer import Deferred
 
-from txraft.deploy.replay_job import FailedAtEntry
+from txraft.deploy.replay.replay_job import FailedAtEntry
 from txraft.deploy.source_archive import channel
 from txraft.deploy.source_archive.channel import Kind
 from txraft.errors import ChildFailed, MachineError

@@ -15,8 +15,8 @@ from zope.interface import implementer
 
 from txraft.config.keys import Config
 from txraft.core.log import EntryKind, EntryRun
-from txraft.deploy.control_run import ControlResult
-from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
+from txraft.deploy.replay.control_run import ControlResult
+from txraft.deploy.replay.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Archive, ArchiveFolder, Sources
 from txraft.deploy.source_archive.channel import Job, Kind

@@ -17,7 +17,7 @@ import attrs
 from txraft.compat.sentences import TRY_ANOTHER
 from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy.replay_job import CAUSES, FailedAtEntry
+from txraft.deploy.replay.replay_job import CAUSES, FailedAtEntry
 from txraft.errors import ChildFailed, DamagedSnapshot, StorageError
 from txraft.server.history.replay_plan import Checkpoint, LogRange, Refused, ReplayPlan, RestoreRequest, target_after
 from txraft.sessions.active_code import Activate

@@ -19,7 +19,7 @@ import msgspec
 
 from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy.replay_job import ReplayRequest
+from txraft.deploy.replay.replay_job import ReplayRequest
 from txraft.deploy.source_archive import archives, channel
 from txraft.deploy.source_archive.archives import Archive, ArchiveFolder
 from txraft.deploy.source_archive.channel import Job, Kind

@@ -17,8 +17,8 @@ from zope.interface.verify import verifyObject
 from txraft.config.plugins import check_service_keys, find_state_machine, id_of
 from txraft.config_values import build_with
 from txraft.core.levels import Level
-from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
 from txraft.deploy.rules.own_code import wants_protection
+from txraft.deploy.switch.result_codec import CannotTravel, decode_result, encode_result
 from txraft.errors import ConfigError
 from txraft.interfaces import ILeveledMachine, ISimulatedPlugin
 from txraft.machine_extras import MachineExtras

@@ -1,5 +1,5 @@
 """
-The log entries that switch from an old class to a new one. `txraft.deploy.migrations` decides when to append them.
+The log entries that switch from an old class to a new one. `txraft.deploy.switch.migrations` appends them.
 
 A `Begin` entry marks the state to migrate. Each server then migrates a copy of that state, while the old class still
 answers queries. An `End` entry says whether the copies replace the state. A replay follows that entry, even if the

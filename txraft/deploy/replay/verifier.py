@@ -1,5 +1,5 @@
 """
-Stores and shares result checksums, so that a wrong replay is detected. `txraft.deploy.checksums` compares them.
+Stores and shares result checksums, so that a wrong replay is detected. `txraft.deploy.replay.checksums` compares them.
 
 A confirmed server stores its checksums before it answers a client, so they survive `kill -9`. During a rollout, it also
 sends them to its peers first, because if this server crashed, a standby would have to replay those calls without it.
@@ -21,7 +21,7 @@ from twisted.logger import Logger
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy.checksums import Checkpoints, Mismatch, Overlap, decode
+from txraft.deploy.replay.checksums import Checkpoints, Mismatch, Overlap, decode
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verification import Effect
 from txraft.node.local_server import LocalServer

@@ -28,7 +28,7 @@ from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.reporter import Reporter
-from txraft.deploy.result_codec import CannotTravel, decode_result, encode_result
+from txraft.deploy.switch.result_codec import CannotTravel, decode_result, encode_result
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import NotLeader, OutcomeUnknown, Overloaded, Refusal, Stopped
 from txraft.node.local_server import LocalServer, Phase
@@ -43,7 +43,7 @@ from txraft.node.requests.watches import Watches
 MAX_REPLY_BYTES = 4 * FULL_BYTES
 """The maximum size of the results buffered for one standby, at either end of its tunnel."""
 
-_log = Logger()
+_log = Logger("txraft.deploy.plugin_relay")
 
 
 class _Request(msgspec.Struct, array_like=True):

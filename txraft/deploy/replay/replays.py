@@ -29,16 +29,16 @@ from twisted.python.failure import Failure
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
-from txraft.deploy.checksums import Mismatch
-from txraft.deploy.control_run import ControlResult, InChild, are_random, run_control
-from txraft.deploy.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
+from txraft.deploy.replay.checksums import Mismatch
+from txraft.deploy.replay.control_run import ControlResult, InChild, are_random, run_control
+from txraft.deploy.replay.replay_job import FailedAtEntry, ISourceArchive, OtherExceptions, OtherResults, ReplayRequest
+from txraft.deploy.replay.verifier import ReplayVerifier
 from txraft.deploy.replicas.confirmation import last_digest, unapplied
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.rules.facts import Replay, Unconfirmed
 from txraft.deploy.rules.own_code import id_of, lacks_evidence
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verification import Effect
-from txraft.deploy.verifier import ReplayVerifier
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.seams import ISnapshotStore, Snapshot

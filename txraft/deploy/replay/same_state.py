@@ -15,8 +15,8 @@ from __future__ import annotations
 import hashlib
 from collections.abc import Callable, Iterable
 
-from txraft.deploy.control_run import ControlResult
-from txraft.deploy.replay_job import ReplayRequest
+from txraft.deploy.replay.control_run import ControlResult
+from txraft.deploy.replay.replay_job import ReplayRequest
 from txraft.deploy.replicas.digests import INLINE_BYTES, Digester
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.tracked_state import TrackedState

@@ -20,7 +20,7 @@ from typing import Any, NamedTuple
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import deferLater
 
-from txraft.deploy.replay_job import FailedAtEntry
+from txraft.deploy.replay.replay_job import FailedAtEntry
 from txraft.deploy.replicas.digests import INLINE_BYTES, Digester
 from txraft.errors import ChildFailed
 from txraft.user_code.loaded import globals_of

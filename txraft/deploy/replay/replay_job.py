@@ -2,7 +2,7 @@
 The work of a child process that replays log entries with old code. This module does no I/O.
 
 A restarted server may no longer have the code that its log needs. So a fresh interpreter imports that code from an
-archive, applies the entries, and makes a snapshot. `txraft.deploy.replays` decides when this happens, and
+archive, applies the entries, and makes a snapshot. `txraft.deploy.replay.replays` decides when this happens, and
 `txraft.deploy.source_archive` manages the files and the processes.
 """
 
@@ -17,7 +17,7 @@ from zope.interface import Interface
 
 from txraft.core.log import EntryRun
 from txraft.core.snapshot import SnapshotMeta
-from txraft.deploy.checksums import Checkpoints, ResultChecksums
+from txraft.deploy.replay.checksums import Checkpoints, ResultChecksums
 from txraft.deploy.replicas.digests import Digester
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.tracked_state import TrackedState
@@ -47,7 +47,7 @@ class ReplayRequest:
     :ivar ignores_results: whether return values may differ, as long as the same commands raise exceptions.
     :ivar is_substitute: whether `code` identifies the server's current code instead of the code that the log
         prescribes. Differences between the two are then ignored.
-    :ivar is_control: whether to return the state's hashes instead of a snapshot. See `txraft.deploy.control_run`.
+    :ivar is_control: whether to return the state's hashes instead of a snapshot. See `control_run`.
     :ivar harmless: the variables that may be initialized differently in the child than in the server. `run_control`
         finds them.
     :ivar has_fixed_seed: whether to fix `PYTHONHASHSEED`, so that sets have the same order in all such children.
