@@ -74,7 +74,7 @@ def test_the_last_old_server_passes_on_a_command_that_comes_with_its_stop():
     for name in ("s1", "s2"):
         world.node(name).deployments._needs_snapshot = False
         node = world.node(name)
-        node.deployments.execute(node._state.verification.overridden(node.raft.applied_index))
+        node.deployments.execute(node._state.verification.child_replayed(0, node.raft.applied_index, ""))
     world.run(0.2)
     world.sell(5000, "s3")
     world.stop("s3")
