@@ -378,14 +378,6 @@ class Deployments:
         if self.differs:
             self._verification.difference_replaced()
 
-    def may_write_snapshot(self, raft: Raft) -> bool:
-        """
-        Return whether this server may write a snapshot, as far as the snapshot's format is concerned.
-
-        A plugin with inactive code normally may not, because the active code may be unable to read its format.
-        """
-        return not self._state.has_inactive_plugin or switch.must_share_state(self.facts(raft))
-
     # -- what this server may do
 
     def execute(self, effects: Sequence[Effect]) -> None:

@@ -18,7 +18,7 @@ from txraft.deploy.replicas.confirmation import unapplied
 from txraft.deploy.replicas.status import differences
 from txraft.deploy.replicas.timed_start import TimedStart
 from txraft.deploy.reporter import Reporter
-from txraft.deploy.rules import peer_codes
+from txraft.deploy.rules import peer_codes, switch
 from txraft.deploy.rules import snapshots as rows
 from txraft.deploy.rules.own_code import id_of
 from txraft.deploy.switch import hand_over
@@ -180,17 +180,22 @@ class Protection(Extension):
         deployments = self.deployments
         verification = self._verification
         timed = self.replicas.timed
+
+        def is_standby(_: Raft) -> bool:
+            # A server that has handed over is exempt, because its successor's code must read its snapshots anyway.
+            return state.has_inactive_plugin and not deployments.hand_over.is_handing_over
+
         return {
             rows.REBUILDING: lambda _: self.replicas.quarantine.rebuild_index,
             rows.UNCONFIRMED: lambda _: state.provenance.unconfirmed_index,
             # While a replay is being verified, snapshots are refused anyway, so skip the search of the remaining log.
             rows.AWAITS_OTHER_CODE: lambda raft: not verification.is_verifying and awaits_other_code(raft, state),
-            rows.OTHER_FORMAT: lambda raft: not deployments.may_write_snapshot(raft),
+            rows.OTHER_FORMAT: lambda raft: is_standby(raft) and not switch.must_share_state(deployments.facts(raft)),
             rows.BEFORE_SKIPPED: lambda raft: raft.applied_index < self.timed_start.skipped_index,
             rows.KEEPS_WRITES: lambda _: state.keeps_writes,
             rows.UNVERIFIED_REPLAY: lambda raft: verification.is_verifying or deployments.awaits_evidence(raft),
             rows.UNTRUSTED: lambda _: not verification.is_trusted or server.is_quarantined,
-            rows.INACTIVE_PLUGIN: lambda _: state.has_inactive_plugin,
+            rows.INACTIVE_PLUGIN: is_standby,
             rows.QUARANTINED: lambda _: not server.may_share_state,
             rows.STOPPING: lambda _: deployments.hand_over.is_leaving,
             rows.CANNOT_RESTORE: lambda _: self.timed_start.cannot_restore,

@@ -25,7 +25,7 @@ AWAITS_OTHER_CODE = Obstacle(UNCONFIRMED.why)
 OTHER_FORMAT = Obstacle(f"this server is on standby, and the active code may be unable to read its snapshots; {_HINT}")
 """
 Applies only to plugins, which define their own snapshot format. It doesn't apply while the cluster needs this server's
-state; see `switch.must_share_state`.
+state (`switch.must_share_state`), or once this server has handed over, although its code is then inactive too.
 """
 BEFORE_SKIPPED = Obstacle("this server is still replaying its log; try again in a moment")
 """
