@@ -3,16 +3,9 @@
 import pytest
 
 from tests.support.machine_kinds import HASHED, PLUGIN
-from tests.support.simulated_deployments import World, show_code
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import plain_capped, plain_hashed, plain_reformatted
 from txraft.deploy.rules.facts import Unconfirmed
-from txraft.testing.world import server as simulated
-
-
-@pytest.fixture(autouse=True)
-def visible_code(monkeypatch):
-    show_code(monkeypatch)
-    monkeypatch.setattr(simulated, "DEATHS", 0)
 
 
 def before_the_switch(world, code):

@@ -52,6 +52,9 @@ NO_CHILD = "no child process writes its snapshots"
 DIGEST_FAILED = "its digest failed: "
 """The prefix of the exception text in a comparison's stored problem."""
 
+UNKNOWN_FIELDS = "the active version doesn't say which fields"
+"""A stored problem has these words if a higher `version` can't hash a record compatibly; see `Fields.of`."""
+
 
 def private_in_comparison(problems: str) -> str:
     """Return the private part of a text with a comparison's stored problems: everything from the first exception on."""

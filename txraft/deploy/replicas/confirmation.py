@@ -18,7 +18,7 @@ from enum import Enum
 
 import attrs
 
-from txraft.compat.sentences import NO_DIGEST
+from txraft.compat.sentences import NO_DIGEST, UNKNOWN_FIELDS
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.sessions.active_code import Activate
@@ -36,7 +36,8 @@ class Result(Enum):
     INCOMPARABLE = "incomparable"
     """
     Neither equality nor a difference is proved: the digests use different methods, or this server's machine has no
-    digest. Or the regular digests match, but one of them omits data, or the exact digests differ.
+    digest, or the state has a record whose fields the active version doesn't list. Or the regular digests match, but
+    one of them omits data, or the exact digests differ.
     """
     FAILED = "failed"
     """Computing the digest has failed on this server, or on the reference servers. The next check may succeed."""
@@ -122,7 +123,8 @@ def confirm(
     if comparable:
         return Confirmation(own.index, Result.DIFFERS, differing_parts(own, comparable))
     if any(not each.problem for each in reports):
-        return Confirmation(own.index, Result.FAILED if own.problem not in ("", NO_DIGEST) else Result.INCOMPARABLE)
+        is_permanent = own.problem in ("", NO_DIGEST) or UNKNOWN_FIELDS in own.problem
+        return Confirmation(own.index, Result.INCOMPARABLE if is_permanent else Result.FAILED)
     has_failed = any(each.server_id in confirmed_peers and not each.asks_again for each in reports)
     return Confirmation(own.index, Result.FAILED if has_failed else Result.NO_REFERENCE)
 
