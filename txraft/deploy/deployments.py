@@ -66,6 +66,7 @@ class Deployments:
     :ivar has_minority_code: whether this server activated its code without a majority, and no majority runs it yet.
     :ivar is_busy: whether this server refuses or delays commands. While it does, call `evaluate` after applying each
         slice of entries.
+    :ivar needs_evaluation: whether an event has changed `Verification.trust` since the last evaluation.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
     :ivar removable_snapshot: returns the file name of a timed snapshot that the server could start without, for use in
         messages. See `LogStore.removable_snapshot`.
@@ -93,6 +94,7 @@ class Deployments:
         self.replicas = replicas = Replicas(server, state, store, snapshots, upgrades, forker, propose, self)
         self.replays = Replays(server, state, store, snapshots, verifier, replicas.digester, self.execute)
         self.is_busy = False
+        self.needs_evaluation = False
         self.has_minority_code = False
         self._is_old_cluster = False
         self._has_digests = replicas.digester.machine is not None
@@ -381,8 +383,13 @@ class Deployments:
     # -- what this server may do
 
     def execute(self, effects: Sequence[Effect]) -> None:
-        """Execute the effects of an event of `Verification`."""
+        """
+        Execute the effects of an event of `Verification`, and request an evaluation if it has changed the trust.
+
+        The evaluation doesn't happen here, because it sends events itself.
+        """
         self._state.execute(effects)
+        self.needs_evaluation = self.has_trust_changed
         for effect in effects:
             match effect:
                 case TakeSnapshot() if self._snapshots.is_due:
@@ -408,7 +415,7 @@ class Deployments:
         Call this when the Raft role or the hand-over's state changes. After an event of `Verification`, `Protection`
         calls it before the next entry is applied or a client is answered.
         """
-        self._evaluated_trust = self._verification.trust
+        self.needs_evaluation = False
         if self._table.no_code is not None:
             self._upgrades.found(Feature.PROTECTED_PLUGINS)
         if self.is_enabled:
@@ -442,6 +449,7 @@ class Deployments:
         server = self._server
         state = self._state
         leader = raft.role if isinstance(raft.role, Leader) else None
+        self.needs_evaluation = False
         self._evaluated_trust = self._verification.trust
         self._table_check.require_fit(raft, facts)
         if not state.provenance.unconfirmed:

@@ -96,7 +96,7 @@ class Protection(Extension):
         if (own := self.replicas.own).confirming is not None:
             own.drop_useless_digest(raft)
             own.confirm(raft)
-        if self.deployments.has_trust_changed:
+        if self.deployments.needs_evaluation:
             self.deployments.evaluate(raft)
         self.replicas.tick(raft)
         if (facts := self.deployments.tick(raft)) is not None:
