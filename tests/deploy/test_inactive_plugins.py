@@ -108,10 +108,7 @@ def test_an_equal_digest_confirms_no_state_with_skipped_commands():
     world.wait(lambda: state.failure)
     first_index = state.provenance.unconfirmed_index
     world.wait(lambda: world.node("s1")._state.verification.comparison.last.index > first_index)
-    assert (world.node("s1")._state.verification.comparison.last.is_equal, state.provenance.unconfirmed_index) == (
-        True,
-        first_index,
-    )
+    assert (state.verification.comparison.last.is_equivalent, state.provenance.unconfirmed_index) == (True, first_index)
 
 
 def test_the_active_code_that_raises_still_stops_its_server():

@@ -21,15 +21,15 @@ from txraft.deploy.replay.checksums import Checkpoints, Mismatch, Overlap
 from txraft.deploy.replicas.confirmation import Confirmation, Result
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.deploy.rules.recovery import OverrideReason
-from txraft.deploy.verification import BecameEqual, WarnOperator
+from txraft.deploy.verification import BecameEquivalent, WarnOperator
 from txraft.sessions.active_code import Activate
 from txraft.sessions.comparisons import DigestReport
 
 CHECKSUMS = SimpleNamespace(stops=[], stored=Checkpoints("cluster", 1, 2, {0: (0, 0), 2: (0, 1)}))
 OWN_CHECK_INDEX = 2
 COMPARISONS = {
-    "equal": Confirmation(result=Result.EQUAL, is_equal=True, is_live=True),
-    "in another order": Confirmation(result=Result.INCOMPARABLE, is_equal=True),
+    "equal": Confirmation(result=Result.EQUAL, is_equivalent=True, is_live=True),
+    "in another order": Confirmation(result=Result.INCOMPARABLE, is_equivalent=True),
     "differs": Confirmation(result=Result.DIFFERS, parts=("total",)),
     "alone": Confirmation(),
 }
@@ -45,7 +45,7 @@ class Server:
 
     :ivar has_differed: whether the active code's replay has differed from this server's own records, and no peer with
         the original results has been found since.
-    :ivar has_calls: whether there are checksums of calls to compare. `BecameEqual` drops them.
+    :ivar has_calls: whether there are checksums of calls to compare. `BecameEquivalent` drops them.
     :ivar is_reported: whether the health shows a warning. It stays until the next start.
     """
 
@@ -77,7 +77,7 @@ class Server:
         step = self.verification.last_step
         if step.provenance.unconfirmed is Unconfirmed.SOURCE and not self.verification.provenance.unconfirmed:
             self.ways.add(way_to_confirmation(step, step.provenance.unconfirmed_index))
-        self.has_calls &= not any(isinstance(each, BecameEqual) for each in effects)
+        self.has_calls &= not any(isinstance(each, BecameEquivalent) for each in effects)
         self.is_reported |= any(isinstance(each, WarnOperator) for each in effects)
         self.has_differed &= (name, arguments) != ("peers_consulted", (True,))
         is_known = self.verification.replay.unsettled or self.is_reported
@@ -105,11 +105,11 @@ class Server:
         if replay.unsettled:
             yield from (("send", "peers_consulted", each) for each in [None, *[True, False] * (not known.unconfirmed)])
         if known.unconfirmed:
-            yield "send", "equal_state_accepted"
+            yield "send", "equivalent_state_accepted"
             yield from (("child", outcome) for outcome in ("is equal", "tolerates", "raises", "returns"))
         if Unconfirmed.NONE < known.unconfirmed < Unconfirmed.SKIPPED:
             yield "send", "overridden", self.index
-            yield from (("send", "claimed", self.index, each) for each in OverrideReason)
+            yield from (("send", "activation_claimed", self.index, each) for each in OverrideReason)
 
     def _checks(self):
         verification = self.verification
@@ -152,13 +152,13 @@ class Server:
 
     def skip_check(self):
         self.index += 1
-        self.send("check_passed", self.index)
+        self.send("advanced_to", self.index)
 
     def check(self, name, is_missed, is_changed):
         """`is_changed`: the digest differs from this server's own report on the same check, before its restart."""
         self.index += 1
         if is_missed:
-            self.send("check_missed", self.index)
+            self.send("missed_check_reached", self.index)
         self.has_differed |= is_changed and self.verification.provenance.unconfirmed <= Unconfirmed.DIGEST
         if name == "differs" and not (is_missed or is_changed) and self.verification.replay.check_index == self.index:
             # The old report would match, unless it is ignored because of a quarantine. That is a report in itself.

@@ -41,15 +41,15 @@ class Step(NamedTuple):
 def require_invariants(verification, state):
     """Check what the records' docstrings state."""
     known, replay, comparison = verification.provenance, verification.replay, verification.comparison
-    unequal, unsettled = known.unequal, replay.unsettled
+    recent, unsettled = known.since_equivalent, replay.unsettled
     assert verification.is_trusted == (not known.unconfirmed and not state.has_inactive_code)
     assert bool(known.unconfirmed) == bool(known.unconfirmed_index)
-    assert bool(unequal.cause) == bool(unequal.first_index)
-    assert not unequal.cause or (unequal.cause <= known.unconfirmed and unequal.first_index >= known.unconfirmed_index)
-    assert (known.unconfirmed is Unconfirmed.SKIPPED) == (unequal.cause is Unconfirmed.SKIPPED)
+    assert bool(recent.cause) == bool(recent.first_index)
+    assert not recent.cause or (recent.cause <= known.unconfirmed and recent.first_index >= known.unconfirmed_index)
+    assert (known.unconfirmed is Unconfirmed.SKIPPED) == (recent.cause is Unconfirmed.SKIPPED)
     assert not replay.check_index or replay.check_index > state.origin
-    assert unequal.cause or replay.digest_mismatch is None, "an equal state differs from a digest"
-    assert unequal.cause or replay.dispute is None, "an equal state is disputed"
+    assert recent.cause or replay.digest_mismatch is None, "an equivalent state differs from a digest"
+    assert recent.cause or replay.dispute is None, "an equivalent state is disputed"
     assert not replay.dispute or (replay.dispute.is_of_state and replay.dispute.last_index <= state.changed_index)
     assert not unsettled or unsettled.origin is None or replay.has_differed
     assert not unsettled or unsettled.origin is not None or unsettled.checkpoints is None
@@ -60,7 +60,7 @@ def require_invariants(verification, state):
 def require_no_way_back(verification, step):
     before, replay = step.replay, verification.replay
     if step.name != "started":
-        assert replay.unverified[0] >= before.unverified[0]
+        assert replay.verified_index >= before.verified_index
         assert replay.is_starting <= before.is_starting and replay.has_differed >= before.has_differed
         assert before.probation or not replay.probation
 
@@ -80,7 +80,7 @@ def way_to_confirmation(step, first_index):
             return "an activation"
         case "overridden", _:
             return "an override"
-        case "equal_state_accepted", _ if not 0 < step.provenance.unequal.first_index <= first_index:
+        case "equivalent_state_accepted", _ if not 0 < step.provenance.since_equivalent.first_index <= first_index:
             return "an accepted equal digest"
     return None
 
@@ -93,15 +93,15 @@ def _has_shrunk(before, after):
 def require_evidence_for_trust(verification, step):
     """A state that may be wrong is trusted again only in one of the ways of `way_to_confirmation`."""
     before, known = step.provenance, verification.provenance
+    was_recent, recent = before.since_equivalent, known.since_equivalent
     if step.name == "applied_unconfirmed":
-        assert 0 < known.unequal.first_index <= step.arguments[0] and known.unequal.cause >= step.arguments[1]
+        assert 0 < recent.first_index <= step.arguments[0] and recent.cause >= step.arguments[1]
     if _has_shrunk((before.unconfirmed, before.unconfirmed_index), (known.unconfirmed, known.unconfirmed_index)):
-        is_only_milder = known.unconfirmed_index == before.unconfirmed_index and known.unequal == before.unequal
-        assert is_only_milder or way_to_confirmation(step, before.unconfirmed_index), "confirmed without evidence"
-    if _has_shrunk(before.unequal, known.unequal):
-        is_equal = step.name == "digest_compared" and step.arguments[1].is_equal
-        assert is_equal or way_to_confirmation(step, before.unequal.first_index), "equal without evidence"
-        assert before.unequal.cause is not Unconfirmed.SKIPPED or step.name == "restored", "skipped commands forgiven"
+        assert way_to_confirmation(step, before.unconfirmed_index), "confirmed without evidence"
+    if _has_shrunk(was_recent, recent):
+        is_equivalent = step.name == "digest_compared" and step.arguments[1].is_equivalent
+        assert is_equivalent or way_to_confirmation(step, was_recent.first_index), "equivalent without evidence"
+        assert was_recent.cause is not Unconfirmed.SKIPPED or step.name == "restored", "skipped commands are forgiven"
     if step.name == "digest_compared" and known.unconfirmed and step.arguments[1].result is not Result.EQUAL:
         assert any(isinstance(each, WithholdDigest) for each in step.effects), "an unconfirmed digest is reported"
 

@@ -66,7 +66,7 @@ class Deployments:
     :ivar has_minority_code: whether this server activated its code without a majority, and no majority runs it yet.
     :ivar is_busy: whether this server refuses or delays commands. While it does, call `evaluate` after applying each
         slice of entries.
-    :ivar needs_evaluation: whether an event has changed `Verification.trust` since the last evaluation.
+    :ivar needs_evaluation: whether an event has changed `Verification.trust_key` since the last evaluation.
     :ivar changed_past: the warning that acknowledged results may have changed; empty if there is none.
     :ivar removable_snapshot: returns the file name of a timed snapshot that the server could start without, for use in
         messages. See `LogStore.removable_snapshot`.
@@ -120,7 +120,7 @@ class Deployments:
         self._needs_snapshot = False
         self.changed_past = ""
         self._evaluated_trust: object = None
-        """`Verification.trust` at the last evaluation."""
+        """`Verification.trust_key` at the last evaluation."""
         self.removable_snapshot: Callable[[], str] = lambda: ""
 
     @property
@@ -331,7 +331,7 @@ class Deployments:
 
     def status(self, raft: Raft, facts: Facts) -> DeploymentStatus:
         """Return the deployment status that this server sends to its peers."""
-        comparison = self._verification.comparison
+        comparison, replay = self._verification.comparison, self._verification.replay
         last = comparison.last.result
         active = facts.active
         # A differing state is normally replaced only when the last server with the old code stops.
@@ -360,13 +360,13 @@ class Deployments:
             has_copy=has_copy,
             may_replay=recovery.may_replay(facts),
             lacks_room=not raft.has_space,
-            unverified=self._verification.replay.unverified,
+            unverified=(replay.verified_index, replay.caught_up_index),
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
             has_host_files=self._host_files.are_harmless(facts),
             is_verifying=self._verification.is_verifying,
             dispute=facts.dispute if recovery.is_disputed(facts) else None,
             has_failed=facts.has_failed,
-            is_on_probation=self._verification.replay.probation is not None,
+            is_on_probation=replay.probation is not None,
             is_hashing=self.replicas.own.is_hashing,
             is_restoring=has_right_snapshot and not self.replicas.quarantine.rebuilder.problem,
         )
@@ -405,8 +405,8 @@ class Deployments:
 
     @property
     def has_trust_changed(self) -> bool:
-        """Whether `evaluate` must be called, because `Verification.trust` has changed since its last call."""
-        return self._verification.trust != self._evaluated_trust
+        """Whether `evaluate` must be called, because `Verification.trust_key` has changed since its last call."""
+        return self._verification.trust_key != self._evaluated_trust
 
     def evaluate(self, raft: Raft) -> None:
         """
@@ -450,7 +450,7 @@ class Deployments:
         state = self._state
         leader = raft.role if isinstance(raft.role, Leader) else None
         self.needs_evaluation = False
-        self._evaluated_trust = self._verification.trust
+        self._evaluated_trust = self._verification.trust_key
         self._table_check.require_fit(raft, facts)
         if not state.provenance.unconfirmed:
             self.replays.forget()
@@ -514,7 +514,9 @@ class Deployments:
                 _log.warn("from now on, this plugin's deployments are unprotected; see docs/deploy.md#plugins")
             leader.append_unreserved(EntryKind.CHECK, encode(NoActiveCode(next_index if facts.active else 1)))
         elif step is Step.CLAIM:
-            self.execute(self._verification.claimed(leader.raft.applied_index, recovery.override_reason(facts)))
+            self.execute(
+                self._verification.activation_claimed(leader.raft.applied_index, recovery.override_reason(facts))
+            )
             self._activate(leader, facts, facts.unconfirmed_index)
         elif facts.active is None:
             self._activate(leader, facts, self._table.no_code.first_index if self._table.no_code else 1)
@@ -626,8 +628,8 @@ class Deployments:
             self.replicas.quarantine.restore_confirmed(raft)
         self._check_tentative(raft)
         facts = self.facts(raft)
-        if recovery.accepts_equal_state(facts):
-            self.execute(self._verification.equal_state_accepted())
+        if recovery.accepts_equivalent_state(facts):
+            self.execute(self._verification.equivalent_state_accepted())
             facts = self.facts(raft)
         self._enforce_stage(raft, facts)
         self._settle_mismatch(facts)

@@ -7,7 +7,7 @@ from collections.abc import Callable, Collection, Iterable
 from txraft.deploy.replay.checksums import ResultChecksums
 from txraft.deploy.rules import own_code
 from txraft.deploy.rules.facts import Unconfirmed
-from txraft.deploy.verification import BecameEqual, Effect, Verification
+from txraft.deploy.verification import BecameEquivalent, Effect, Verification
 from txraft.errors import MachineError
 from txraft.interfaces import IStateMachine
 from txraft.node.machine.state import State
@@ -175,7 +175,7 @@ class TrackedState(State):
     def execute(self, effects: Iterable[Effect]) -> None:
         """Execute the effects of an event on the state itself. `Deployments.execute` handles the others."""
         for effect in effects:
-            if isinstance(effect, BecameEqual):
+            if isinstance(effect, BecameEquivalent):
                 self.checksums.forget(self.changed_index, effect.index)
                 if not self.keeps_writes:
                     self._drop_writes()

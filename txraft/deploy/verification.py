@@ -5,40 +5,49 @@ Decides whether this server's state is correct, and if not, why not. `txraft.dep
 the caller passes them to `Deployments.execute`. Whenever `trust` has changed, `Protection` re-evaluates the `rules`,
 which read the records and decide what the server may do.
 
-| event                   | `Provenance`               | `OwnReplay`                      | `Comparison`               |
-|-------------------------|----------------------------|----------------------------------|----------------------------|
-| started                 |                            | awaits evidence; probation starts| notes a new member         |
-| applied_unconfirmed     | unconfirmed                |                                  |                            |
-| restored                | confirmed                  | an earlier check is dropped      | results are dropped        |
-| activated               | confirmed if it is covered |                                  |                            |
-| digest_compared: equal  | confirmed                  | verified; mismatch if own changed| last result                |
-| ... only `==`           | equal, still unconfirmed   | the same                         | last result                |
-| ... differs             | unconfirmed                | mismatch and dispute             | last result                |
-| checksums_differed      | unconfirmed                | mismatch; dispute if calls raise |                            |
-| peer_checksums_compared | unconfirmed if they differ | verified; or mismatch and dispute|                            |
-| child_replayed          | confirmed if it was equal  | verified                         |                            |
-| child_differed          |                            | mismatch; dispute if calls raise |                            |
-| peers_consulted         |                            | mismatch is repaired or reported |                            |
-| equal_state_accepted    | confirmed if it is equal   |                                  |                            |
-| overridden              | confirmed                  | verified; mismatch is reported   | last result is dropped     |
-| claimed                 | (`activated` follows)      | verified, unless it is unserved  |                            |
+Two states are *equivalent* if they are `==`. A command can also observe the order of a dict, so only an *equal* digest,
+which includes that order, confirms a state.
 
-Whatever makes the state equal or confirmed also ends a dispute. The other events never make a state more or less
-correct. They track the code, the progress of the start, a standby's comparisons, and the probation.
+**A standby** restores a snapshot (`restored`), so its state is confirmed. But its code isn't active (`code_changed`),
+so it isn't trusted, and the first command that it applies makes the state unconfirmed (`applied_unconfirmed`). At a
+check, a digest that equals a confirmed server's confirms the state again (`digest_compared`), until the next command.
+Otherwise it takes a snapshot from the leader, or from a child process that has run the old code (`restored`). The last
+old server accepts no commands while it stops, so the standby stays confirmed until the switch. Then its code is active
+(`code_changed`), and it is trusted. If nothing can confirm any server, `rules.recovery` may let the leader activate its
+code retroactively (`activation_claimed`, then `activated`).
 
-**A standby** starts from a snapshot, so its state is confirmed, but it isn't trusted, because its code isn't active.
-The first command that it applies makes the state unconfirmed (`applied_unconfirmed`). At a check, a digest that equals
-a confirmed server's confirms the state again (`digest_compared`), until the next command. Otherwise it takes a snapshot
-from the leader, or from a child process that has run the old code (`restored`). The last old server accepts no commands
-while it stops, so the standby stays confirmed until the switch. Then its code is active (`code_changed`), and it is
-trusted. If nothing can confirm it, `rules.recovery` may let the leader activate its code retroactively (`claimed`).
+**A restarted server** with the active code is presumed confirmed, and is therefore trusted, until its replay
+contradicts the evidence: its last digest in the log (`digest_compared`), its stored checksums (`checksums_differed`),
+or a peer's (`peer_checksums_compared`). That makes the state unconfirmed. The ways back are those of a standby, except
+that a peer counts only if it can't have made the same mistake (`recovery.is_disputed`). As the last resort, the leader
+keeps its state with a warning (`overridden`). Clients may have seen different results before the restart, so the
+mismatch stays `unsettled` until a peer turns out to have the original results, or the operator is warned.
 
-**A restarted server** with the active code is trusted from the start, and stays so unless its replay contradicts the
-evidence: its last digest in the log (`digest_compared`), its stored checksums (`checksums_differed`), or a peer's
-(`peer_checksums_compared`). A contradiction makes the state unconfirmed, and the ways back are those of a standby. As
-the last resort, the leader keeps its state with a warning (`overridden`). Since clients may have seen different results
-before the restart, the mismatch stays `unsettled` until a peer turns out to have the original results, or the operator
-is warned. Independently of all this, the server takes no timed snapshot while it is on `Probation`.
+| event                     | the state (`Provenance`)           | the replay (`OwnReplay`)                            |
+|---------------------------|------------------------------------|-----------------------------------------------------|
+| started                   |                                    | awaits the evidence, and is on `Probation`          |
+| applied_unconfirmed       | unconfirmed                        |                                                     |
+| restored                  | confirmed                          | no longer awaits an earlier check                   |
+| activated                 | confirmed, if the entry covers it  |                                                     |
+| digest_compared: equal    | confirmed                          | verified *                                          |
+| ... equivalent            | equivalent, but no more confirmed  | verified *                                          |
+| ... different             | unconfirmed                        | disputed *                                          |
+| ... unlike its old report |                                    | an unsettled mismatch *                             |
+| checksums_differed        | unconfirmed *                      | an unsettled mismatch; disputed unless in results * |
+| peer_checksums_compared   | unconfirmed if proved wrong *      | verified; or an unsettled, disputed mismatch *      |
+| child_replayed            | confirmed, if the digest was equal | verified; reported if a difference was tolerated    |
+| child_differed            |                                    | an unsettled mismatch; disputed unless in results   |
+| peers_consulted           |                                    | the mismatch is repaired, reported, or still open   |
+| equivalent_state_accepted | confirmed, if it is equivalent     |                                                     |
+| overridden                | confirmed                          | counts as verified; reported                        |
+| activation_claimed        |                                    | counts as verified or reported, by `OverrideReason` |
+
+(*) Only if the active code has computed the state. Changed code is expected to differ.
+
+Whatever makes the state equivalent or confirmed also ends a dispute. `digest_compared` leaves its result for an
+unconfirmed state in the third record, `Comparison`, until `restored` or `overridden` drops it. The events that aren't
+in the table change neither what is confirmed nor what is verified. They track the code, the progress of the start, the
+other comparisons, and the probation.
 
 Two rules always hold. They and the invariants of the records are checked only in tests, where `tests.rig.verification`
 searches all short sequences of events:
@@ -47,9 +56,10 @@ searches all short sequences of events:
    `OverrideReason`, or the end of protection. If it has skipped commands, only a snapshot will do.
 2. A replay that has differed is repaired or reported, and never just forgotten.
 
-**A new kind of evidence** is a new event in the section "evidence". Its I/O stays with the caller. If it supports the
-state, it calls `_confirm` or `_verify_up_to`, and if it contradicts the state, `_reject`. Add it to the table, and to
-the steps of the search.
+**A new kind of evidence** is a new event under "events: evidence". Its I/O stays with the caller. The event calls
+`_verify_up_to` if the replay has reproduced the evidence, and `_confirm` only if the evidence covers every change of
+the current state. On a contradiction, it calls `_reject`, provided that the active code has computed the state. Add the
+event to the table, and to the steps of the search.
 """
 
 from __future__ import annotations
@@ -80,17 +90,18 @@ class Provenance:
     From which entry on the state may be wrong, and why.
 
     :ivar unconfirmed: why the state may differ from what the active code computes; `NONE` if it is confirmed.
-    :ivar unconfirmed_index: the first entry that may have been applied wrongly; 0 if the state is confirmed.
-    :ivar unequal: the same, but counted from the last time that the state was `==` to a confirmed one. That ignores the
-        order of dicts, which a command can observe, so it confirms the state only as a last resort.
+    :ivar unconfirmed_index: the first entry that may have been applied wrongly; 0 if the state is confirmed. For the
+        cause `DIGEST`, it is the entry at which the difference was detected, although the mistake happened earlier.
+    :ivar since_equivalent: the entries that may have been applied wrongly since the state was last equivalent to a
+        confirmed one. Empty if it is equivalent now, which confirms it only as a last resort.
 
-    Invariants: a range has a cause exactly if it has a first index. `unequal` lies within the unconfirmed range, and
-    its cause isn't more serious. If either cause is `SKIPPED`, both are.
+    Invariants: a range has a cause exactly if it has a first index. `since_equivalent` lies within the unconfirmed
+    range, and its cause isn't more serious. If either cause is `SKIPPED`, both are.
     """
 
     unconfirmed: Unconfirmed = Unconfirmed.NONE
     unconfirmed_index: int = 0
-    unequal: UnconfirmedRange = attrs.Factory(UnconfirmedRange)
+    since_equivalent: UnconfirmedRange = attrs.Factory(UnconfirmedRange)
 
 
 @attrs.frozen
@@ -135,26 +146,28 @@ class OwnReplay:
     :ivar own_report: this server's last digest from before its start, if the log has one.
     :ivar is_starting: whether the server hasn't yet seen the current leader append a command or a check.
     :ivar check_index: the check at which the replay must pause and reproduce a digest; 0 if none is pending.
-    :ivar unverified: the range (after, last) of entries that the server caught up on without evidence to verify them.
-        It ends at `NO_END` until the server has caught up with a confirmed state.
-    :ivar digest_mismatch: the first difference from a digest in the log, by any code, since the state was last equal.
-    :ivar dispute: the first proof that a replay by the active code gave a wrong state, since the state was last equal.
-        Peers may have made the same mistake; see `recovery.is_disputed`.
-    :ivar unsettled: the last mismatch, even if only in results. It outlasts the repair of the state, because the peer
-        that provides the new state may not have the original results either.
+    :ivar verified_index: the last entry up to which the replay is verified, or will be once `is_verifying` ends.
+    :ivar caught_up_index: the entry at which the server had caught up with a confirmed state; `NO_END` until then. It
+        has applied the later entries when they were first committed, so only those between the two are unverified.
+    :ivar digest_mismatch: the first difference from a digest in the log, by any code.
+    :ivar dispute: the first proof that a replay by the active code gave a wrong state. Peers may have made the same
+        mistake; see `recovery.is_disputed`.
+    :ivar unsettled: this server's latest mismatch, or else a child's first, even if only in results. It outlasts the
+        repair of the state, because the peer that provides the new state may not have the original results either.
     :ivar has_differed: whether this server's own replay has ever differed.
     :ivar probation: None once it has ended, or if commands don't run the user's code.
 
     Invariants: a pending `check_index` lies after the restored snapshot. `digest_mismatch` and `dispute` are None while
-    the state is equal. A dispute is never about results alone, and ends at or before the last call. After the start,
-    `unverified[0]` never falls, `has_differed` stays set, and neither `is_starting` nor the probation returns.
+    the state is equivalent. A dispute is never about results alone, and ends at or before the last call. After the
+    start, `verified_index` never falls, `has_differed` stays set, and neither `is_starting` nor the probation returns.
     """
 
     last_entry: tuple[int, int] = 0, 0
     own_report: DigestReport | None = None
     is_starting: bool = False
     check_index: int = 0
-    unverified: tuple[int, int] = 0, 0
+    verified_index: int = 0
+    caught_up_index: int = 0
     digest_mismatch: Mismatch | None = None
     dispute: Mismatch | None = None
     unsettled: Unsettled | None = None
@@ -168,7 +181,8 @@ class Comparison:
     What the comparisons with the peers have shown.
 
     :ivar last: the result of the last check at which this server's state was unconfirmed.
-    :ivar has_passed: whether this standby has caught up, and no check has shown a difference since a successful one.
+    :ivar has_passed: whether this standby has caught up, and its state was confirmed, compared without a difference,
+        or can't be compared. A check that shows a difference resets it.
     :ivar is_new_member: whether this server started with an empty log, and hasn't passed a comparison yet.
     :ivar replaced: how this standby's state differed before a snapshot replaced it for an operator's request, such as a
         backup; else None.
@@ -191,8 +205,8 @@ class Comparison:
 
 
 @attrs.frozen
-class BecameEqual:
-    """The state is right up to entry `index`. Drop the checksums and buffered writes that inactive code has left."""
+class BecameEquivalent:
+    """The state is equivalent at entry `index`. Drop the checksums and buffered writes that inactive code has left."""
 
     index: int
 
@@ -224,7 +238,7 @@ class WarnOperator:
     mismatch: Mismatch | None
 
 
-Effect = BecameEqual | TakeSnapshot | WithholdDigest | LogMismatch | WarnOperator
+Effect = BecameEquivalent | TakeSnapshot | WithholdDigest | LogMismatch | WarnOperator
 
 
 class AppliedState(Protocol):
@@ -255,7 +269,7 @@ class Verification:
     # -- questions
 
     @property
-    def trust(self) -> object:
+    def trust_key(self) -> object:
         """An opaque value that changes whenever `is_trusted` does, or the reason why that is false."""
         return self._state.has_inactive_code, self.provenance.unconfirmed, self.replay.dispute
 
@@ -272,8 +286,8 @@ class Verification:
         After all servers have crashed, a follower may apply the last calls for the first time. Until the leader accepts
         commands again, a peer's checksums may still prove such *tentative* entries wrong.
         """
-        after = self.replay.unverified[0]
-        return after + 1 if self.replay.is_starting and self._state.changed_index > after else 0
+        verified_index = self.replay.verified_index
+        return verified_index + 1 if self.replay.is_starting and self._state.changed_index > verified_index else 0
 
     @property
     def may_have_missed_check(self) -> bool:
@@ -282,9 +296,14 @@ class Verification:
         return has_replayed and not self.replay.check_index and self.is_undisputed_replay
 
     @property
+    def is_computed_by_active_code(self) -> bool:
+        """Whether no inactive code has changed the state since it was last confirmed."""
+        return self.provenance.unconfirmed in (Unconfirmed.NONE, Unconfirmed.DIGEST)
+
+    @property
     def is_undisputed_replay(self) -> bool:
         """Whether only the active code has computed the state, and nothing has proved the state wrong."""
-        return self.provenance.unconfirmed <= Unconfirmed.DIGEST and self.replay.dispute is None
+        return self.is_computed_by_active_code and self.replay.dispute is None
 
     @property
     def code_differs(self) -> bool:
@@ -330,7 +349,7 @@ class Verification:
             return Verdict.WRONG
         if found is not None:
             return Verdict.OTHER_RESULTS
-        first_index = self.provenance.unequal.first_index
+        first_index = self.provenance.since_equivalent.first_index
         is_covered = any(first_index in each.entries and state.changed_index in each.entries for each in overlaps)
         has_results = max(state.origin, last_none_index) < first_index
         return Verdict.SAME_OUTCOMES if is_covered and has_results else Verdict.UNVERIFIED
@@ -356,17 +375,17 @@ class Verification:
         replay.check_index = own_report.index if own_report is not None else 0
         if evidence_index is not None:
             replay.is_starting = True
-            replay.unverified = evidence_index, NO_END
-        replay.probation = Probation(replay.unverified[0]) if has_users_code else None
+            replay.verified_index = evidence_index
+            replay.caught_up_index = NO_END
+        replay.probation = Probation(replay.verified_index) if has_users_code else None
         self.comparison.is_new_member = last_entry[1] == 0
 
     def progressed(self, applied_index: int, is_current: bool) -> None:
         """A tick has passed. `is_current`: the server has applied an entry of its leader's term."""
-        after, last = self.replay.unverified
         if self.provenance.unconfirmed:
-            self.replay.unverified = after, NO_END
-        elif is_current and last == NO_END:
-            self.replay.unverified = after, applied_index
+            self.replay.caught_up_index = NO_END
+        elif is_current and self.replay.caught_up_index == NO_END:
+            self.replay.caught_up_index = applied_index
 
     def start_ended(self) -> None:
         """The leader accepts commands again, or a snapshot begins. Either makes the tentative entries final."""
@@ -376,20 +395,21 @@ class Verification:
 
     def code_changed(self) -> None:
         """This server's code or the active code has changed."""
-        self.is_trusted = not (self._state.has_inactive_code or self.provenance.unconfirmed)
+        self._update_trust()
 
     def applied_unconfirmed(self, first_index: int, cause: Unconfirmed) -> None:
         """The entries from `first_index` on may have a different effect here than under the active code."""
         known = self.provenance
         known.unconfirmed = max(known.unconfirmed, cause)
         known.unconfirmed_index = min(known.unconfirmed_index or first_index, first_index)
-        known.unequal = known.unequal.including(first_index, cause)
+        known.since_equivalent = known.since_equivalent.including(first_index, cause)
         self.is_trusted = False
 
     def restored(self) -> list[Effect]:
         """A snapshot has replaced the state. Only confirmed states are written to snapshots."""
-        self.provenance.unequal = UnconfirmedRange()
-        self.check_passed(self._state.origin)
+        # This also clears `SKIPPED`, which only a snapshot repairs.
+        self.provenance.since_equivalent = UnconfirmedRange()
+        self.advanced_to(self._state.origin)
         self.comparison.last = Confirmation()
         self.comparison.agreed_index = 0
         return self._confirm(self._state.origin)
@@ -398,13 +418,13 @@ class Verification:
         """Entry `index` has made `code` the active code, perhaps retroactively. None: it has turned protection off."""
         if code is None or code.covers(self.provenance.unconfirmed_index):
             return self._confirm(index)
-        return self._mark_equal(index) if code.covers(self.provenance.unequal.first_index) else []
+        return self._mark_equivalent(index) if code.covers(self.provenance.since_equivalent.first_index) else []
 
-    def check_missed(self, index: int) -> None:
+    def missed_check_reached(self, index: int) -> None:
         """The replay has reached a check that the server missed before its restart, and will compare with its peers."""
         self.replay.check_index = index
 
-    def check_passed(self, index: int) -> None:
+    def advanced_to(self, index: int) -> None:
         """The server has moved on to entry `index`, so no earlier check can be compared any more."""
         if index >= self.replay.check_index:
             self.replay.check_index = 0
@@ -422,7 +442,7 @@ class Verification:
         if is_disputed and own.index > self.replay.check_index:
             found = Confirmation(own.index, is_live=found.is_live)
         effects = self._verify_digest(own, found)
-        self.check_passed(own.index)
+        self.advanced_to(own.index)
         if self.provenance.unconfirmed:
             self.comparison.last = found
         elif found.result is Result.DIFFERS:
@@ -434,32 +454,33 @@ class Verification:
             self.applied_unconfirmed(own.index, Unconfirmed.DIGEST)
         if found.result is Result.EQUAL:
             return [*effects, *self._confirm(applied_index), TakeSnapshot()]
-        if found.is_equal:
-            effects += self._mark_equal(applied_index)
+        if found.is_equivalent:
+            effects += self._mark_equivalent(applied_index)
         return [*effects, WithholdDigest(found)]
 
     def _verify_digest(self, own: DigestReport, found: Confirmation) -> list[Effect]:
         """Record whether `own` contradicts the digests in the log, or this server's digest from before its restart."""
         replay = self.replay
-        is_replay = own.index == replay.check_index and self.provenance.unconfirmed <= Unconfirmed.DIGEST
-        is_replay = is_replay and not own.problem
-        if is_replay and found.is_equal:
+        is_replay_check = own.index == replay.check_index and self.is_computed_by_active_code and not own.problem
+        if is_replay_check and found.is_equivalent:
             self._verify_up_to(own.index)
-        before = replay.own_report
-        changed = differing_parts(own, [before]) if before is not None and before.index == own.index else found.parts
-        mismatch = Mismatch(False, self._state.origin + 1, own.index, found.parts or changed)
+        old = replay.own_report
+        changed_parts = differing_parts(own, [old]) if old is not None and old.index == own.index else found.parts
+        mismatch = Mismatch(False, self._state.origin + 1, own.index, found.parts or changed_parts)
         # If no call was applied since the snapshot, the replay can't be at fault. The machine just hashes differently.
         if found.result is Result.DIFFERS and self._state.changed_index and replay.digest_mismatch is None:
             replay.digest_mismatch = mismatch
-            if is_replay:
+            if is_replay_check:
                 self._dispute(mismatch)
-        return self._differed(mismatch) if is_replay and changed else []
+        return self._differed(mismatch) if is_replay_check and changed_parts else []
 
     def checksums_differed(self, found: Mismatch) -> list[Effect]:
         """The replay has reached an entry with stored checksums, and hasn't reproduced them."""
         is_worse = found.is_of_state and self.replay.dispute is None
         # Changed code is expected to produce different outcomes, so reject only the active code's replay.
-        if not self.provenance.unequal.cause or (is_worse and self.provenance.unconfirmed is Unconfirmed.DIGEST):
+        if not self.provenance.since_equivalent.cause or (
+            is_worse and self.provenance.unconfirmed is Unconfirmed.DIGEST
+        ):
             return self._reject(found)
         return []
 
@@ -480,7 +501,7 @@ class Verification:
             elif found is None and self.tentative_index in entries:
                 self._verify_up_to(entries[-1])
         for found in disputes:
-            if max(self.replay.unverified[0], state.origin) < found.last_index <= state.changed_index:
+            if max(self.replay.verified_index, state.origin) < found.last_index <= state.changed_index:
                 effects += self._reject(found)
         return effects
 
@@ -498,8 +519,8 @@ class Verification:
     def child_differed(self, found: Mismatch) -> None:
         """A child's replay with the archived active code hasn't reproduced the stored checksums."""
         self.replay.unsettled = self.replay.unsettled or Unsettled(found)
-        # A check may have found the state equal while the child was running. That outweighs the child's replay.
-        if self.provenance.unequal.cause:
+        # A check may have found the state equivalent while the child was running. That outweighs the child's replay.
+        if self.provenance.since_equivalent.cause:
             self._dispute(found)
 
     def peers_consulted(self, has_original: bool | None) -> list[Effect]:
@@ -511,7 +532,7 @@ class Verification:
         """
         if (unsettled := self.replay.unsettled) is None:
             return []
-        is_wrong_state_kept = unsettled.origin == self._state.origin and not self.provenance.unequal.cause
+        is_wrong_state_kept = unsettled.origin == self._state.origin and not self.provenance.since_equivalent.cause
         if is_wrong_state_kept or has_original is False:
             return self._warn(texts.OTHER_REPLAY)
         if has_original:
@@ -520,9 +541,9 @@ class Verification:
 
     # -- events: last resorts, which `rules.recovery` allows
 
-    def equal_state_accepted(self) -> list[Effect]:
-        """No server can provide the exact state, so an `==` one is accepted (`recovery.accepts_equal_state`)."""
-        self._accept_equal()
+    def equivalent_state_accepted(self) -> list[Effect]:
+        """No server can provide the exact state, so an equivalent one is accepted."""
+        self._accept_equivalent()
         return []
 
     def overridden(self, index: int) -> list[Effect]:
@@ -532,7 +553,7 @@ class Verification:
         self.comparison.last = Confirmation()
         return [*self._warn(texts.CAUSES.get(self.provenance.unconfirmed, texts.OTHER_REPLAY)), *self._confirm(index)]
 
-    def claimed(self, index: int, reason: OverrideReason | None) -> list[Effect]:
+    def activation_claimed(self, index: int, reason: OverrideReason | None) -> list[Effect]:
         """`reason` lets this leader activate its changed code retroactively. `activated` then confirms its state."""
         if reason is not OverrideReason.UNSERVED:
             self._verify_up_to(index)
@@ -622,31 +643,37 @@ class Verification:
     # -- the only ways in which a state becomes confirmed
 
     def _confirm(self, index: int) -> list[Effect]:
-        effects = self._mark_equal(index)
-        self._accept_equal()
+        """Confirm the whole state, which is at entry `index`, unless it has skipped commands."""
+        effects = self._mark_equivalent(index)
+        self._accept_equivalent()
         return effects
 
-    def _mark_equal(self, index: int) -> list[Effect]:
-        if self.provenance.unequal.cause is Unconfirmed.SKIPPED:
+    def _mark_equivalent(self, index: int) -> list[Effect]:
+        """Record that the state is equivalent to a confirmed one, unless it has skipped commands."""
+        if self.provenance.since_equivalent.cause is Unconfirmed.SKIPPED:
             # Even if the digests are equal, the sessions are missing the results of the skipped commands.
             return []
-        self.provenance.unequal = UnconfirmedRange()
+        self.provenance.since_equivalent = UnconfirmedRange()
         self.replay.digest_mismatch = None
         self.replay.dispute = None
-        return [BecameEqual(index)]
+        return [BecameEquivalent(index)]
 
-    def _accept_equal(self) -> None:
+    def _accept_equivalent(self) -> None:
+        """Confirm the entries up to the last point at which the state was equivalent."""
         known = self.provenance
-        known.unconfirmed, known.unconfirmed_index = known.unequal
-        self.is_trusted = not (self._state.has_inactive_code or known.unconfirmed)
+        known.unconfirmed, known.unconfirmed_index = known.since_equivalent
+        self._update_trust()
+
+    def _update_trust(self) -> None:
+        self.is_trusted = not (self._state.has_inactive_code or self.provenance.unconfirmed)
 
     # -- the verification of the replay
 
     def _verify_up_to(self, index: int) -> None:
-        after, last = self.replay.unverified
-        self.replay.unverified = max(after, index), last
+        self.replay.verified_index = max(self.replay.verified_index, index)
 
     def _reject(self, found: Mismatch) -> list[Effect]:
+        """Make the state unconfirmed, because the active code's replay contradicts the evidence."""
         self._dispute(found)
         self.applied_unconfirmed(found.last_index, Unconfirmed.DIGEST)
         return self._differed(found)

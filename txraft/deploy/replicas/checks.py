@@ -113,7 +113,7 @@ class Checks:
             return
         known = current.reports.get(raft.server_id)
         own = self._own.report
-        if own is not None and not own.problem and 0 < self._state.provenance.unequal.first_index <= own.index:
+        if own is not None and not own.problem and 0 < self._state.provenance.since_equivalent.first_index <= own.index:
             # An entry after the check has shown that the hashed state was computed by inactive code.
             own = None
         if own is not None and not own.problem and self._own.uses_sums and current.is_scan:

@@ -126,7 +126,7 @@ class Replicas:
             self.checks.stale_since = None
             self.own.at_check(raft, findings)
         if self.own.confirming is None:
-            verification.check_passed(run.last_index)
+            verification.advanced_to(run.last_index)
         self._poll_soon()
 
     def restored(self, raft: Raft) -> None:

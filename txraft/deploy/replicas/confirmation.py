@@ -52,14 +52,14 @@ class Confirmation:
 
     :ivar parts: the parts of the state that differ.
     :ivar is_live: whether the server had caught up with the cluster at the time, and wasn't replaying old entries.
-    :ivar is_equal: whether the states are `==`. Unless `result` is `EQUAL`, the order of their dicts may still differ.
+    :ivar is_equivalent: whether the states are `==`. Unless `result` is `EQUAL`, their dicts' order may differ.
     """
 
     index: int = 0
     result: Result = Result.NO_REFERENCE
     parts: tuple[str, ...] = ()
     is_live: bool = False
-    is_equal: bool = False
+    is_equivalent: bool = False
 
 
 def should_compute_digest(raft: Raft, findings: Findings) -> bool:
@@ -110,16 +110,16 @@ def confirm(
     reports = [each for each in reports if each.index == own.index and not findings.is_quarantined(each.server_id)]
     comparable = [each for each in reports if not (each.problem or own.problem) and each.method == own.method]
     exact = [each.exact for each in comparable if own.agrees_with(each) and each.exact]
-    if is_equal := any(map(own.agrees_with, comparable)):
+    if is_equivalent := any(map(own.agrees_with, comparable)):
         if any(each.is_partial is True for each in (own, *comparable)):
             return Confirmation(own.index, Result.INCOMPARABLE)
         if not own.exact or own.exact in exact:
-            return Confirmation(own.index, Result.EQUAL, is_equal=True)
+            return Confirmation(own.index, Result.EQUAL, is_equivalent=True)
     awaited = {*confirmed_peers} & {*findings.current.check.members} - {each.server_id for each in reports}
     if awaited and may_wait and not any(isinstance(each, Check) for each in later):
         return None
-    if is_equal:
-        return Confirmation(own.index, Result.INCOMPARABLE if exact else Result.NO_REFERENCE, is_equal=True)
+    if is_equivalent:
+        return Confirmation(own.index, Result.INCOMPARABLE if exact else Result.NO_REFERENCE, is_equivalent=True)
     if comparable:
         return Confirmation(own.index, Result.DIFFERS, differing_parts(own, comparable))
     if any(not each.problem for each in reports):

@@ -138,7 +138,7 @@ class OwnDigest:
         verification = self._verification
         can_hash = self._digester.machine is not None
         if verification.may_have_missed_check and can_hash and should_compute_digest(raft, findings):
-            verification.check_missed(index)
+            verification.missed_check_reached(index)
         is_replayed = index == verification.replay.check_index and self._table.code is not None
         last = verification.comparison.last
         has_differed = verification.provenance.unconfirmed > Unconfirmed.DIGEST and last.result is Result.DIFFERS
@@ -310,7 +310,7 @@ class OwnDigest:
         """Remove the hashes that the comparison `found` hasn't confirmed from this server's report."""
         if (own := self.report) is None:
             return
-        if found.is_equal:
+        if found.is_equivalent:
             # The states are `==`, so only the exact digest may be wrong.
             self.report = msgspec.structs.replace(own, exact=msgspec.UNSET)
         else:

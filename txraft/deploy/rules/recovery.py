@@ -63,7 +63,7 @@ def is_replay_needless(facts: Facts) -> bool:
     return is_offered and facts.replay is Replay.RUNNING and facts.dispute is None
 
 
-def accepts_equal_state(facts: Facts) -> bool:
+def accepts_equivalent_state(facts: Facts) -> bool:
     """
     Return whether to accept a state that is `==` to a confirmed one, although its dicts may be ordered differently.
 
