@@ -145,12 +145,12 @@ SERVER_REPORT = reports.ServerReport(
 _CHECK = c.Check("name.0.0a1b2c3d", (("s1", "s2", "s3"),), {"s1": 1, "s2": 2, "s3": 3})
 COMPARISONS = {
     "Check": _CHECK,
-    "Report of s1": c.Report(1, "s1", 1, 0, "kv/1", {"keys": b"same"}, 7),
-    "Report of s2": c.Report(1, "s2", 2, 0, "kv/1", {"keys": b"same"}),
-    "Report of s3": c.Report(1, "s3", 3, 0, "kv/1", {"keys": b"other"}),
+    "Report of s1": c.DigestReport(1, "s1", 1, 0, "kv/1", {"keys": b"same"}, 7),
+    "Report of s2": c.DigestReport(1, "s2", 2, 0, "kv/1", {"keys": b"same"}),
+    "Report of s3": c.DigestReport(1, "s3", 3, 0, "kv/1", {"keys": b"other"}),
     "Rebuild": c.Rebuild({"s3": 3}),
     "second Check": _CHECK,
-    "Report without a digest": c.Report(6, "s2", 2, 4, problem="no memory", asks_again=True),
+    "Report without a digest": c.DigestReport(6, "s2", 2, 4, problem="no memory", asks_again=True),
 }
 """The entries 1 to 7 of a log. The frame "comparisons" is the table after them, as a snapshot has it."""
 
@@ -176,8 +176,8 @@ STANDING = DeploymentStatus(CodeId("9fa1b47655bc"), False, True, False, 75, "sna
 DEPLOYMENT = {
     "Activate": Activate("9fa1b47655bc", {"bank": "0123456789ab"}, 1),
     "Check 0.4": _CHECK,
-    "partial Report": c.Report(2, "s1", 1, 0, "typed 2, version 1", {"balances": b"same"}, is_partial=True),
-    "Report of changed code": c.Report(2, "s2", 2, problem="changed code", changed_parts=("balances",)),
+    "partial Report": c.DigestReport(2, "s1", 1, 0, "typed 2, version 1", {"balances": b"same"}, is_partial=True),
+    "Report of changed code": c.DigestReport(2, "s2", 2, problem="changed code", changed_parts=("balances",)),
     "second Activate": Activate("5bc9fa1b4765", {"bank": "ba9876543210"}, 3),
 }
 """The entries 1 to 5 of a log. The frame "deployment" is the table after them, as a snapshot has it."""
@@ -238,7 +238,7 @@ STANDING_0_6 = msgspec.structs.replace(
     has_host_files=True,
 )
 DEPLOYMENT_0_6 = DEPLOYMENT_0_5 | {
-    "exact Report": c.Report(2, "s3", 3, 0, "typed 2, version 1", {"balances": b"same"}, exact=b"exact"),
+    "exact Report": c.DigestReport(2, "s3", 3, 0, "typed 2, version 1", {"balances": b"same"}, exact=b"exact"),
     "Activate 0.6": msgspec.structs.replace(DEPLOYMENT_0_5["Activate 0.5"], first_index=8, **_FILES, keeps_writes=True),
 }
 CHECKPOINTS = Checkpoints("name.0.0a1b2c3d", 5, 97, {96: (0, 1), 97: (2, 2**64 - 1)})
@@ -266,7 +266,7 @@ NO_CODE = c.NoActiveCode(10)
 """The frame "no code" is this entry, and "table without code" is the table after it."""
 DEPLOYMENT_0_7 = DEPLOYMENT_0_6 | {
     "no code": NO_CODE,
-    "Report of a snapshot": c.Report(2, "s1", 1, digests={"snapshot": b"same"}, problem=NO_DIGEST),
+    "Report of a snapshot": c.DigestReport(2, "s1", 1, digests={"snapshot": b"same"}, problem=NO_DIGEST),
     "Activate 0.7": msgspec.structs.replace(
         DEPLOYMENT_0_6["Activate 0.6"], first_index=10, dependencies=_SALTED, stated_level=7, lacks_digests=True
     ),
@@ -334,7 +334,10 @@ def _timed_check(attempt):
     yield f"timed Check {attempt}", msgspec.structs.replace(_CHECK, attempt=attempt)
     for server_id, value in {"s1": b"same", "s2": b"same", "s3": b"other"}.items():
         found = {"method": "unordered", "digests": {"snapshot": value}, "problem": NO_DIGEST}
-        yield f"timed Report {attempt} of {server_id}", c.Report(index, server_id, _CHECK.members[server_id], **found)
+        yield (
+            f"timed Report {attempt} of {server_id}",
+            c.DigestReport(index, server_id, _CHECK.members[server_id], **found),
+        )
 
 
 TIMED_CHECKS = dict(entry for attempt in (1, 2, 3) for entry in _timed_check(attempt))

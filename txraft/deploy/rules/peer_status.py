@@ -90,7 +90,7 @@ class _Sent(Struct, omit_defaults=True):
     lacks_room: bool = False
     dependencies: Hashes = field(default_factory=dict, name="further")
     builds: Hashes = {}
-    unverified: tuple[int, int] = field(default=(0, 0), name="unverified")
+    unverified: tuple[int, int] = field(default=(0, 0), name="unproven")
     agrees: dict[str, int] = {}
     has_host_files: bool = False
     is_verifying: bool = False
