@@ -27,8 +27,8 @@ WAYS = {
 
 @pytest.mark.parametrize("depth", [3, pytest.param(5, marks=pytest.mark.long)])
 def test_each_short_sequence_keeps_the_rules_and_no_way_to_confirm_a_state_is_lost(depth):
-    count, ways = search(depth)
-    assert ways == WAYS and count > 1000
+    count, ways, sent = search(depth)
+    assert (ways, sent) == (WAYS, {*EVENTS}) and count > 1000
 
 
 @pytest.mark.parametrize("is_child_first", [False, True])
@@ -62,7 +62,7 @@ def test_no_other_module_writes_the_records():
 
 
 def test_each_caller_executes_the_effects_of_an_event():
-    with_effects = {name for name in EVENTS if "Effect" in str(inspect.signature(getattr(Verification, name)))}
+    with_effects = {name for name in EVENTS if "list[" in str(inspect.signature(getattr(Verification, name)))}
     sent, executed = set(), set()
     for _, tree in other_modules():
         for call in (node for node in ast.walk(tree) if isinstance(node, ast.Call)):

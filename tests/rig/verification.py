@@ -46,6 +46,7 @@ class Server:
     :ivar has_differed: whether the active code's replay has differed from this server's own records, and no peer with
         the original results has been found since.
     :ivar has_calls: whether there are checksums of calls to compare. `BecameEquivalent` drops them.
+    :ivar ways: the ways in which a changed state was confirmed. `sent`: the events so far. Copies share both sets.
     :ivar is_reported: whether the health shows a warning. It stays until the next start.
     """
 
@@ -55,16 +56,18 @@ class Server:
         self.index = self.origin = self.changed_index = 0
         self.has_inactive_code, self.activations, self.has_differed = has_inactive_code, [Activate("", {}, 1)], False
         self.verification = CheckedVerification(self)
-        self.verification.code_changed()
-        self.verification.started((1, OWN_CHECK_INDEX), own_report, own_report.index if own_report else 0, True)
-        self.is_reported, self.has_calls, self.ways = False, False, set()
+        self.is_reported, self.has_calls, self.ways, self.sent = False, False, set(), set()
+        self.send("code_changed")
+        self.send("started", (1, OWN_CHECK_INDEX), own_report, own_report.index if own_report else 0, True)
 
     def copy(self):
         other = copy.copy(self)
         other.verification = verification = copy.copy(self.verification)
-        verification._state, other.ways = other, set()
+        verification._state = other
         for name in ("provenance", "replay", "comparison"):
             setattr(verification, name, attrs.evolve(getattr(verification, name)))
+        if probation := verification.replay.probation:
+            verification.replay.probation = attrs.evolve(probation)
         return other
 
     def key(self):
@@ -78,6 +81,7 @@ class Server:
         if step.provenance.unconfirmed is Unconfirmed.SOURCE and not self.verification.provenance.unconfirmed:
             self.ways.add(way_to_confirmation(step, step.provenance.unconfirmed_index))
         self.has_calls &= not any(isinstance(each, BecameEquivalent) for each in effects)
+        self.sent.add(name)
         self.is_reported |= any(isinstance(each, WarnOperator) for each in effects)
         self.has_differed &= (name, arguments) != ("peers_consulted", (True,))
         is_known = self.verification.replay.unsettled or self.is_reported
@@ -87,7 +91,11 @@ class Server:
         """Yield each possible next step, as a method's name and its arguments."""
         verification = self.verification
         known, replay = verification.provenance, verification.replay
-        yield from [("command", Unconfirmed.SOURCE), ("restore",), ("send", "standby_ticked", False, True)]
+        yield from [("command", Unconfirmed.SOURCE), ("restore",), ("tick",)]
+        if verification.code_differs:
+            yield "send", "difference_replaced"
+        if verification.comparison.has_passed:
+            yield "send", "comparison_expired"
         if self.has_inactive_code:
             yield "command", Unconfirmed.SKIPPED
         yield from (
@@ -114,17 +122,24 @@ class Server:
     def _checks(self):
         verification = self.verification
         is_own = verification.replay.check_index == self.index + 1
-        yield ("skip_check",)
+        yield from [("pass_check", False), *[("pass_check", True)] * verification.is_trusted]
         for is_missed in [False, *[True] * verification.may_have_missed_check]:
             if is_own or is_missed or verification.provenance.unconfirmed:
                 for name in COMPARISONS:
                     yield from (("check", name, is_missed, is_changed) for is_changed in [False, *[True] * is_own])
+                if verification.replay.dispute:
+                    yield "check", "equal", is_missed, False, True
 
     def command(self, cause):
         self.changed_index = self.index = self.index + 1
         self.has_calls = True
         if self.has_inactive_code:
             self.send("applied_unconfirmed", self.index, cause)
+
+    def tick(self):
+        self.send("standby_ticked", False, True)
+        self.send("progressed", self.index, True)
+        self.send("probation_ticked", self.index, 2, {})
 
     def restore(self):
         self.origin = self.index = self.index + 1
@@ -150,11 +165,17 @@ class Server:
         self.has_inactive_code = is_inactive
         self.send("code_changed")
 
-    def skip_check(self):
+    def pass_check(self, has_agreed):
+        """Apply a check without pausing at it."""
         self.index += 1
         self.send("advanced_to", self.index)
+        if has_agreed:
+            self.send("snapshots_compared", False, self.index)
+            self.send("reports_agreed", 2, self.index, ("s2",))
+            self.send("majority_agreed", self.index)
+            self.send("leader_elected", 2, True, self.index)
 
-    def check(self, name, is_missed, is_changed):
+    def check(self, name, is_missed, is_changed, is_disputed=False):
         """`is_changed`: the digest differs from this server's own report on the same check, before its restart."""
         self.index += 1
         if is_missed:
@@ -165,13 +186,16 @@ class Server:
             self.is_reported = True
         own = report(self.index, b"after" if is_changed else b"before")
         found = attrs.evolve(COMPARISONS[name], index=self.index)
-        self.send("digest_compared", own, found, self.index, False)
+        self.send("digest_compared", own, found, self.index, is_disputed)
 
     def checksums_differ(self, is_of_exceptions):
         self.has_differed |= self.verification.provenance.unconfirmed <= Unconfirmed.DIGEST
         self.send("checksums_differed", Mismatch(is_of_exceptions, self.origin + 1, self.index))
 
     def peer_checksums(self, outcome):
+        verification = self.verification
+        is_due = self.activations and not verification.is_verifying and not verification.provenance.unconfirmed
+        self.has_differed |= bool(is_due) and outcome != "agree"
         found = Mismatch(True, self.origin + 1, self.changed_index)
         overlap = Overlap(range(self.origin + 1, self.index + 1), found if outcome == "differ" else None)
         self.send("peer_checksums_compared", *(([], [found]) if outcome == "are disputed" else ([overlap], [])))
@@ -187,10 +211,10 @@ class Server:
 
 
 def search(depth):
-    """Return the number of distinct states, and the ways in which a changed state was confirmed."""
+    """Return the number of distinct states, the ways in which a changed state was confirmed, and the events sent."""
     starts = [(is_inactive, own) for is_inactive in (False, True) for own in (None, report(OWN_CHECK_INDEX))]
     level = [(Server(*each), (f"start with inactive code: {each[0]}, own digest: {bool(each[1])}",)) for each in starts]
-    seen, ways = set(), set()
+    seen, servers = set(), [server for server, _ in level]
     for _ in range(depth):
         level, before = [], level
         for server, path in before:
@@ -200,15 +224,14 @@ def search(depth):
                     getattr(other, step[0])(*step[1:])
                 except AssertionError as error:
                     raise AssertionError(f"after {(*path, step)}: {error}") from error
-                ways |= other.ways
                 if (key := hash(other.key())) not in seen:
                     seen.add(key)
                     level.append((other, (*path, step)))
-    return len(seen), ways
+    return len(seen), {way for each in servers for way in each.ways}, {name for each in servers for name in each.sent}
 
 
 if __name__ == "__main__":
     parser = argparse.ArgumentParser(description=__doc__, formatter_class=argparse.RawDescriptionHelpFormatter)
     parser.add_argument("--depth", type=int, default=5, help="the number of steps in a sequence")
-    count, found = search(parser.parse_args().depth)
+    count, found, _ = search(parser.parse_args().depth)
     print(f"{count} states keep the rules. A changed state was confirmed by: {', '.join(sorted(found))}")

@@ -14,6 +14,7 @@ import attrs
 
 from txraft.deploy.replicas.confirmation import Result
 from txraft.deploy.rules.facts import Unconfirmed
+from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.verification import (
     LogMismatch,
     OwnReplay,
@@ -23,6 +24,7 @@ from txraft.deploy.verification import (
     WithholdDigest,
 )
 
+UNCERTAIN = OverrideReason.NO_EVIDENCE, OverrideReason.SAME_OUTCOMES
 QUESTIONS = {"verdict", "worst_mismatch"}
 EVENTS = [name for name, each in vars(Verification).items() if inspect.isfunction(each) and name[0] != "_"]
 EVENTS = [name for name in EVENTS if name not in QUESTIONS]
@@ -65,10 +67,16 @@ def require_no_way_back(verification, step):
         assert before.probation or not replay.probation
 
 
+def _do_peers_count(step):
+    """Return whether the digests that a check compares with can't stem from this server's own mistake."""
+    own, _, _, is_disputed = step.arguments
+    return not is_disputed or own.index <= step.replay.check_index
+
+
 def way_to_confirmation(step, first_index):
     """Return why `step` may show that the entries from `first_index` on are right; None if it proves nothing."""
     match step.name, step.arguments:
-        case "digest_compared", (_, found, *_) if found.result is Result.EQUAL:
+        case "digest_compared", (_, found, *_) if found.result is Result.EQUAL and _do_peers_count(step):
             return "an equal digest"
         case "child_replayed", (_, equal_index, _) if equal_index:
             return "a child's equal digest"
@@ -99,10 +107,10 @@ def require_evidence_for_trust(verification, step):
     if _has_shrunk((before.unconfirmed, before.unconfirmed_index), (known.unconfirmed, known.unconfirmed_index)):
         assert way_to_confirmation(step, before.unconfirmed_index), "confirmed without evidence"
     if _has_shrunk(was_recent, recent):
-        is_equivalent = step.name == "digest_compared" and step.arguments[1].is_equivalent
+        is_equivalent = step.name == "digest_compared" and step.arguments[1].is_equivalent and _do_peers_count(step)
         assert is_equivalent or way_to_confirmation(step, was_recent.first_index), "equivalent without evidence"
         assert was_recent.cause is not Unconfirmed.SKIPPED or step.name == "restored", "skipped commands are forgiven"
-    if step.name == "digest_compared" and known.unconfirmed and step.arguments[1].result is not Result.EQUAL:
+    if step.name == "digest_compared" and known.unconfirmed and way_to_confirmation(step, 0) is None:
         assert any(isinstance(each, WithholdDigest) for each in step.effects), "an unconfirmed digest is reported"
 
 
@@ -116,6 +124,14 @@ def require_no_forgotten_mismatch(verification, state, step):
         is_replaced = before.origin != state.origin and not verification.provenance.unconfirmed
         is_repaired = is_replaced and (step.name, step.arguments) == ("peers_consulted", (True,))
         assert is_reported or is_repaired, "a mismatch is forgotten"
+    has_warned = any(isinstance(each, WarnOperator) for each in step.effects)
+    if step.name == "overridden" or (step.name == "activation_claimed" and step.arguments[1] in UNCERTAIN):
+        assert has_warned, "an override is silent"
+    if before and (step.name, step.arguments) == ("peers_consulted", (False,)):
+        assert has_warned, "no peer has the original results, and nobody is warned"
+    is_rejected = "checksums" in step.name and any(each.mismatch.is_of_state for each in step.effects)
+    if is_rejected and state.changed_index and state.activations:
+        assert verification.replay.dispute, "a wrong state isn't disputed"
     if step.name == "peers_consulted" and unsettled and verification.is_trusted:
         assert unsettled.origin != state.origin, "a wrong replay is served without a warning"
 

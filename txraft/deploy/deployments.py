@@ -413,7 +413,7 @@ class Deployments:
         Re-evaluate whether this server may answer clients and lead, so that it never returns a wrong result.
 
         Call this when the Raft role or the hand-over's state changes. After an event of `Verification`, `Protection`
-        calls it before the next entry is applied or a client is answered.
+        calls it: immediately if an entry, a snapshot or a comparison has caused the event, and else in the next tick.
         """
         self.needs_evaluation = False
         if self._table.no_code is not None:

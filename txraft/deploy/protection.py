@@ -181,7 +181,7 @@ class Protection(Extension):
         verification = self._verification
         timed = self.replicas.timed
 
-        def is_standby(_: Raft) -> bool:
+        def is_plugin_standby(_: Raft) -> bool:
             # A server that has handed over is exempt, because its successor's code must read its snapshots anyway.
             return state.has_inactive_plugin and not deployments.hand_over.is_handing_over
 
@@ -190,17 +190,19 @@ class Protection(Extension):
             rows.UNCONFIRMED: lambda _: state.provenance.unconfirmed_index,
             # While a replay is being verified, snapshots are refused anyway, so skip the search of the remaining log.
             rows.AWAITS_OTHER_CODE: lambda raft: not verification.is_verifying and awaits_other_code(raft, state),
-            rows.OTHER_FORMAT: lambda raft: is_standby(raft) and not switch.must_share_state(deployments.facts(raft)),
+            rows.OTHER_FORMAT: lambda raft: (
+                is_plugin_standby(raft) and not switch.must_share_state(deployments.facts(raft))
+            ),
             rows.BEFORE_SKIPPED: lambda raft: raft.applied_index < self.timed_start.skipped_index,
             rows.KEEPS_WRITES: lambda _: state.keeps_writes,
             rows.UNVERIFIED_REPLAY: lambda raft: verification.is_verifying or deployments.awaits_evidence(raft),
             rows.UNTRUSTED: lambda _: not verification.is_trusted or server.is_quarantined,
-            rows.INACTIVE_PLUGIN: is_standby,
+            rows.INACTIVE_PLUGIN: is_plugin_standby,
             rows.QUARANTINED: lambda _: not server.may_share_state,
             rows.STOPPING: lambda _: deployments.hand_over.is_leaving,
             rows.CANNOT_RESTORE: lambda _: self.timed_start.cannot_restore,
             rows.UNCHECKED_REBUILD: lambda _: verification.has_unchecked_rebuild,
-            rows.UNCOMPARED_REBUILD: lambda raft: verification.has_unchecked_rebuild and deployments.is_rolling(raft),
+            rows.REBUILD_IN_ROLLOUT: lambda raft: verification.has_unchecked_rebuild and deployments.is_rolling(raft),
             rows.PEER_NOT_SERVING: timed.awaits_peer,
             rows.NO_CHECKS: lambda _: state.has_users_code and not server.settings.check_percent,
             rows.LACKS_DIGESTS: lambda _: timed.is_on,
@@ -209,8 +211,8 @@ class Protection(Extension):
             rows.CHECK_IS_FAR: lambda _: not self._gate.is_check_near(),
         }
 
-    def request_verification(self, raft: Raft, index: int) -> bool:
-        return self._gate.request_verification(raft, index)
+    def request_check(self, raft: Raft, index: int) -> bool:
+        return self._gate.request_check(raft, index)
 
     def before_taking(self, meta: SnapshotMeta) -> None:
         self._state.extras.check_variables()

@@ -86,7 +86,7 @@ class TimedSnapshotGate:
             return False
         return self._table.code is not None or not self._replicas.checks.why_not(raft, self._replicas.findings)
 
-    def request_verification(self, raft: Raft, index: int) -> bool:
+    def request_check(self, raft: Raft, index: int) -> bool:
         """
         Request a check after entry `index`. Call this repeatedly until it returns True, which means that such a check
         has agreed with this state.

@@ -2,8 +2,8 @@
 Decides whether this server's state is correct, and if not, why not. `txraft.deploy` defines the terms.
 
 `Verification` keeps three records, and only its events write them. It does no I/O: an event returns its effects, and
-the caller passes them to `Deployments.execute`. Whenever `trust` has changed, `Protection` re-evaluates the `rules`,
-which read the records and decide what the server may do.
+the caller passes them to `Deployments.execute`. Whenever `trust_key` has changed, the `rules` are evaluated again. They
+read the records and decide what the server may do.
 
 Two states are *equivalent* if they are `==`. A command can also observe the order of a dict, so only an *equal* digest,
 which includes that order, confirms a state.
@@ -391,7 +391,7 @@ class Verification:
         """The leader accepts commands again, or a snapshot begins. Either makes the tentative entries final."""
         self.replay.is_starting = False
 
-    # -- events: the log
+    # -- events: the log. Child processes send these too, so `TrackedState.execute` handles their only effect.
 
     def code_changed(self) -> None:
         """This server's code or the active code has changed."""
@@ -405,7 +405,7 @@ class Verification:
         known.since_equivalent = known.since_equivalent.including(first_index, cause)
         self.is_trusted = False
 
-    def restored(self) -> list[Effect]:
+    def restored(self) -> list[BecameEquivalent]:
         """A snapshot has replaced the state. Only confirmed states are written to snapshots."""
         # This also clears `SKIPPED`, which only a snapshot repairs.
         self.provenance.since_equivalent = UnconfirmedRange()
@@ -414,7 +414,7 @@ class Verification:
         self.comparison.agreed_index = 0
         return self._confirm(self._state.origin)
 
-    def activated(self, index: int, code: Activate | None) -> list[Effect]:
+    def activated(self, index: int, code: Activate | None) -> list[BecameEquivalent]:
         """Entry `index` has made `code` the active code, perhaps retroactively. None: it has turned protection off."""
         if code is None or code.covers(self.provenance.unconfirmed_index):
             return self._confirm(index)
@@ -516,12 +516,13 @@ class Verification:
         self._verify_up_to(verified_index)
         return [*(self._confirm(equal_index) if equal_index else ()), *(self._warn(warning) if warning else ())]
 
-    def child_differed(self, found: Mismatch) -> None:
+    def child_differed(self, found: Mismatch) -> list[Effect]:
         """A child's replay with the archived active code hasn't reproduced the stored checksums."""
         self.replay.unsettled = self.replay.unsettled or Unsettled(found)
         # A check may have found the state equivalent while the child was running. That outweighs the child's replay.
         if self.provenance.since_equivalent.cause:
             self._dispute(found)
+        return []
 
     def peers_consulted(self, has_original: bool | None) -> list[Effect]:
         """
@@ -642,13 +643,13 @@ class Verification:
 
     # -- the only ways in which a state becomes confirmed
 
-    def _confirm(self, index: int) -> list[Effect]:
+    def _confirm(self, index: int) -> list[BecameEquivalent]:
         """Confirm the whole state, which is at entry `index`, unless it has skipped commands."""
         effects = self._mark_equivalent(index)
         self._accept_equivalent()
         return effects
 
-    def _mark_equivalent(self, index: int) -> list[Effect]:
+    def _mark_equivalent(self, index: int) -> list[BecameEquivalent]:
         """Record that the state is equivalent to a confirmed one, unless it has skipped commands."""
         if self.provenance.since_equivalent.cause is Unconfirmed.SKIPPED:
             # Even if the digests are equal, the sessions are missing the results of the skipped commands.

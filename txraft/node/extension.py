@@ -105,11 +105,11 @@ class Extension:
         """Return a predicate for each snapshot obstacle that the extension defines. See `SnapshotKeeper.conditions`."""
         return {}
 
-    def request_verification(self, raft: Raft, index: int) -> bool:
+    def request_check(self, raft: Raft, index: int) -> bool:
         """
-        Request verification of the state at `index`, and return True once that state is known to be correct.
+        Request a check of the state at `index`, and return True once that state is known to be correct.
 
-        The node calls this on each tick while a snapshot of that state is waiting for verification.
+        The node calls this on each tick while a snapshot of that state is waiting for the check.
         """
         return True
 

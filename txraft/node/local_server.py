@@ -96,7 +96,7 @@ class LocalServer:
     | has_final_state  | once it copies that state: peers' commands are refused    | the same               |
     | must_not_lead    | while the state isn't confirmed, and may be wrong         | the same               |
     | must_not_append  | while a deployment forbids appending commands             | the same               |
-    | diversion        | while a queue takes the requests of a plugin's clients    | `deploy.switch.plugin_relay`  |
+    | diversion        | while a queue takes the requests of a plugin's clients    | `plugin_relay`         |
     | is_replaying     | from a start or a new snapshot until it has caught up     | `node.backlog`         |
     | is_recovering    | until the counters of a restored state are raised         | `node.token_floor`     |
     | planned_transfer | while a transfer waits for earlier entries                | `node.leadership`      |

@@ -360,7 +360,8 @@ class Replays:
             self._tolerance = self._next_tolerance(request, raised)
             if raised in (OtherExceptions.__name__, OtherResults.__name__):
                 entries = self._snapshots.newest_index + 1, request.evidence_index
-                self._verification.child_differed(Mismatch(raised == OtherExceptions.__name__, *entries))
+                found = Mismatch(raised == OtherExceptions.__name__, *entries)
+                self._execute(self._verification.child_differed(found))
             if isinstance(outcome.value, FailedAtEntry):
                 self._record_failing_entry(outcome.value.index, request)
 

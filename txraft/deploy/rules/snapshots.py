@@ -55,7 +55,7 @@ CANNOT_RESTORE = Obstacle("`restore` failed at startup, so the log is safer to r
 UNCHECKED_REBUILD = Obstacle(
     "no timed check has found the replicas equal since the rebuild, and `restore` may have kept wrong data"
 )
-UNCOMPARED_REBUILD = Obstacle("the rebuild is unverified, and snapshots aren't compared during a rollout")
+REBUILD_IN_ROLLOUT = Obstacle("the rebuild is unverified, and snapshots aren't compared during a rollout")
 PEER_NOT_SERVING = Obstacle("a peer has the active code, but can't answer clients yet")
 NO_CHECKS = Obstacle("check_percent is 0")
 """
@@ -119,7 +119,7 @@ REPORTED_AS = {
     NEEDS_NO_TIMED_CHECKS: CHECKS_PAUSED,
     UNTRUSTED: CHECKS_PAUSED,
     PEER_NOT_SERVING: CHECKS_PAUSED,
-    UNCOMPARED_REBUILD: CHECKS_PAUSED,
+    REBUILD_IN_ROLLOUT: CHECKS_PAUSED,
 }
 """
 Maps each obstacle of `TIMED_CHECK` to the text that a server's report stores in the log. Any other obstacle is reported

@@ -312,7 +312,7 @@ class SnapshotKeeper:
         """
         if self.first_of(attempt.cause.obstacles, raft):
             attempt.abort()
-        elif self._server.extension.request_verification(raft, attempt.unchecked_index) and not is_sending(raft):
+        elif self._server.extension.request_check(raft, attempt.unchecked_index) and not is_sending(raft):
             attempt.release()
 
     def abort_timed(self) -> None:
