@@ -25,7 +25,7 @@ WAYS = {
 }
 
 
-@pytest.mark.parametrize("depth", [3, pytest.param(5, marks=pytest.mark.long)])
+@pytest.mark.parametrize("depth", [4, pytest.param(5, marks=pytest.mark.long)])
 def test_each_short_sequence_keeps_the_rules_and_no_way_to_confirm_a_state_is_lost(depth):
     count, ways, sent = search(depth)
     assert (ways, sent) == (WAYS, {*EVENTS}) and count > 1000
