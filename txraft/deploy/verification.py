@@ -5,8 +5,8 @@ Decides whether this server's state is correct, and if not, why not. `txraft.dep
 the caller passes them to `Deployments.execute`. Whenever `trust_key` has changed, the `rules` are evaluated again. They
 read the records and decide what the server may do.
 
-Two states are *equivalent* if they are `==`. A command can also observe the order of a dict, so only an *equal* digest,
-which includes that order, confirms a state.
+Two states are *equivalent* if they are `==`. But a command can also observe the order of a dict. So digests include
+that order during a rollout, and it takes an *equal* digest to confirm a state.
 
 **A standby** restores a snapshot (`restored`), so its state is confirmed. But its code isn't active (`code_changed`),
 so it isn't trusted, and the first command that it applies makes the state unconfirmed (`applied_unconfirmed`). At a
@@ -30,13 +30,13 @@ mismatch stays `unsettled` until a peer turns out to have the original results, 
 | restored                  | confirmed                          | no longer awaits an earlier check                   |
 | activated                 | confirmed, if the entry covers it  |                                                     |
 | digest_compared: equal    | confirmed                          | verified *                                          |
-| ... equivalent            | equivalent, but no more confirmed  | verified *                                          |
+| ... equivalent            | equivalent, but not yet confirmed  | verified *                                          |
 | ... different             | unconfirmed                        | disputed *                                          |
-| ... unlike its old report |                                    | an unsettled mismatch *                             |
-| checksums_differed        | unconfirmed *                      | an unsettled mismatch; disputed unless in results * |
+| ... unlike its old report |                                    | unsettled mismatch *                                |
+| checksums_differed        | unconfirmed *                      | unsettled mismatch; disputed if exceptions differ * |
 | peer_checksums_compared   | unconfirmed if proved wrong *      | verified; or an unsettled, disputed mismatch *      |
 | child_replayed            | confirmed, if the digest was equal | verified; reported if a difference was tolerated    |
-| child_differed            |                                    | an unsettled mismatch; disputed unless in results   |
+| child_differed            |                                    | unsettled mismatch; disputed if exceptions differ   |
 | peers_consulted           |                                    | the mismatch is repaired, reported, or still open   |
 | equivalent_state_accepted | confirmed, if it is equivalent     |                                                     |
 | overridden                | confirmed                          | counts as verified; reported                        |
@@ -52,8 +52,8 @@ other comparisons, and the probation.
 Two rules always hold. They and the invariants of the records are checked only in tests, where `tests.rig.verification`
 searches all short sequences of events:
 
-1. An unconfirmed state is confirmed only by an equal digest, a snapshot, an `Activate` that covers it, an
-   `OverrideReason`, or the end of protection. If it has skipped commands, only a snapshot will do.
+1. An unconfirmed state is confirmed only by an equal digest (or an equivalent one, as a last resort), a snapshot, an
+   `Activate` that covers it, an `OverrideReason`, or the end of protection. Only a snapshot repairs skipped commands.
 2. A replay that has differed is repaired or reported, and never just forgotten.
 
 **A new kind of evidence** is a new event under "events: evidence". Its I/O stays with the caller. The event calls
