@@ -332,19 +332,19 @@ def _peers_continued(dispute: Mismatch, flag: str) -> str:
 
 def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     cause = f"The libraries have changed{found.changes}, so install the old ones. " if found.changes else ""
-    start = "Start"
+    start = "Stop"
     if found.removable_snapshot and not cause:
         # A snapshot doesn't preserve the order of a set, but a replay from the previous snapshot may reproduce it.
         cause = f"If nothing has changed, move the timed snapshot {found.removable_snapshot} away, and restart. "
         start = (
-            "If the server still refuses to serve, put that file back. In that case, or if something has changed, start"
+            "If the server still refuses to serve, put that file back. In that case, or if something has changed, stop"
         )
     return (
         f"In a replay of the log, {facts.dispute or found.difference}. This server serves nothing. No data is "
-        f"lost. {others}{cause}{start} each server with the environment, working directory, files and libraries from "
-        f"before the crash, and stop it cleanly before you change them. If you can't restore them, a command reads the "
-        f"date, or the previous start was the wrong one, restart with {flag}, which can change acknowledged results. "
-        f"{_REFUSAL_PAGE}"
+        f"lost. {others}{cause}{start} all servers first, and then start each with the environment, working directory, "
+        "files and libraries from before the crash. Stop it cleanly before you change them. If you can't restore them, "
+        f"a command reads the date, or the previous start was the wrong one, restart with {flag}, which can change "
+        f"acknowledged results. {_REFUSAL_PAGE}"
     )
 
 
