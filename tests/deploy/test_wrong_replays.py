@@ -3,12 +3,13 @@
 import re
 
 import pytest
+from twisted.internet.task import deferLater
 
 from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import extended, priced, reordered, stamped
 from txraft.deploy import texts
 from txraft.deploy.rules import recovery
-from txraft.errors import SnapshotRefused
+from txraft.errors import ChildFailed, SnapshotRefused
 from txraft.user_code.fingerprint import OVERWRITTEN
 
 RAISES, DEARER, STAMPS = {"limit": "10"}, {"price": "2"}, {"stamps": "on"}
@@ -231,6 +232,37 @@ def test_a_server_that_was_down_compares_with_the_last_digest_of_its_peers(is_wr
         world.wait(world.all_refuse, 10)
         restart(world, {})
     assert world.sell(0) == 1
+
+
+def fail_next_digest(world, name, after_s):
+    digester, clock = world.node(name).replicas.digester, world.cluster.servers[name].clock
+
+    def die():
+        raise ChildFailed("it was killed")
+
+    def digest_once(*arguments):
+        del digester.digest
+        return deferLater(clock, after_s, die)
+
+    digester.digest = digest_once
+
+
+@pytest.mark.parametrize("after_s", [0, 1])
+@pytest.mark.parametrize("failing", [["s1"], ["s2"], ["s3"], ["s1", "s2"]], ids="+".join)
+@pytest.mark.parametrize("is_wrong", [False, True])
+def test_a_replay_whose_digest_fails_verifies_no_peers_replay(is_wrong, failing, after_s):
+    world = shop()
+    world.sell(20)
+    digest(world)
+    restart(world, DEARER if is_wrong else {})
+    for name in failing:
+        fail_next_digest(world, name, after_s)
+    if is_wrong:
+        world.wait(world.all_refuse, 10)
+        world.stop(*world.ids)
+        restart(world, {})
+    assert (world.sell(0), world.alarms()) == (20, [])
+    world.check(priced)
 
 
 def test_a_server_that_cannot_compare_with_a_peers_checksums_refuses_with_it():

@@ -127,6 +127,7 @@ class Server:
             if is_own or is_missed or verification.provenance.unconfirmed:
                 for name in COMPARISONS:
                     yield from (("check", name, is_missed, is_changed) for is_changed in [False, *[True] * is_own])
+                yield "fail_check", is_missed
                 if verification.replay.dispute:
                     yield "check", "equal", is_missed, False, True
 
@@ -187,6 +188,14 @@ class Server:
         own = report(self.index, b"after" if is_changed else b"before")
         found = attrs.evolve(COMPARISONS[name], index=self.index)
         self.send("digest_compared", own, found, self.index, is_disputed)
+
+    def fail_check(self, is_missed):
+        """Pause at a check, whose digest then fails."""
+        self.index += 1
+        if is_missed:
+            self.send("missed_check_reached", self.index)
+        own = DigestReport(self.index, "s1", 1, problem="its child was killed")
+        self.send("digest_compared", own, Confirmation(self.index, Result.FAILED), self.index, False)
 
     def checksums_differ(self, is_of_exceptions):
         self.has_differed |= self.verification.provenance.unconfirmed <= Unconfirmed.DIGEST

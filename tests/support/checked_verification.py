@@ -62,7 +62,8 @@ def require_invariants(verification, state):
 def require_no_way_back(verification, step):
     before, replay = step.replay, verification.replay
     if step.name != "started":
-        assert replay.verified_index >= before.verified_index
+        has_failed = step.name == "digest_compared" and step.arguments[0].problem and before.check_index
+        assert replay.verified_index >= before.verified_index or has_failed
         assert replay.is_starting <= before.is_starting and replay.has_differed >= before.has_differed
         assert before.probation or not replay.probation
 

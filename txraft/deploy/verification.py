@@ -33,6 +33,7 @@ mismatch stays `unsettled` until a peer turns out to have the original results, 
 | ... equivalent            | equivalent, but not yet confirmed  | verified *                                          |
 | ... different             | unconfirmed                        | disputed *                                          |
 | ... unlike its old report |                                    | unsettled mismatch *                                |
+| ... failed                |                                    | not verified, if it was to repeat the old report *  |
 | checksums_differed        | unconfirmed *                      | unsettled mismatch; disputed if exceptions differ * |
 | peer_checksums_compared   | unconfirmed if proved wrong *      | verified; or an unsettled, disputed mismatch *      |
 | child_replayed            | confirmed, if the digest was equal | verified; reported if a difference was tolerated    |
@@ -159,7 +160,8 @@ class OwnReplay:
 
     Invariants: a pending `check_index` lies after the restored snapshot. `digest_mismatch` and `dispute` are None while
     the state is equivalent. A dispute is never about results alone, and ends at or before the last call. After the
-    start, `verified_index` never falls, `has_differed` stays set, and neither `is_starting` nor the probation returns.
+    start, `verified_index` falls only if the digest for `own_report` fails, `has_differed` stays set, and neither
+    `is_starting` nor the probation returns.
     """
 
     last_entry: tuple[int, int] = 0, 0
@@ -461,10 +463,14 @@ class Verification:
     def _verify_digest(self, own: DigestReport, found: Confirmation) -> list[Effect]:
         """Record whether `own` contradicts the digests in the log, or this server's digest from before its restart."""
         replay = self.replay
-        is_replay_check = own.index == replay.check_index and self.is_computed_by_active_code and not own.problem
+        is_awaited = own.index == replay.check_index and self.is_computed_by_active_code
+        is_replay_check = is_awaited and not own.problem
         if is_replay_check and found.is_equivalent:
             self._verify_up_to(own.index)
         old = replay.own_report
+        if is_awaited and own.problem and old is not None and old.index == own.index:
+            # `started` has counted on this digest. Without it, peers mustn't take this replay for a verified one.
+            replay.verified_index = self._state.origin
         changed_parts = differing_parts(own, [old]) if old is not None and old.index == own.index else found.parts
         mismatch = Mismatch(False, self._state.origin + 1, own.index, found.parts or changed_parts)
         # If no call was applied since the snapshot, the replay can't be at fault. The machine just hashes differently.
