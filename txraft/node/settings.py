@@ -23,7 +23,11 @@ With many, a server that gets little CPU time would time out its campaigns befor
 
 @attrs.frozen(kw_only=True)
 class NodeSettings:
-    """The keys of raft.conf that a node needs. Times are in ms, sizes in bytes."""
+    """
+    The keys of raft.conf that a node needs. Times are in ms, sizes in bytes.
+
+    The defaults are for nodes that are built without raft.conf. A test checks that they equal those of the keys.
+    """
 
     server_id: str
     bootstrap: tuple[str, ...] = ()

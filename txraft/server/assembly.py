@@ -659,10 +659,13 @@ def node_settings(config: Config) -> NodeSettings:
 
     :raises ConfigError: two timeouts are so close together that they round to the same number of ticks.
     """
-    shared = {name: getattr(config, name) for name in attrs.fields_dict(NodeSettings) if hasattr(config, name)}
-    shared["insists_on_kept_entries"] = "log_keep_entries" in config.places
-    shared["has_history"] = config.history_age != 0 and config.history_bytes != 0
-    settings = NodeSettings(bootstrap=config.founders, **shared)
+    derived: dict[str, Any] = {
+        "bootstrap": config.founders,
+        "insists_on_kept_entries": "log_keep_entries" in config.places,
+        "has_history": config.history_age != 0 and config.history_bytes != 0,
+    }
+    copied = {name: getattr(config, name) for name in attrs.fields_dict(NodeSettings) if name not in derived}
+    settings = NodeSettings(**copied, **derived)
     try:
         settings.for_core()
     except ValueError:
