@@ -16,8 +16,8 @@ from tests.support.manhole import Telnet, log_texts
 from txraft.admin import AdminClient, Asker
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.cli.screen import Screen
-from txraft.admin.http import RELAYED
-from txraft.admin.http.api import ROUTES
+from txraft.admin.http import RELAYED, RELAYED_READS
+from txraft.admin.http.api import ROUTES, Relay
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.problems import NotFound, problem_of
 from txraft.errors import Quarantined
@@ -286,6 +286,13 @@ def test_a_followers_manhole_shows_progress_and_results_and_both_servers_log_the
 
 
 # -- rights
+
+
+def test_raftctl_knows_how_each_route_is_relayed():
+    paths = {relay: {route.path for route in ROUTES if route.relay is relay} for relay in Relay}
+    assert paths[Relay.READ] == RELAYED_READS
+    assert paths[Relay.READ] | paths[Relay.WRITE] == RELAYED
+    assert paths[Relay.READ_INDEX] == {"/v1/backup"}
 
 
 def test_the_leader_runs_only_listed_routes_with_valid_fields(servers):

@@ -26,7 +26,8 @@ RELAYED = RELAYED_READS | {
     *("/v1/locks/acquire", "/v1/locks/renew", "/v1/locks/release", "/v1/locks/once", "/v1/locks/finish"),
 }
 """
-All routes that the leader executes on behalf of another member.
+All routes that the leader executes on behalf of another member. A test compares both sets with the column `relay` of
+`api.ROUTES`, which raftctl doesn't import, so that it starts quickly.
 
 The routes for the machine's data are relayed only by a server that can't serve results itself, such as a standby.
 """

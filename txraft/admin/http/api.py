@@ -11,6 +11,7 @@ import contextlib
 import json
 import re
 from collections.abc import Callable
+from enum import Enum, auto
 from typing import Any, is_typeddict
 
 import attrs
@@ -21,7 +22,7 @@ from twisted.python.failure import Failure
 from twisted.web.http import Request
 
 from txraft.admin import answers
-from txraft.admin.http import CLUSTER_HEADER, FILE_TYPE, FREQUENT, RELAYED, RELAYED_READS, schema
+from txraft.admin.http import CLUSTER_HEADER, FILE_TYPE, FREQUENT, schema
 from txraft.admin.http.endpoints import (
     MAX_BODY_BYTES,
     AnyResponse,
@@ -52,6 +53,19 @@ Handle = Callable[[Operations, dict[str, Any]], Any]
 _log = Logger()
 
 
+class Relay(Enum):
+    """How a server passes a request with `relay=true` to the leader. `http.RELAYED` repeats this for raftctl."""
+
+    NEVER = auto()
+    """The request is about the server that receives it."""
+    READ = auto()
+    """The leader executes it. It changes nothing, so a lost response is an ordinary refusal."""
+    WRITE = auto()
+    """The leader executes it. After a lost response, the outcome is unknown."""
+    READ_INDEX = auto()
+    """The server executes it, once it has applied all that the leader has acknowledged."""
+
+
 @attrs.frozen
 class Route:
     """
@@ -65,6 +79,7 @@ class Route:
 
     path: str
     name: str
+    relay: Relay
     summary: str
     answer: type | None
     handle: Handle
@@ -108,10 +123,18 @@ _CHANGE = (
 _ANYWHERE = " Any server can do this, and the request may be repeated."
 
 ROUTES = (
-    Route("/v1/status", "status", "Show what this server is doing.", answers.Status, lambda ops, _: ops.status()),
+    Route(
+        "/v1/status",
+        "status",
+        Relay.NEVER,
+        "Show what this server is doing.",
+        answers.Status,
+        lambda ops, _: ops.status(),
+    ),
     Route(
         "/v1/health",
         "health",
+        Relay.NEVER,
         "Return the verdict on the cluster, and the state of each member. The HTTP status is 200 for every verdict.",
         ClusterHealth,
         lambda ops, _: ops.cluster_health(),
@@ -119,6 +142,7 @@ ROUTES = (
     Route(
         "/v1/history",
         "history",
+        Relay.NEVER,
         "Return the cluster's load in the last five minutes, and the last events that this server has noticed.",
         answers.History,
         lambda ops, _: ops.recent(),
@@ -126,6 +150,7 @@ ROUTES = (
     Route(
         "/v1/members",
         "members",
+        Relay.READ,
         "List the members of the cluster, as this server knows them.",
         answers.Members,
         _members,
@@ -133,6 +158,7 @@ ROUTES = (
     Route(
         "/v1/why",
         "why",
+        Relay.NEVER,
         "List what this server is waiting for, one sentence for each reason.",
         answers.Why,
         _why,
@@ -140,6 +166,7 @@ ROUTES = (
     Route(
         "/v1/log",
         "log",
+        Relay.NEVER,
         "Return a page of this server's log.",
         answers.Log,
         lambda ops, query: ops.read_log(**query),
@@ -148,6 +175,7 @@ ROUTES = (
     Route(
         "/v1/log/search",
         "search_log",
+        Relay.NEVER,
         "Return a page of the committed calls in this server's history and log, with their arguments." + _ANYWHERE,
         answers.FoundLines,
         lambda ops, body: ops.log_search.page(ops.archive, **body),
@@ -157,6 +185,7 @@ ROUTES = (
     Route(
         "/v1/progress",
         "progress",
+        Relay.READ,
         "Show the progress of the change that this leader is making.",
         answers.Progress,
         lambda ops, _: ops.progress(),
@@ -164,6 +193,7 @@ ROUTES = (
     Route(
         "/v1/members/add",
         "add",
+        Relay.WRITE,
         "Add voters or learners. Learners receive the log, but have no vote. This also turns learners into voters, and "
         "voters into learners." + _CHANGE,
         answers.Changed,
@@ -173,6 +203,7 @@ ROUTES = (
     Route(
         "/v1/members/remove",
         "remove",
+        Relay.WRITE,
         "Remove servers from the cluster." + _CHANGE,
         answers.Changed,
         lambda ops, body: ops.change(remove=body["servers"]),
@@ -181,6 +212,7 @@ ROUTES = (
     Route(
         "/v1/members/replace",
         "replace",
+        Relay.WRITE,
         "Replace servers with new ones, in one change." + _CHANGE,
         answers.Changed,
         lambda ops, body: ops.change(replace=body["servers"]),
@@ -189,6 +221,7 @@ ROUTES = (
     Route(
         "/v1/members/move",
         "move",
+        Relay.WRITE,
         "Tell the cluster the new addresses of members that have moved with their data. They keep their ids and roles."
         + _CHANGE,
         answers.Changed,
@@ -198,6 +231,7 @@ ROUTES = (
     Route(
         "/v1/members/cancel",
         "cancel",
+        Relay.WRITE,
         "Cancel the membership change whose new servers are still catching up. Only the leader can do this.",
         answers.Changed,
         lambda ops, _: ops.cancel(),
@@ -206,6 +240,7 @@ ROUTES = (
     Route(
         "/v1/members/plan",
         "plan",
+        Relay.READ,
         "Dry run of a change: show its result, and whether the leader can reach the new servers. Changes nothing.",
         answers.Plan,
         lambda ops, body: ops.change(**body, dry_run=True),
@@ -214,6 +249,7 @@ ROUTES = (
     Route(
         "/v1/bootstrap",
         "bootstrap",
+        Relay.NEVER,
         "Start a new, empty cluster without waiting for all the servers listed under `servers` in raft.conf. Refused "
         "if this server or a responding peer has data.",
         answers.Changed,
@@ -223,6 +259,7 @@ ROUTES = (
     Route(
         "/v1/transfer",
         "transfer",
+        Relay.WRITE,
         "Transfer the leadership to another voter. The response comes when that voter leads.",
         answers.Changed,
         lambda ops, body: ops.transfer(body["server"]),
@@ -231,6 +268,7 @@ ROUTES = (
     Route(
         "/v1/snapshot",
         "snapshot",
+        Relay.WRITE,
         "Take a snapshot on this server. The response comes when the snapshot is on disk.",
         answers.Snapshot,
         lambda ops, body: ops.purge() if body["purge"] else ops.snapshot(),
@@ -239,6 +277,7 @@ ROUTES = (
     Route(
         "/v1/check",
         "check",
+        Relay.WRITE,
         "Compare the states of all members now. The response comes when all running members have reported. Only the "
         "leader can do this.",
         answers.Compared,
@@ -248,6 +287,7 @@ ROUTES = (
     Route(
         "/v1/rebuild",
         "rebuild",
+        Relay.WRITE,
         "Start replacing a differing server's state with the majority's. The status shows the progress in "
         "comparison.rebuilding. Only the leader can do this.",
         answers.Rebuilding,
@@ -257,6 +297,7 @@ ROUTES = (
     Route(
         "/v1/migrate",
         "migrate",
+        Relay.WRITE,
         "Try a failed migration again with the same code. The verdict shows whether it fails again. Only the leader "
         "can do this.",
         answers.Migrating,
@@ -266,6 +307,7 @@ ROUTES = (
     Route(
         "/v1/read_index",
         "read_index",
+        Relay.READ,
         "Return an index that covers every write acknowledged before this request. Only the leader can do this; "
         "another server answers not_leader.",
         answers.ReadIndex,
@@ -275,6 +317,7 @@ ROUTES = (
     Route(
         "/v1/backup",
         "backup",
+        Relay.READ_INDEX,
         "Take a snapshot, and return the file as a backup. On the leader, it contains every write acknowledged before "
         "this request. For a backup from another server, ask the leader for /v1/read_index, and send the index as "
         "at_least.",
@@ -286,6 +329,7 @@ ROUTES = (
     Route(
         "/v1/backup/prepare",
         "prepare_backup",
+        Relay.NEVER,
         "Make a backup of an earlier state from this server's history. Repeat the request each second while the "
         "response's `state` is `running`. When it is `ready`, send the id to /v1/backup in the `prepared` field.",
         answers.Prepared,
@@ -295,6 +339,7 @@ ROUTES = (
     Route(
         "/v1/users",
         "users",
+        Relay.READ,
         "List the users of the cluster, as this server knows them.",
         answers.Users,
         lambda ops, _: ops.users(),
@@ -302,6 +347,7 @@ ROUTES = (
     Route(
         "/v1/users/add",
         "add_user",
+        Relay.WRITE,
         "Add a user. As soon as there is one, all clients have to log in." + _CHANGE,
         answers.Users,
         lambda ops, body: ops.add_user(**body),
@@ -310,6 +356,7 @@ ROUTES = (
     Route(
         "/v1/users/change",
         "change_user",
+        Relay.WRITE,
         "Change a user's password or rights. What the request doesn't name stays as it was." + _CHANGE,
         answers.Users,
         lambda ops, body: ops.change_user(**body),
@@ -318,6 +365,7 @@ ROUTES = (
     Route(
         "/v1/users/remove",
         "remove_user",
+        Relay.WRITE,
         "Remove a user. Removing the last user requires last=true, because all clients can then do everything."
         + _CHANGE,
         answers.Users,
@@ -327,6 +375,7 @@ ROUTES = (
     Route(
         "/v1/methods",
         "methods",
+        Relay.READ,
         "List the commands and queries of a typed class's active version." + _ANYWHERE,
         answers.Methods,
         lambda ops, _: ops.application.methods(),
@@ -335,6 +384,7 @@ ROUTES = (
     Route(
         "/v1/call",
         "call",
+        Relay.WRITE,
         "Run a command or a query of a typed class. Any server can do this. A command runs at most once; after "
         "outcome_unknown or without a response, a repeated request may run it again.",
         answers.Called,
@@ -344,6 +394,7 @@ ROUTES = (
     Route(
         "/v1/watch",
         "watch",
+        Relay.READ,
         "Return the result of a query when it differs from the one that the caller has seen." + _ANYWHERE,
         answers.Watched,
         lambda ops, body: ops.application.watch(**body),
@@ -352,6 +403,7 @@ ROUTES = (
     Route(
         "/v1/state",
         "state",
+        Relay.NEVER,
         "Return a typed class's state, or the value at a path, as a JSON file. The state is consistent as of a "
         "single log entry, and includes every write acknowledged before this request." + _ANYWHERE,
         None,
@@ -362,6 +414,7 @@ ROUTES = (
     Route(
         "/v1/state/page",
         "state_page",
+        Relay.NEVER,
         "Return some items of the value at a path in a typed class's state, each with a preview." + _ANYWHERE,
         answers.StatePage,
         lambda ops, body: ops.application.page(**body),
@@ -370,6 +423,7 @@ ROUTES = (
     Route(
         "/v1/sql/tables",
         "sql_tables",
+        Relay.READ,
         "List the tables and views of a typed class's Database." + _ANYWHERE,
         answers.SqlTables,
         lambda ops, _: ops.sql.tables(),
@@ -378,6 +432,7 @@ ROUTES = (
     Route(
         "/v1/sql",
         "sql_select",
+        Relay.READ,
         "Run a statement that only reads, within a query's time limit. It sees every write acknowledged before this "
         "request." + _ANYWHERE,
         answers.SqlRows,
@@ -387,6 +442,7 @@ ROUTES = (
     Route(
         "/v1/sql/write",
         "sql_write",
+        Relay.WRITE,
         "Change rows or the schema with a script, in one transaction on all servers. Any server can do this. It "
         "runs at most once; after outcome_unknown or without a response, a repeated request may run it again.",
         answers.SqlWritten,
@@ -396,6 +452,7 @@ ROUTES = (
     Route(
         "/v1/counts",
         "counts",
+        Relay.NEVER,
         "Return the calls, errors and time of each method of a typed class, since this server's start.",
         answers.Counts,
         lambda ops, _: answers.Counts(methods=ops.method_counts.rows()),
@@ -403,6 +460,7 @@ ROUTES = (
     Route(
         "/v1/jobs",
         "jobs",
+        Relay.READ,
         "List the queues, locks, last runs and schedules of the state machine's parts.",
         answers.Jobs,
         lambda ops, query: ops.coordination.overview(**query),
@@ -411,6 +469,7 @@ ROUTES = (
     Route(
         "/v1/jobs/failed",
         "failed_jobs",
+        Relay.READ,
         "List the jobs that have used up their attempts.",
         answers.FailedJobs,
         lambda ops, query: ops.coordination.listing("failed", **query),
@@ -419,6 +478,7 @@ ROUTES = (
     Route(
         "/v1/jobs/waiting",
         "waiting_jobs",
+        Relay.READ,
         "List the jobs that are waiting for a worker, or aren't due yet.",
         answers.ListedJobs,
         lambda ops, query: ops.coordination.listing("waiting", **query),
@@ -427,6 +487,7 @@ ROUTES = (
     Route(
         "/v1/jobs/running",
         "running_jobs",
+        Relay.READ,
         "List the jobs that workers have claimed.",
         answers.ListedJobs,
         lambda ops, query: ops.coordination.listing("running", **query),
@@ -435,6 +496,7 @@ ROUTES = (
     Route(
         "/v1/jobs/put",
         "put_job",
+        Relay.WRITE,
         "Queue a job. Any server can do this. After outcome_unknown or without a response, a repeated request may "
         "queue a second job.",
         answers.Queued,
@@ -444,6 +506,7 @@ ROUTES = (
     Route(
         "/v1/jobs/cancel",
         "cancel_jobs",
+        Relay.WRITE,
         "Delete waiting jobs. Any server can do this.",
         answers.Settled,
         lambda ops, body: ops.coordination.cancel(**body),
@@ -452,6 +515,7 @@ ROUTES = (
     Route(
         "/v1/jobs/retry",
         "retry_jobs",
+        Relay.WRITE,
         "Queue failed jobs again, and reset their attempt counts." + _ANYWHERE,
         answers.Settled,
         lambda ops, body: ops.coordination.settle("retry", **body),
@@ -460,6 +524,7 @@ ROUTES = (
     Route(
         "/v1/jobs/drop",
         "drop_jobs",
+        Relay.WRITE,
         "Delete failed jobs. With force=true, waiting and running jobs can be deleted, too." + _ANYWHERE,
         answers.Settled,
         lambda ops, body: ops.coordination.settle("drop", **body),
@@ -468,6 +533,7 @@ ROUTES = (
     Route(
         "/v1/locks/acquire",
         "acquire_lock",
+        Relay.WRITE,
         "Take a lock. With wait_ms, join its queue of waiters: if the lock is taken, the response has no token, and "
         "comes after this time or when the lock passes to the caller. Then ask again." + _ANYWHERE,
         answers.Acquired,
@@ -477,6 +543,7 @@ ROUTES = (
     Route(
         "/v1/locks/renew",
         "renew_lock",
+        Relay.WRITE,
         "Keep a lock for lease_ms from now." + _ANYWHERE,
         answers.Renewed,
         lambda ops, body: ops.coordination.lock("renew", **body),
@@ -485,6 +552,7 @@ ROUTES = (
     Route(
         "/v1/locks/release",
         "release_lock",
+        Relay.WRITE,
         "Give up a lock, or a place in its queue of waiters." + _ANYWHERE,
         answers.LockAnswer,
         lambda ops, body: ops.coordination.lock("release", **body),
@@ -493,6 +561,7 @@ ROUTES = (
     Route(
         "/v1/locks/once",
         "take_turn",
+        Relay.WRITE,
         "Claim this period's run of a task, unless another caller has claimed it." + _ANYWHERE,
         answers.Turn,
         lambda ops, body: ops.coordination.lock("once", **body),
@@ -501,6 +570,7 @@ ROUTES = (
     Route(
         "/v1/locks/finish",
         "finish_turn",
+        Relay.WRITE,
         "Record the end of a run that was claimed with /v1/locks/once." + _ANYWHERE,
         answers.LockAnswer,
         lambda ops, body: ops.coordination.lock("finish", **body),
@@ -527,8 +597,7 @@ def _endpoint(route: Route, operations: Operations) -> Endpoint:
         for name, own in (("cluster_id", cluster_id), ("server_id", operations.node.settings.server_id)):
             if (wanted := take_text(request, name, own)) != own:
                 raise WrongServer(f"the request is for the {name} {wanted[:80]!r}, but this server has {own!r}")
-        may_relay = route.path in RELAYED or route.name == "backup"
-        is_relayed = may_relay and take_flag(request, "relay")
+        is_relayed = route.relay is not Relay.NEVER and take_flag(request, "relay")
         values = read_query(request, route.parameters)
         if route.body is not None:
             values |= read_json(request, route.body, max_bytes)
@@ -562,14 +631,14 @@ async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
     leader_id = relay.tunnels.other_leader_id
     if leader_id is None:
         return await _run(operations, route, values, request.is_monitor)
-    if route.name == "backup":
+    if route.relay is Relay.READ_INDEX:
         # Take only the read index from the leader and make the file here, to keep it off the peer connections.
         found = await at_leader(operations, RelayedRequest("/v1/read_index", {}, request.caller))
         return await operations.backup(**{"at_least": found["index"]} | values)
     try:
         answer = await relay.ask(leader_id, request)
     except CallUnknown:
-        if route.path in RELAYED_READS:
+        if route.relay is Relay.READ:
             raise relay.refusal(leader_id) from None
         if route.name in ("add", "remove", "replace", "move"):
             # The change itself may have closed the link, e.g. by removing the leader, so check whether it took effect.
@@ -586,9 +655,9 @@ async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
 
 def run_relayed(operations: Operations, request: RelayedRequest) -> Deferred[Any]:
     """Run a request that another member has relayed to this server, with the permissions of the original caller."""
-    if request.path not in RELAYED:
+    route = _ROUTES_BY_PATH.get(request.path)
+    if route is None or route.relay not in (Relay.READ, Relay.WRITE):
         raise NotFound(f"the leader doesn't run {request.path[:80]!r} for another server; ask it directly")
-    route = _ROUTES_BY_PATH[request.path]
     values = checked(request.values, route.body or route.parameters)
     if request.is_monitor and (route.method == "POST" or values.get("payloads")):
         raise Forbidden("the token is for monitoring only; use the one in admin_token_file")
@@ -665,7 +734,9 @@ def _completed(draft: dict[str, Any], answer: Any) -> dict[str, Any]:
     return draft | {"properties": properties, "required": [*required], "additionalProperties": False}
 
 
-_DOCUMENT_ROUTE = Route(DOCUMENT_PATH, "openapi", "Return this document.", dict, lambda ops, query: document())
+_DOCUMENT_ROUTE = Route(
+    DOCUMENT_PATH, "openapi", Relay.NEVER, "Return this document.", dict, lambda ops, query: document()
+)
 
 
 def document_endpoint() -> Endpoint:
