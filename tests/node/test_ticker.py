@@ -165,7 +165,7 @@ def test_a_leader_stays_awake_until_it_has_told_a_commit(monkeypatch):
 def test_an_event_in_the_last_tick_of_a_sleep_ends_the_rest_of_the_components(event):
     cluster, (_, follower, _) = idle()
     ticker = follower._main_loop.ticker
-    assert cluster.run_until(lambda: ticker.rest_ticks and not ticker.skipped)
+    assert cluster.run_until(lambda: ticker.is_resting and not ticker.skipped)
     ticks = times_of(cluster, follower._extension, "tick")
     if event == "read":
         cluster.leader().read(b"")
@@ -294,7 +294,7 @@ def test_a_heartbeat_that_has_waited_during_a_pause_makes_no_state_young():
 def test_a_server_that_fails_in_a_tick_of_its_rest_leaves_no_timer():
     cluster, (leader, _, _) = idle()
     ticker = leader._main_loop.ticker
-    assert cluster.run_until(lambda: ticker.rest_ticks and ticker.skipped)
+    assert cluster.run_until(lambda: ticker.is_resting and ticker.skipped)
     leader._transport.flush = lambda: leader.fail_with(FatalError("the network has failed"))
     assert cluster.run_until(lambda: leader.failure)
     assert not ticker._timer.active()

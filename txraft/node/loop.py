@@ -195,7 +195,7 @@ class Loop:
             self.set_time(raft)
             raft.tick()
             check_timer(raft, self._state)
-            if not self.ticker.rest_ticks:
+            if not self.ticker.is_resting:
                 self._tick_components(raft)
             self._stale_reads.tick(raft)
             if raft.role.leader_id is None or self._isolation.ticks:
@@ -248,7 +248,7 @@ class Loop:
 
     def wake(self) -> None:
         """End an idle server's sleep, and bring the core's timers and clocks up to date."""
-        if (self.ticker.skipped or self.ticker.rest_ticks) and (raft := self._server.live) is not None:
+        if (self.ticker.skipped or self.ticker.is_resting) and (raft := self._server.live) is not None:
             self.ticker.wake()
             self.set_time(raft)
 

@@ -120,19 +120,20 @@ class Upgrades:
         self.is_settled = self._required >= needed and bool(raft.log.chain.last)
         if not self.is_settled:
             self._raise_level(raft)
-        leader = raft.role
         # Compare with None: a machine with `__len__` may be false.
-        if self._machine is None or not isinstance(leader, Leader):
-            return
+        if self._machine is not None and isinstance(raft.role, Leader):
+            self.is_settled &= self._upgrade_machine(raft.role)
+
+    def _upgrade_machine(self, leader: Leader) -> bool:
+        """Take the leader's next steps toward the state machine's new version. Return whether none is left."""
+        server = self._server
         if leader.reconfiguration.catching_up:
             leader.reconfiguration.keep_from_voting(self._too_old_to_vote(leader))
-        if self._server.may_append_own_entries:
-            self._propose_upgrade(leader)
-        else:
-            self.is_settled = False
-        if self._server.is_recovering:
-            self.is_settled = False
+        is_current = server.may_append_own_entries and self._propose_upgrade(leader)
+        if server.is_recovering:
             self._token_floor.propose(leader)
+            return False
+        return is_current
 
     def _keep_read_lease(self, raft: Raft) -> None:
         """
@@ -150,19 +151,17 @@ class Upgrades:
         if raft.memberships.has_had_lease:
             self.found(Feature.READ_LEASE)
 
-    def _propose_upgrade(self, leader: Leader) -> None:
-        upgrade = self._machine.upgrade
-        self.is_settled &= upgrade is None
-        if upgrade is not None and not self._may_change_version(leader):
-            upgrade = None
-        with_version = upgrade is not None
+    def _propose_upgrade(self, leader: Leader) -> bool:
+        """Append the machine's next upgrade entry if all members support it. Return whether no upgrade is pending."""
+        new_version = self._machine.upgrade
+        with_version = new_version is not None and self._may_change_version(leader)
+        upgrade = new_version if with_version else None
         if self._is_leveled and (with_version or self._machine.version_in_force):
             level = next(filter(self.all_know, self._machine_levels), Level.V0_2)
             upgrade = self._machine.next_upgrade(level, with_version)
-        self.is_settled &= upgrade is None
-        if upgrade is None or self._proposed == (leader, upgrade) or not leader.may_append:
-            return
-        self._append(leader, upgrade, with_version)
+        if upgrade is not None and self._proposed != (leader, upgrade) and leader.may_append:
+            self._append(leader, upgrade, with_version)
+        return new_version is None and upgrade is None
 
     def append_versions(self, leader: Leader) -> None:
         """

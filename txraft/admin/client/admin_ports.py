@@ -192,7 +192,8 @@ class AdminPorts:
         with contextlib.closing(roll_call):
             while True:
                 try:
-                    if await self._prefer_gateway(failover, roll_call, may_return=returns < ATTEMPTS):
+                    if self._may_be_behind_gateway(failover.server):
+                        await self._move_to_reachable(failover, roll_call, may_return=returns < ATTEMPTS)
                         returns += 1
                     elif timeout_s:
                         await self._skip_unresponsive(failover, roll_call)
@@ -206,20 +207,20 @@ class AdminPorts:
                 if must_pause:
                     await deferLater(self._asker.clock, PAUSE_S)
 
-    async def _prefer_gateway(self, failover: AnyServer | TheLeader, roll_call: RollCall, may_return: bool) -> bool:
+    def _may_be_behind_gateway(self, server: str) -> bool:
         """
-        Prefer a working gateway (a load balancer or tunnel) to a member's advertised port that has never responded.
+        Return whether `server` is a member's advertised port that has never responded, although a gateway (a load
+        balancer or tunnel) has. Such an address may be unreachable from here.
+        """
+        return bool(self.recipients.gateways) and server not in (*self.given, *self._asker._cluster_ids)
 
-        Behind a gateway, the members' own addresses may be unreachable, so they are probed only for `PAUSE_S`.
-        `failover` then moves to a member that responded and has a leader, or else back to a gateway. Return False if
-        this rule doesn't apply, in which case `failover` is unchanged.
+    async def _move_to_reachable(self, failover: AnyServer | TheLeader, roll_call: RollCall, may_return: bool) -> None:
+        """
+        Move `failover` to a member that responds within `PAUSE_S` and has a leader, or else back to a gateway.
 
-        :param may_return: if False, raise `Unreachable` instead of going back to a gateway, so that `failover` can give
-            up.
+        :raises Unreachable: no member has responded, and `may_return` forbids going back to a gateway.
         """
         gateways = self.recipients.gateways
-        if not gateways or failover.server in (*self.given, *self._asker._cluster_ids):
-            return False
         others = [each for each in failover.alternatives(()) if each not in gateways]
         server = await roll_call.with_leader(others, self._asker.clock.seconds() + PAUSE_S)
         if server is None:
@@ -229,7 +230,6 @@ class AdminPorts:
             gateways[server] = gateways.pop(server)  # Round robin.
         if server != failover.server:
             failover.move_to(server)
-        return True
 
     async def _skip_unresponsive(self, failover: AnyServer | TheLeader, roll_call: RollCall) -> None:
         """Probe the server that `failover` has chosen, and switch to a different server if only that one responds."""

@@ -317,7 +317,7 @@ class HandOver:
             self.state = State.WAITING_FOR_PEERS
             self._entered_at = {self.state: self._server.clock.seconds()}
         while (raft := self._server.live) is not None and self.state not in FINAL:
-            seen = self._observe(raft)
+            seen = self._poll_peers(raft)
             state = next_state(self.state, self._entered_at, seen, self._server.clock.seconds())
             if state is self.state:
                 await deferLater(self._server.clock, self._server.settings.tick_s)
@@ -366,21 +366,33 @@ class HandOver:
     def _on_saved(self, outcome: object) -> None:
         self._is_saved = outcome is True
 
-    # -- observing
-
-    def _observe(self, raft: Raft) -> Observed:
-        """
-        Collect the inputs of `next_state`. As side effects, send this server's status, and propose a check if needed.
-        """
+    def _poll_peers(self, raft: Raft) -> Observed:
+        """Send this server's status, and propose a check if one is needed. Return the inputs of `next_state`."""
         if self._tracked.sessions.comparisons.code is None:
             return Observed(may_leave=True)
         deployments = self._deployments
         facts = deployments.facts(raft)
         deployments.statuses.tell(raft, deployments.status(raft, facts))
-        duty = duty_of(facts)
+        may_leave = self._run_check(raft, facts) if self._needs_check(raft, facts) else self._may_leave(raft, facts)
+        return self._observe(raft, facts, may_leave)
+
+    def _run_check(self, raft: Raft, facts: Facts) -> bool:
+        """Propose the check, unless it is under way. Return whether it has ended, and further waiting is pointless."""
+        is_found = self._has_successor(raft, facts)
+        if not self._replicas.check_immediately(raft):
+            return False
+        if all(each.differs and each.needs_rebuild_entry for each in facts.staying.values()):
+            # A txraft 0.4 server accepts no snapshot once its state has differed, so waiting is useless.
+            _deployment_log.warn(texts.LAST_CONFIRMED_STATE)
+            return True
+        return is_found
+
+    # -- observing, which has no side effects
+
+    def _observe(self, raft: Raft, facts: Facts, may_leave: bool) -> Observed:
         return Observed(
-            may_leave=self._may_leave(raft, facts, duty),
-            must_hand_over=duty is Duty.HAND_OVER,
+            may_leave=may_leave,
+            must_hand_over=duty_of(facts) is Duty.HAND_OVER,
             prefers_copy=self._prefers_copy(facts),
             may_snapshot=not self._snapshots.first_of(CLEAN_STOP.obstacles_to_begin, raft),
             is_idle=self._is_idle(raft),
@@ -389,13 +401,16 @@ class HandOver:
             may_outrun_copy=self._replicas.check_s <= HAND_OVER_S and not self._voters_with_snapshot(facts),
         )
 
-    def _may_leave(self, raft: Raft, facts: Facts, duty: Duty) -> bool:
+    def _may_leave(self, raft: Raft, facts: Facts) -> bool:
+        """Return whether this server has done its `Duty`, apart from a check."""
+        duty = duty_of(facts)
         if duty is Duty.NONE:
             return not (self.is_handing_over and facts.is_trusted and self._has_silent_voter(facts))
         if duty is Duty.WAIT_BRIEFLY:
             waits_until = self._entered_at[State.WAITING_FOR_PEERS] + 2 * self._server.settings.heartbeat_rate / 1000
             return self._server.clock.seconds() >= waits_until
-        return duty is Duty.HAND_OVER and self.is_handing_over and self._seek_successor(raft, facts)
+        is_handing_over = duty is Duty.HAND_OVER and self.is_handing_over
+        return is_handing_over and self._has_successor(raft, facts) and self._is_idle(raft)
 
     def _has_silent_voter(self, facts: Facts) -> bool:
         """
@@ -407,25 +422,17 @@ class HandOver:
         expected = [*self._deployments.statuses.connected(), *self._voters_with_snapshot(facts)]
         return any(each not in facts.others for each in filter(facts.membership.is_voter, expected))
 
-    def _seek_successor(self, raft: Raft, facts: Facts) -> bool:
-        """
-        Return whether to stop waiting for a *successor*, a voter that is confirmed to have this server's state. The
-        wait ends when there is such a voter, or when no voter can become one. While the hand-over is comparing states,
-        this also proposes the check.
-        """
-        compares = not (self.is_copying or lacks_evidence(facts.active))
+    def _needs_check(self, raft: Raft, facts: Facts) -> bool:
+        """Return whether this server must compare its state with the standbys' before it leaves."""
+        is_comparing = self.is_handing_over and not (self.is_copying or lacks_evidence(facts.active))
+        if not is_comparing or duty_of(facts) is not Duty.HAND_OVER:
+            return False
+        return not (self._should_skip_check(facts) and self._may_leave(raft, facts))
+
+    def _has_successor(self, raft: Raft, facts: Facts) -> bool:
         changed_index = self._tracked.changed_index
         compared = {each.server_id for each in self._replicas.digests_after(changed_index)}
-        is_found = has_successor(facts, raft.leader().successors(), changed_index, compared)
-        if is_found and self._is_idle(raft) and (not compares or self._should_skip_check(facts)):
-            return True
-        if not (compares and self._replicas.check_immediately(raft)):
-            return False
-        if all(each.differs and each.needs_rebuild_entry for each in facts.staying.values()):
-            # A txraft 0.4 server accepts no snapshot once its state has differed, so waiting is useless.
-            _deployment_log.warn(texts.LAST_CONFIRMED_STATE)
-            return True
-        return is_found
+        return has_successor(facts, raft.leader().successors(), changed_index, compared)
 
     def _prefers_copy(self, facts: Facts) -> bool:
         """
