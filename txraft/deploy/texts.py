@@ -332,7 +332,7 @@ def _peers_continued(dispute: Mismatch, flag: str) -> str:
 
 def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     cause = f"The libraries have changed{found.changes}, so install the old ones. " if found.changes else ""
-    start = "Stop"
+    start = "Otherwise, stop" if _down(facts) and not cause else "Stop"
     if found.removable_snapshot and not cause:
         # A snapshot doesn't preserve the order of a set, but a replay from the previous snapshot may reproduce it.
         cause = f"If nothing has changed, move the timed snapshot {found.removable_snapshot} away, and restart. "
