@@ -134,7 +134,7 @@ class IComparedMachine(Interface):
 
     digest_method = Attribute(
         "A string that identifies the algorithm of `digest`, such as '1'. Change it whenever the same state gets a "
-        "different digest. Servers with different strings aren't compared, so a rolling upgrade raises no false alarm."
+        "different digest. Servers with different strings aren't compared, so a deployment raises no false alarm."
     )
 
     def digest(progress: Callable[[int], None]) -> Mapping[str, bytes]:
@@ -308,7 +308,7 @@ class ISlicedMachine(Interface):
 
 class IVersionedMachine(Interface):
     """
-    A state machine that supports rolling upgrades. Implement it in addition to `IStateMachine`.
+    A state machine that supports rolling deployments. Implement it in addition to `IStateMachine`.
 
     Servers with a new version behave like the old version until a log entry activates the new one on all of them. The
     leader appends that entry once all members have the same version as the leader. If no version is active yet, it

@@ -100,7 +100,7 @@ class Machine:
 
     version: int = 1
     """
-    The version of the class, which lets you change it in a rolling upgrade. Increase it when you change the class.
+    The version of the class, which lets you change it in a rolling deployment. Increase it with each such change.
 
     In a method, `self.version` is the active version. A higher version becomes active together with its code, so
     commands needn't check it. In a test, you can set it.
