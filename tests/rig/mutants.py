@@ -10,7 +10,7 @@ the module is loaded, so the files stay as they are.
 The seeds are 0, 1, 2, ..., and each takes the next profile by name. With `--quick` all seeds run under the profile that
 the mutant's entry names, which finds it within few seeds.
 
-With `--check` nothing runs. It names each entry whose quoted text or test is gone, and takes a second or two.
+With `--check` nothing runs. It names each entry whose quoted text, test or test parameters are gone.
 """
 
 from __future__ import annotations
@@ -77,6 +77,10 @@ class Mutant:
         """
         return self._found()[0]
 
+    def source(self) -> str:
+        """Return the text of `where`, without the bug."""
+        return _source(*self._found())
+
     def plant(self, source: str) -> str:
         """Return the file's source with the bug."""
         _, first_line, last_line = self._found()
@@ -86,7 +90,7 @@ class Mutant:
 
     def check_test(self) -> None:
         """
-        Look for `test` in the text of its file. Its parameters stay unchecked, because only pytest can list them.
+        Look for `test` in the text of its file. Only pytest can list its parameters; see `check_cases`.
 
         :raises ValueError: its file, class or function is gone.
         """
@@ -192,6 +196,26 @@ def read_mutants(path: pathlib.Path) -> list[Mutant]:
     if faults:
         raise ValueError("\n".join(f"{path}: {fault}" for fault in faults))
     return mutants
+
+
+def check_cases(path: pathlib.Path, mutants: Sequence[Mutant]) -> None:
+    """
+    Ask pytest whether each `test` that has parameters still exists. This imports those tests, which takes some seconds.
+
+    :raises ValueError: a test has no such case any more. The message has a line for each one.
+    """
+    wanted = [each for each in mutants if "[" in each.test]
+    if not wanted:
+        return
+    files = sorted({each.test.partition("::")[0] for each in wanted})
+    command = [sys.executable, "-m", "pytest", "--collect-only", "-q", "-n", "0", "-p", "no:cacheprovider", *files]
+    run = subprocess.run(command, capture_output=True, text=True, check=False, cwd=ROOT)
+    if run.returncode:
+        raise ValueError(f"{path}: pytest can't list the tests of the planted bugs:\n{run.stdout}{run.stderr}")
+    cases = {*run.stdout.splitlines()}
+    advice = "set `test` to a case that fails with this bug"
+    if faults := [f"{each.name}: {each.test} doesn't exist; {advice}" for each in wanted if each.test not in cases]:
+        raise ValueError("\n".join(f"{path}: {fault}" for fault in faults))
 
 
 class _MutatedLoader(importlib.machinery.SourceFileLoader):
@@ -327,6 +351,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         parser.error("name the file of planted bugs, such as tests/mutants.toml")
     try:
         mutants = read_mutants(options.file)
+        if options.check:
+            check_cases(options.file, mutants)
     except ValueError as error:
         print(error, file=sys.stderr)
         return 1

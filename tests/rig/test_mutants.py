@@ -66,7 +66,10 @@ def test_a_quote_that_is_not_in_the_source_is_refused(tmp_path):
         read_mutants(path)
 
 
-@pytest.mark.parametrize("test", ["", THIS_FILE, f"{THIS_FILE}::test_the_check_passes_an_entry_that_fits[a::b]"])
+FITTING_CASE = f"{THIS_FILE}::test_the_check_passes_an_entry_that_fits[a::b]"
+
+
+@pytest.mark.parametrize("test", ["", THIS_FILE, FITTING_CASE], ids=["none", "file", "a::b"])
 def test_the_check_passes_an_entry_that_fits(test, capsys, tmp_path):
     assert main([str(write_entries(tmp_path, attrs.evolve(FITTING, test=test))), "--check"]) == 0
     assert capsys.readouterr() == ("1 planted bugs fit the source and the tests\n", "")
@@ -87,6 +90,14 @@ def test_the_check_names_each_stale_entry_and_says_what_to_do(capsys, tmp_path):
     assert main([str(path), "--check"]) == 1
     for text, (name, (_, advice)) in zip(capsys.readouterr().err.splitlines(), cases.items(), strict=True):
         assert text.startswith(f"{path}: {name}: ") and advice in text
+
+
+def test_the_check_names_a_test_whose_parameters_are_gone(capsys, tmp_path):
+    gone = FITTING_CASE.replace("a::b", "gone")
+    entries = attrs.evolve(FITTING, test=FITTING_CASE), attrs.evolve(FITTING, name="stale", test=gone)
+    path = write_entries(tmp_path, *entries)
+    assert main([str(path), "--check"]) == 1
+    assert capsys.readouterr().err.startswith(f"{path}: stale: {gone} doesn't exist; set `test`")
 
 
 def test_a_mutant_that_cannot_be_loaded_does_not_count_as_killed():
