@@ -1,7 +1,6 @@
 PYTHON ?= python
-MINUTES ?= 20
 
-.PHONY: check subject test-macos wine all soak soak-all docs
+.PHONY: check subject test-macos wine all soak soak-all release-check docs
 
 # Style, stale planted bugs, types and the quick tests, in the current environment. Needs: pip install -e '.[test,lint]'
 check:
@@ -33,11 +32,15 @@ all:
 
 # All tests that the gate leaves out, fresh seeds, planted bugs, fuzzing and the lowest versions. Needs: pip install -e '.[test,lint,fuzz,hosts,benchmarks]'
 soak:
-	@$(PYTHON) -m tests.rig.soak --minutes $(MINUTES)
+	@$(PYTHON) -m tests.rig.soak --minutes $(or $(MINUTES),20)
 
 # All of the soak that hasn't passed yet. To start afresh, delete build/soak, which has the results.
 soak-all:
 	@$(PYTHON) -m tests.rig.soak --minutes inf
+
+# The gate, the other Pythons, and as much of the soak as fits into 150 minutes. Needs what the soak needs, and tox.
+release-check:
+	@$(PYTHON) -m tests.rig.release --minutes $(or $(MINUTES),150)
 
 # Builds the website in build/docs. Needs: pip install '.[docs]'
 # -E reads every page again: Sphinx forgets the warnings of a page that it read before.

@@ -3,7 +3,7 @@ Runs what is too slow for the gate. It remembers each result in build/soak, so s
 
     make soak MINUTES=20                                    go on for about 20 minutes
     make soak-all                                           run each case that hasn't passed, without a limit
-    rm -r build/soak && make soak-all                       start afresh, as for a release
+    rm -r build/soak && make soak-all                       start afresh
     python -m tests.rig.soak --minutes 5 --only seeds bugs
     python -m tests.rig.soak --minutes 0                    only report
 
@@ -31,7 +31,7 @@ import subprocess
 import sys
 import tempfile
 import time
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from concurrent.futures import FIRST_COMPLETED, Future, ThreadPoolExecutor, wait
 from functools import partial
 
@@ -181,6 +181,10 @@ class Bugs(Stage):
         self._mutants = {each.name: each for each in mutants.read_mutants(ROOT / "tests" / "mutants.toml")}
         return [*self._mutants]
 
+    def texts_of(self, case: str) -> tuple[str, str]:
+        """Return the line that names a bug in mutants.toml, and the source of the definition that the bug changes."""
+        return f'name = "{case}"', self._mutants[case].source()
+
     def run_case(self, case: str) -> tuple[str, str]:
         try:
             death = mutants.kill(self._mutants[case], mutants.SEEDS, quick=True)
@@ -274,7 +278,12 @@ def advance(stages: Sequence[Stage], seconds: float) -> None:
         wanted = [NOT_RUN, FAILED, SKIPPED]
     else:
         wanted = [NOT_RUN, FAILED] if any(each.having(NOT_RUN) for each in stages) else [FAILED, SKIPPED, PASSED]
-    due = {stage: cases for stage in stages if (cases := stage.having(*wanted) or _to_retry(stage))}
+    divide_time({stage: stage.having(*wanted) for stage in stages}, seconds)
+
+
+def divide_time(wanted: Mapping[Stage, list[str]], seconds: float) -> None:
+    """Run each stage's cases for its share of the time. A stage that ends early leaves its time to the later ones."""
+    due = {stage: cases for stage in wanted if (cases := wanted[stage] or _to_retry(stage))}
     end = time.monotonic() + seconds
     for stage, cases in [*due.items()]:
         share_s = max(0, end - time.monotonic()) * stage.share / sum(each.share for each in due)
@@ -288,33 +297,44 @@ def _to_retry(stage: Stage) -> list[str]:
     return stage.cases[:1] if stage.results.of([RUNNING])[RUNNING][0] == FAILED else []
 
 
-def report(stages: Sequence[Stage]) -> int:
-    """Print the results of all runs so far, with the name of each failed or skipped case. Return the exit status."""
+def print_results(stages: Sequence[Stage]) -> collections.Counter[str]:
+    """Print the results of all runs so far, with the name of each failed or skipped case. Count each outcome."""
     totals: collections.Counter[str] = collections.Counter()
     for stage in stages:
         steps = {step: result for step, result in stage.results.of([LISTING, RUNNING]).items() if result[0] == FAILED}
         found = stage.results.of(stage.cases) | steps
         totals += (counts := collections.Counter(outcome for outcome, _ in found.values()))
-        print(f"{stage.name:9}{_counted(counts)}" + f"; see {os.path.relpath(stage.output)}" * (FAILED in counts))
+        print(f"{stage.name:9}{counted(counts)}" + f"; see {os.path.relpath(stage.output)}" * (FAILED in counts))
         for case, (outcome, detail) in found.items():
             if outcome in (FAILED, SKIPPED):
                 print(f"    {outcome}: {case}: {''.join(detail.strip().splitlines()[-1:])}")
+    return totals
+
+
+def report(stages: Sequence[Stage]) -> int:
+    """Print the results and the verdict. Return the exit status."""
+    totals = print_results(stages)
     is_incomplete = totals[NOT_RUN] or not all(stage.cases for stage in stages)
     subject = "The soak" if len(stages) == len(STAGES) else "This part of the soak"
     verdict = "has FAILED, and " * (FAILED in totals) + ("is incomplete" if is_incomplete else "is complete")
-    print(f"{subject} {verdict}: {_counted(totals)}.")
+    print(f"{subject} {verdict}: {counted(totals)}.")
     return 1 if totals[FAILED] else INCOMPLETE if is_incomplete else 0
 
 
-def _counted(counts: collections.Counter[str]) -> str:
+def counted(counts: collections.Counter[str]) -> str:
     return ", ".join(f"{counts[outcome]} {outcome}" for outcome in (NOT_RUN, PASSED, FAILED, SKIPPED))
+
+
+def list_cases(stages: Sequence[Stage]) -> None:
+    """Fill in the `cases` of each stage."""
+    for stage in stages:
+        _attempt(stage, LISTING, lambda stage=stage: stage.cases.extend(stage.find_cases()))
 
 
 def soak(stages: Sequence[Stage], seconds: float) -> int:
     """Run cases for about this time, or until Ctrl-C. Then report, and return the exit status."""
     try:
-        for stage in stages:
-            _attempt(stage, LISTING, lambda stage=stage: stage.cases.extend(stage.find_cases()))
+        list_cases(stages)
         if seconds:
             advance(stages, seconds)
     except KeyboardInterrupt:
