@@ -41,6 +41,7 @@ RELEASED_ANCHORS = [
     "deploy-reference.md#if-the-source-archive-cant-run",
     "deploy-reference.md#the-past-may-have-changed",
     "deploy-reference.md#what-a-replay-can-hide",
+    "deploy.md#a-rolling-upgrade",
     "deploy.md#add-something",
     "deploy.md#migrations",
     "deploy.md#plugins",
@@ -70,7 +71,9 @@ RELEASED_ANCHORS = [
     "state-machine.md#threads",
     "troubleshoot.md#the-state-machine-stops-every-server",
     "typed-machine.md#change-the-class",
+    "typed-machine.md#constants-and-other-variables",
     "typed-machine.md#decorators",
+    "typed-machine.md#linters-and-type-checkers",
 ]
 """The sections that messages of these releases send their readers to."""
 
