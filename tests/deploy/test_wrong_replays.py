@@ -265,6 +265,18 @@ def test_a_replay_whose_digest_fails_verifies_no_peers_replay(is_wrong, failing,
     world.check(priced)
 
 
+def test_equal_results_do_not_stand_in_for_a_digest_that_has_failed():
+    world = shop(code=stamped)
+    # The random part keeps the servers from agreeing on a digest, so they keep all their result checksums.
+    restart(world, STAMPS)
+    world.sell(0)
+    tip(world)
+    digest(world)
+    restart(world, STAMPS | DEARER)
+    fail_next_digest(world, "s1", 0)
+    world.wait(world.all_refuse, 10)
+
+
 def test_a_server_that_cannot_compare_with_a_peers_checksums_refuses_with_it():
     world = shop()
     world.sell(1)

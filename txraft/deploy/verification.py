@@ -501,10 +501,12 @@ class Verification:
         effects = list[Effect]()
         if not self.is_undisputed_replay or self.is_verifying or not state.activations:
             return effects
+        # Equal results can't stand in for a digest that has failed, since a command may store more than it returns.
+        lacks_digest = (old := self.replay.own_report) is not None and self.replay.verified_index < old.index
         for entries, found in overlaps:
             if found is not None and found.is_of_state:
                 effects += self._reject(found)
-            elif found is None and self.tentative_index in entries:
+            elif found is None and self.tentative_index in entries and not lacks_digest:
                 self._verify_up_to(entries[-1])
         for found in disputes:
             if max(self.replay.verified_index, state.origin) < found.last_index <= state.changed_index:
