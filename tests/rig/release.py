@@ -1,14 +1,14 @@
 """
 The check before a release: the gate, the other Pythons, and as much of the soak as fits into a time limit.
 
-    make release-check              takes at most 150 minutes on 2 cores
-    make release-check MINUTES=0    after a fix: repeat the gate and the failed cases
+    make release-check              ends within 150 minutes on 2 cores
+    make release-check MINUTES=0    after a fix: repeat the gate, and the required cases that haven't passed
 
 Each case has a `Rank`. The required cases always run, and the others share the time that is left. The commit decides
 which case represents a test function, and the order of the sample, so successive releases try different cases.
 
-The results are kept in build/release-VERSION. The exit status is 1 while a case is failing, 3 while a required case
-hasn't run, and otherwise 0.
+The results are kept in build/release-VERSION, and count for later commits, too. Delete that directory after a large
+change. The exit status is 1 while a case is failing, 3 while the check is incomplete, and otherwise 0.
 """
 
 from __future__ import annotations
@@ -122,21 +122,22 @@ class Pythons(Stage):
 
 STAGES = {"gate": Gate, "pythons": Pythons, **soak.STAGES}
 
+WHOLE = Gate, Pythons, soak.Fuzz
+"""The stages whose cases are all required."""
+
 
 def ranks_of(stage: Stage, commit: str) -> dict[str, Rank]:
     """Return the rank of each case of a stage. The cases that aren't required are in an order that `commit` decides."""
     outcomes = {case: outcome for case, (outcome, _) in stage.results.of(stage.cases).items()}
     drawn = sorted(stage.cases, key=lambda case: hashlib.sha256(f"{commit} {case}".encode()).digest())
     required = {case for case in drawn if outcomes[case] == FAILED}
+    changed = set()
     if isinstance(stage, soak.Bugs):
         changed = {case for case in drawn if not all(text in released_text() for text in stage.texts_of(case))}
-    elif isinstance(stage, soak.Long):
-        changed = {*filter(is_changed_test, drawn)}
-    else:
-        changed = set()
-    if isinstance(stage, Gate | Pythons | soak.Fuzz):
+    elif isinstance(stage, WHOLE):
         required.update(drawn)
     elif isinstance(stage, soak.Long) and not isinstance(stage, soak.Lowest):
+        changed = {*filter(is_changed_test, drawn)}
         # Prefer a case that has passed, so that the commit of a fix doesn't ask for another one of each function.
         best_last = sorted(drawn, key=lambda case: (outcomes[case] != SKIPPED, outcomes[case] == PASSED))
         required.update({case.partition("[")[0]: case for case in best_last}.values())
@@ -170,7 +171,11 @@ def report(stages: Sequence[Stage], commit: str, left_out_path: pathlib.Path) ->
             print(f"Left out of {stage.name}: {kinds} cases.")
     if left_out:
         print(f"Their names are in {left_out_path}.")
-    is_incomplete = any(rank is Rank.REQUIRED for _, rank, _ in left_out) or not all(each.cases for each in stages)
+    # Other tests may be skipped, such as those that need Wine or Kubernetes. They are named above.
+    is_incomplete = any(
+        isinstance(stage, WHOLE) or is_about_recent_data(case) for stage in stages for case in stage.having(SKIPPED)
+    )
+    is_incomplete |= any(rank is Rank.REQUIRED for _, rank, _ in left_out) or not all(each.cases for each in stages)
     verdict = "has FAILED" if totals[FAILED] else "is incomplete" if is_incomplete else "has passed"
     subject = "The release check" if len(stages) == len(STAGES) else "This part of the release check"
     print(f"{subject} {verdict}: {soak.counted(totals)}.")
@@ -180,6 +185,8 @@ def report(stages: Sequence[Stage], commit: str, left_out_path: pathlib.Path) ->
 def check(stages: Sequence[Stage], commit: str, seconds: float) -> int:
     """Run the required cases, and others while `seconds` allow. Then report, and return the exit status."""
     began = time.monotonic()
+    with (commits := stages[0].directory / "commits.txt").open("a") as file:
+        print(commit[:8], file=file)
     try:
         soak.list_cases(stages)
         for rank in Rank:
@@ -190,7 +197,10 @@ def check(stages: Sequence[Stage], commit: str, seconds: float) -> int:
                 soak.divide_time(due, math.inf if rank is Rank.REQUIRED else left_s * rank.value)
     except KeyboardInterrupt:
         print("Interrupted. The next run goes on from here.")
-    print(f"== results, after {(time.monotonic() - began) / 60:.0f} minutes")
+    took_s = time.monotonic() - began
+    print(f"== results of {', '.join(dict.fromkeys(commits.read_text().split()))}, after {took_s / 60:.0f} minutes")
+    if took_s > seconds > 0:
+        print(f"That is over the limit of {seconds / 60:g} minutes, because required cases always run.")
     return report(stages, commit, stages[0].directory / "left-out.txt")
 
 
@@ -206,6 +216,8 @@ def main(arguments: Sequence[str] | None = None) -> int:
         released_text()
     except subprocess.CalledProcessError as error:
         parser.error(f"the check needs the whole git history, so run it in a clone: {error.stderr.decode().strip()}")
+    if git("status", "--porcelain", "--untracked-files=no"):
+        parser.error("the checkout has uncommitted changes, but the results must belong to a commit; commit them first")
     directory = ROOT / "build" / f"release-{txraft.__version__}"
     directory.mkdir(parents=True, exist_ok=True)
     stages = [kind(directory) for name, kind in STAGES.items() if name in options.only]

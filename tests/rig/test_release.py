@@ -92,6 +92,18 @@ def test_a_skipped_case_does_not_stand_for_its_function(run, tmp_path):
     assert second != first
 
 
+@pytest.mark.parametrize(
+    ("case", "status"),
+    [("tests/releases/test_frozen_it.py::test_it", soak.INCOMPLETE), (OLD[0], 0)],
+    ids=["frozen", "other"],
+)
+@pytest.mark.usefixtures("run")
+def test_the_check_is_incomplete_if_frozen_data_was_skipped(tmp_path, case, status):
+    stage = Listed(tmp_path, [case])
+    stage.run = lambda cases, seconds: stage.results.record(case, SKIPPED, "why")
+    assert check([stage], "a", 0) == status
+
+
 def test_a_test_is_changed_unless_the_last_release_has_its_text(monkeypatch):
     text = (ROOT / THIS_FILE).read_text()
     monkeypatch.setattr(release, "released_text", lambda: text.replace("first == again" + " != other", "True"))
