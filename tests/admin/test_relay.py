@@ -292,7 +292,7 @@ def test_raftctl_knows_how_each_route_is_relayed():
     paths = {relay: {route.path for route in ROUTES if route.relay is relay} for relay in Relay}
     assert paths[Relay.READ] == RELAYED_READS
     assert paths[Relay.READ] | paths[Relay.WRITE] == RELAYED
-    assert paths[Relay.READ_INDEX] == {"/v1/backup"}
+    assert paths[Relay.BACKUP] == {"/v1/backup"}
 
 
 def test_the_leader_runs_only_listed_routes_with_valid_fields(servers):

@@ -193,7 +193,7 @@ def test_one_clean_stop_is_enough_for_the_servers_that_crashed():
 
 
 @pytest.mark.parametrize(("code", "amounts"), [(capped, [1, 7]), (guarded, [7, 5000]), (renamed, [7, 5000])])
-def test_a_rolling_upgrade_under_load_serves_all_the_time(code, amounts):
+def test_a_rolling_deployment_under_load_serves_all_the_time(code, amounts):
     world = with_a_past()
     world.keep_selling(amounts)
     for name in world.ids:

@@ -34,7 +34,7 @@ def last_words(directory, answering_ports):
     return said[1:]
 
 
-def test_the_last_step_of_a_rolling_upgrade_has_its_command_too(tmp_path):
+def test_the_last_step_of_a_rolling_deployment_has_its_command_too(tmp_path):
     assert last_words(tmp_path, [9200, 9201]) == [
         f"raftctl: to start it again: twistd -n --pidfile= raftcore --config {tmp_path}/n3/raft.conf",
         "raftctl: exiting, because the servers that it started have exited. Still running: n1, n2",

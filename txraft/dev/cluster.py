@@ -412,7 +412,7 @@ class DevCluster:
     async def _leave(self) -> None:
         """
         Exit because our last child server has ended. Name any servers that the user has restarted, as in a rolling
-        upgrade.
+        deployment.
         """
         if names := [process.server.name for process in self._processes if await self._ask(process)]:
             self._give_up(

@@ -201,7 +201,7 @@ def test_without_copies_the_old_code_on_one_server_is_enough_after_a_crash_of_al
 @pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.parametrize("source", [LIMITED, GUARDED], ids=["no call meets the change", "a guard covers it"])
-def test_a_rolling_upgrade_under_load_needs_no_transfer_if_the_states_stay_equal(tmp_path, stack, source):
+def test_a_rolling_deployment_under_load_needs_no_transfer_if_the_states_stay_equal(tmp_path, stack, source):
     servers = deploy(tmp_path, stack)
     deposit_5020(*servers)
     load = Load(stack, servers)

@@ -62,8 +62,8 @@ class Relay(Enum):
     """The leader executes it. It changes nothing, so a lost response is an ordinary refusal."""
     WRITE = auto()
     """The leader executes it. After a lost response, the outcome is unknown."""
-    READ_INDEX = auto()
-    """The server executes it, once it has applied all that the leader has acknowledged."""
+    BACKUP = auto()
+    """The server makes the backup itself, once it has applied all that the leader has acknowledged."""
 
 
 @attrs.frozen
@@ -317,7 +317,7 @@ ROUTES = (
     Route(
         "/v1/backup",
         "backup",
-        Relay.READ_INDEX,
+        Relay.BACKUP,
         "Take a snapshot, and return the file as a backup. On the leader, it contains every write acknowledged before "
         "this request. For a backup from another server, ask the leader for /v1/read_index, and send the index as "
         "at_least.",
@@ -631,7 +631,7 @@ async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
     leader_id = relay.tunnels.other_leader_id
     if leader_id is None:
         return await _run(operations, route, values, request.is_monitor)
-    if route.relay is Relay.READ_INDEX:
+    if route.relay is Relay.BACKUP:
         # Take only the read index from the leader and make the file here, to keep it off the peer connections.
         found = await at_leader(operations, RelayedRequest("/v1/read_index", {}, request.caller))
         return await operations.backup(**{"at_least": found["index"]} | values)
