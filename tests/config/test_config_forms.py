@@ -157,6 +157,37 @@ def test_a_log_that_an_earlier_release_took_literally_stays_in_use(tmp_path):
     assert (config.log_file, len(config.warnings)) == (str(tmp_path / "log;"), 1)
 
 
+def parse_while_the_import_enters_app(directory, monkeypatch, text, path="raft.conf"):
+    (directory / "app").mkdir(exist_ok=True)
+    monkeypatch.chdir(directory)
+    return parse_config(text, path, machine_name=lambda name: os.chdir(directory / "app") or name)
+
+
+@pytest.mark.parametrize("path", ["raft.conf", ""])
+def test_a_chdir_in_the_state_machines_import_moves_no_path(tmp_path, monkeypatch, path):
+    (tmp_path / "app" / "data").mkdir(parents=True)
+    (tmp_path / "app" / "data" / "prices.csv").touch()
+    config = parse_while_the_import_enters_app(tmp_path, monkeypatch, "data_dir=data\nadmin_token_file=token", path)
+    assert (config.data_dir, config.admin_token_file) == (str(tmp_path / "data"), str(tmp_path / "token"))
+    assert config.warnings == ()
+
+
+def test_paths_that_an_earlier_release_resolved_after_a_chdir_stay_in_use(tmp_path, monkeypatch):
+    for directory in (tmp_path, app := tmp_path / "app"):
+        (directory / "data").mkdir(parents=True)
+        (directory / "data" / "raft.state").touch()
+    (app / "token").touch()
+    config = parse_while_the_import_enters_app(tmp_path, monkeypatch, "data_dir=data\nadmin_token_file=token")
+    assert (config.core_map_file, config.admin_token_file) == (str(app / "data" / "raft.state"), str(app / "token"))
+    assert len(config.path_warnings) == 2
+    assert f"raft.conf:1: data_dir is '{app}/data' instead of '{tmp_path}/data'" in config.warnings[0]
+
+
+def test_an_absolute_data_dir_causes_no_warning_after_a_chdir(tmp_path, monkeypatch):
+    (tmp_path / "raft.state").touch()
+    assert parse_while_the_import_enters_app(tmp_path, monkeypatch, f"data_dir={tmp_path}").warnings == ()
+
+
 @pytest.mark.parametrize("path", ["/srv/a ; b", "/srv/a #1", '/srv/"a"', "/srv/ann's;"])
 def test_a_path_from_a_program_has_no_comment(path):
     assert parse("", *as_overrides({"data_dir": path})).data_dir == path

@@ -312,6 +312,8 @@ class _Reading:
 
     def __init__(self, path: str, found: Mapping[str, Setting] | None = None) -> None:
         self.path = path
+        # Resolve this before the state machine is imported, because its module may call `os.chdir`.
+        self._home = _directory_of(path)
         self.found = dict(found or {})
         self._like_servers: list[Setting] = []
         self.machine_keys: Mapping[str, Key] | None = None
@@ -458,10 +460,33 @@ class _Reading:
     def _paths(self, names: Iterable[str]) -> dict[str, str | None]:
         """Return the absolute paths of `data_dir` and of these keys."""
         values: dict[str, str | None] = {}
-        home = os.path.dirname(os.path.abspath(self.path)) if self.path else os.getcwd()
         for name in dict.fromkeys(["data_dir", *names]):
-            values[name] = self._path(name, (values["data_dir"] or home) if name in _RELATIVE_TO_DATA_DIR else home)
+            start = (values["data_dir"] or self._home) if name in _RELATIVE_TO_DATA_DIR else self._home_of(name)
+            values[name] = self._path(name, start)
         return values
+
+    def _home_of(self, name: str) -> str:
+        """
+        Return the directory against which the key `name` is resolved, which is normally that of the configuration file.
+
+        Earlier releases resolved paths after the state machine's import had changed the working directory. If the data
+        or the file is at that location, keep using it, with a warning.
+        """
+        moved = _directory_of(self.path)
+        if moved == self._home or not (path := self._value(name)):
+            return self._home
+        used, meant = (os.path.normpath(os.path.join(start, path)) for start in (moved, self._home))
+        # A package may have an unrelated directory of the same name, such as "data".
+        is_unrelated = name == "data_dir" and not _has_started(self._path("core_map_file", used))
+        if used == meant or is_unrelated or not os.path.exists(used):
+            return self._home
+        self.warn(
+            f"{name} is {used!r} instead of {meant!r}, because your code calls os.chdir when it is imported, and the "
+            f"first path is in use. Set {name} to the absolute path that you want",
+            name,
+        )
+        self.path_warnings.append(self.warnings[-1])
+        return moved
 
     def _value(self, name: str) -> Any:
         """
@@ -555,6 +580,11 @@ class _Reading:
         others = (address for server in servers for address in look_up(_host(server)))
         is_fatal = is_first_start and not all(map(is_loopback, others))
         (self.refuse if is_fatal else self.warn)(problem, "interface")
+
+
+def _directory_of(path: str) -> str:
+    """Return the absolute directory of the configuration file, or the working directory if `path` is empty."""
+    return os.path.dirname(os.path.abspath(path)) if path else os.getcwd()
 
 
 def _has_started(core_map_file: str | None) -> bool:

@@ -67,6 +67,7 @@ class Options(usage.Options):
         super().__init__()
         self.overrides: list[str] = []
         self.plan: Plan | None = None
+        self.absolute_path: str | None = None
         self.frozen_count = 0
         # Under systemd, wait forever. systemd has its own timeout, after which it restarts the server, whereas it
         # wouldn't restart it after exit status 1.
@@ -95,6 +96,8 @@ class Options(usage.Options):
     def postOptions(self) -> None:
         """Read the configuration. For options that only print something, print it and exit."""
         self["config"] = self._find_file()
+        # The user's code, and later twistd, may change the working directory.
+        self.absolute_path = self["config"] and os.path.abspath(self["config"])
         if self["list-state-machines"]:
             for plugin in installed_state_machines(self._code_directories()):
                 print(f"{plugin.name:16} {plugin.description}")
@@ -242,11 +245,11 @@ def makeService(options: Options) -> IService:
 
 def config_reader(options: Options, reactor: Any) -> Callable[[], Deferred[Config]]:
     """Return a function that reads the configuration again. It does so in a thread, as it may look up host names."""
-    # twistd may change the directory later.
-    path, overrides = options["config"] and os.path.abspath(options["config"]), options.overrides
 
     def load() -> Config:
-        return load_config(path, overrides, lambda wanted: str(find_state_machine(wanted).name))
+        return load_config(
+            options.absolute_path, options.overrides, lambda wanted: str(find_state_machine(wanted).name)
+        )
 
     return lambda: deferToThreadPool(reactor, reactor.getThreadPool(), load)
 

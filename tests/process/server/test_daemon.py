@@ -71,6 +71,7 @@ class Plugin:
         # in service
         return service
 
+# in module
 plugin = Plugin()
 """
 
@@ -161,3 +162,16 @@ def test_a_child_of_the_plugin_does_not_hide_the_death_of_the_daemon(daemon):
     daemon.count_and_stop("1")
     started = daemon.start(restore="os.fork() or threading.Event().wait(5); os._exit(9)")
     assert started.returncode == 1 and "died" in started.stderr
+
+
+@pytest.mark.long
+def test_a_release_that_calls_chdir_at_import_keeps_the_data_and_reloads_raft_conf(daemon):
+    daemon.count_and_stop("1")
+    (elsewhere := daemon.directory / "elsewhere").mkdir()
+    # twistd creates its own files after the import.
+    daemon.pid_file = elsewhere / "twistd.pid"
+    assert daemon.start(module=f"os.chdir({str(elsewhere)!r})").returncode == 0
+    assert ask(daemon.port, "next") == "2"
+    daemon.send(signal.SIGHUP)
+    wait_until(lambda: "reloaded" in (elsewhere / "twistd.log").read_text(), "the reload")
+    assert f"reloaded from {daemon.directory}/raft.conf" in (elsewhere / "twistd.log").read_text()
