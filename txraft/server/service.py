@@ -21,6 +21,7 @@ from twisted.internet.interfaces import IListeningPort, IProtocolFactory
 from twisted.logger import ILogObserver, Logger
 from twisted.python.components import Componentized
 
+from txraft.config.keys import Config
 from txraft.errors import CannotStart, FatalError, MachineError, TxraftError
 from txraft.frontend.host import Host
 from txraft.net.crowds import limit_turns
@@ -30,6 +31,7 @@ from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons
 from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
 from txraft.node.machine.state import RESTORE_FAILED
+from txraft.server.process import children
 from txraft.server.process.daemon import DaemonStart
 from txraft.server.process.debugger import Breakpoints
 from txraft.server.process.hangs import HangWatch
@@ -109,6 +111,10 @@ class ServerService(MultiService):
         stop: Callable[[], Deferred[Any]] = super().stopService
         return self._node.leave().addCallback(lambda _: stop()).addBoth(self._stopped)
 
+    def client_ports(self) -> list[int]:
+        """Return the numbers of the ports that the state machine's service has open."""
+        return [port for part in self if isinstance(part, FrontEnd) for port in part.port_numbers()]
+
     def _stopped(self, outcome: Any) -> Any:
         self._hangs.stop()
         self._stop_marking()
@@ -142,9 +148,15 @@ class ServerProcess(ServerService):
     """
 
     def __init__(
-        self, reactor: Any, node: RaftNode, parts: Sequence[Part], join_process: Callable[[Componentized], None]
+        self,
+        reactor: Any,
+        config: Config,
+        node: RaftNode,
+        parts: Sequence[Part],
+        join_process: Callable[[Componentized], None],
     ) -> None:
         super().__init__(node, parts, self._end_process)
+        self._config = config
         self._reactor = reactor
         self._join_process = join_process
         self._is_bound = False
@@ -167,6 +179,8 @@ class ServerProcess(ServerService):
         """Bind the ports."""
         if self._daemon is not None:
             self._daemon.after_fork()
+        # Register only now, because the fork that makes a daemon would clear the registration.
+        children.own(self, self._config, self.client_ports)
         self._try(super().privilegedStartService)
         self._is_bound = True
 
@@ -281,6 +295,8 @@ class FrontEnd(Part):
         self._reactor = reactor
         self._node = node
         self._ports: list[IListeningPort] = []
+        self._other_ports: set[Any] | None = None
+        """While the service is starting, the ports that were listening before; otherwise None."""
         self.accepting: Deferred[None] = Deferred()
 
     def startService(self) -> None:
@@ -296,7 +312,11 @@ class FrontEnd(Part):
         declared = [port for child in self if isinstance(child, Host) for port in child.ports if not port.listening]
         for port in declared:
             port.secure = self._secure
-        super()._try(lambda: self._start_checked(start, before))
+        self._other_ports = before
+        try:
+            super()._try(lambda: self._start_checked(start, before))
+        finally:
+            self._other_ports = None
         for opened in self._listening() - before:
             self._reactor.removeReader(opened)
             self._ports.append(opened)
@@ -332,8 +352,9 @@ class FrontEnd(Part):
             raise
 
     def port_numbers(self) -> list[int]:
-        """Return the TCP ports that the service has opened."""
-        addresses: list[Any] = [port.getHost() for port in self._ports]
+        """Return the ports that the service has open, even if it is still starting."""
+        new = set() if self._other_ports is None else self._listening() - self._other_ports
+        addresses: list[Any] = [port.getHost() for port in {*self._ports, *new} if getattr(port, "connected", True)]
         return [address.port for address in addresses if hasattr(address, "port")]
 
     def _listening(self) -> set[Any]:

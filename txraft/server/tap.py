@@ -236,7 +236,7 @@ def makeService(options: Options) -> IService:
     join = functools.partial(join_process, reactor, options.parent, options.plan.config, reload)
     # Without a parent, another program runs this server.
     parts = with_collector(server, options.plan.config, reactor, by_default=options.parent is not None)
-    process = ServerProcess(reactor, server.node, parts, join)
+    process = ServerProcess(reactor, options.plan.config, server.node, parts, join)
     process.handles_breakpoints = options.parent is not None and not options.parent.get("debug")
     # `twist` has no such option, and never forks.
     process.becomes_daemon = options.parent is not None and not options.parent.get("nodaemon", True)

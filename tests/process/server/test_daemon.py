@@ -7,12 +7,12 @@ import socket
 
 import pytest
 
-from tests.support.processes import TWISTD, ask, free_ports, run, wait_until
+from tests.support.processes import TWISTD, ask, free_ports, is_gone, run, wait_until
 
 pytestmark = pytest.mark.process
 
 PLUGIN = """
-import ctypes, os, threading
+import ctypes, multiprocessing, os, pathlib, threading
 from twisted.application.internet import StreamServerEndpointService
 from twisted.application.service import Service
 from twisted.internet import endpoints, protocol
@@ -49,9 +49,18 @@ class Wrapper(Service):
     def startService(self):
         # in startService
         self.inner.startService()
+        # in started
 
 def start_exporter():
     threading.Thread(target=threading.Event().wait, name="exporter", daemon=True).start()
+
+def work():
+    pathlib.Path("new.pid").write_text(str(os.getpid()))
+    os.rename("new.pid", "worker.pid")
+    threading.Event().wait(300)
+
+def fork_worker():
+    multiprocessing.get_context("fork").Process(target=work, daemon=True).start()
 
 @implementer(IStateMachinePlugin)
 class Plugin:
@@ -175,3 +184,40 @@ def test_a_release_that_calls_chdir_at_import_keeps_the_data_and_reloads_raft_co
     daemon.send(signal.SIGHUP)
     wait_until(lambda: "reloaded" in (elsewhere / "twistd.log").read_text(), "the reload")
     assert f"reloaded from {daemon.directory}/raft.conf" in (elsewhere / "twistd.log").read_text()
+
+
+FORK_LATER = "from twisted.internet import reactor; reactor.callLater(0, fork_worker)"
+
+
+@contextlib.contextmanager
+def forked_worker(daemon, line):
+    """Start the daemon, whose service runs `line` once its port is open, and yield the pid of the forked worker."""
+    assert daemon.start(service="service = Wrapper(service)", started=line).returncode == 0
+    wait_until((daemon.directory / "worker.pid").exists, "the worker")
+    worker = int((daemon.directory / "worker.pid").read_text())
+    try:
+        yield worker
+    finally:
+        with contextlib.suppress(ProcessLookupError):
+            os.kill(worker, signal.SIGKILL)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("line", ["fork_worker()", FORK_LATER], ids=["in startService", "later"])
+def test_a_killed_server_restarts_beside_a_child_that_its_plugin_has_forked(daemon, line):
+    with forked_worker(daemon, line) as worker:
+        assert ask(daemon.port, "next") == "1"
+        server = int(daemon.pid_file.read_text())
+        daemon.send(signal.SIGKILL)
+        wait_until(lambda: is_gone(server), "the end of the daemon")
+        daemon.count_and_stop("2")
+        assert not is_gone(worker)
+
+
+@pytest.mark.long
+def test_sigterm_ends_a_forked_child_and_not_the_server(daemon):
+    with forked_worker(daemon, FORK_LATER) as worker:
+        os.kill(worker, signal.SIGTERM)
+        wait_until(lambda: is_gone(worker), "the end of the worker")
+        assert ask(daemon.port, "next") == "1"
+        assert "Received SIGTERM" not in daemon.log()

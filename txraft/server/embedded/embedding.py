@@ -47,6 +47,7 @@ from txraft.server.embedded.direct import OwnPort
 from txraft.server.embedded.loop_reactor import LoopReactor, outcome_of, run_in_new_thread
 from txraft.server.embedded.stdlib_log import forward_log
 from txraft.server.plan import Plan, make_plan
+from txraft.server.process import children
 from txraft.server.service import FrontEnd, ServerService
 from txraft.storage.files import READERS_WAIT_S
 from txraft.typed.model.machine import Machine
@@ -221,6 +222,7 @@ class RaftService(Service):
         self.node = made.node
         parts = with_collector(made, plan.config, self._reactor, by_default=False)
         self._server = ServerService(made.node, parts, partial(self._fail, made.node))
+        children.own(self._server, plan.config, self._server.client_ports)
         try:
             self._server.privilegedStartService()
             self._server.startService()
@@ -231,11 +233,6 @@ class RaftService(Service):
                 raise CannotStart(f"{error} {_STARTED_TWICE.format(owner=owner)}") from error.__cause__
             raise
         if self._server is not None:
-            config = plan.config
-            ports = [config.rpc_port, config.http_server_port, config.metrics_port]
-            ports += [config.manhole_port, config.manhole_ssh_port]
-            ports += [port for part in made.parts if isinstance(part, FrontEnd) for port in part.port_numbers()]
-            processes.own(self._server, config, filter(None, ports))
             self._write_settings(plan)
             self._own_port = _own_port(plan, made)
             self._attach_client()
@@ -324,7 +321,7 @@ class RaftService(Service):
         # Set `_stopped` before calls fail. Their callbacks may start this server again, and must wait until it has
         # stopped.
         if server is not None:
-            self._stopped = Deferred().addCallback(lambda _: processes.disown(server))
+            self._stopped = Deferred().addCallback(lambda _: children.disown(server))
         stopped = self._stopped
         if end_calls is not None:
             end_calls()

@@ -1,78 +1,24 @@
 """
-Coordinates an embedded server with its program's other processes: forked children, and a web server's other workers.
+Coordinates an embedded server with its program's other processes: `multiprocessing` children, and web workers.
 
-One process owns the ports and the data directory. Its children must not keep them open after it has died, since another
-worker may be waiting to take them over.
+One process owns the ports and the data directory, and another worker may be waiting to take them over.
 """
 
 from __future__ import annotations
 
-import _socket
 import contextlib
 import errno
 import multiprocessing
 import os
 import socket
-import stat
 import sys
-from collections.abc import Iterable
 
 from twisted.internet.error import CannotListenError
 
 from txraft.config.keys import Config
 from txraft.net.addresses import addresses_to_bind
 from txraft.net.lookups import lookups_within
-
-_owned: dict[object, tuple[frozenset[int], os.stat_result]] = {}
-"""The ports and the lock file of each running server."""
-
-
-def own(server: object, config: Config, ports: Iterable[int]) -> None:
-    """Register a started server's ports and lock file, so that children of this process release them after a fork."""
-    _owned[server] = frozenset(ports), os.stat(_lock_file(config))
-
-
-def disown(server: object) -> None:
-    """Record that the server has closed its ports and files."""
-    _owned.pop(server, None)
-
-
-def _release_in_child() -> None:
-    """
-    In a newly forked child, replace the registered sockets and lock files with /dev/null.
-
-    They aren't closed, since Python objects still hold their descriptors, and the numbers must not be reused.
-    """
-    if not _owned:
-        return
-    ports = {port for each, _ in _owned.values() for port in each}
-    locks = [lock for _, lock in _owned.values()]
-    _owned.clear()
-    null, timeout = os.open(os.devnull, os.O_RDWR), socket.getdefaulttimeout()
-    # With a default timeout, wrapping a socket would make it non-blocking, also for the parent.
-    socket.setdefaulttimeout(None)
-    for descriptor in map(int, os.listdir("/dev/fd")):
-        with contextlib.suppress(OSError):
-            found = os.fstat(descriptor)
-            is_ours = stat.S_ISSOCK(found.st_mode) and _port_of(descriptor) in ports
-            if is_ours or any(os.path.samestat(found, lock) for lock in locks):
-                os.dup2(null, descriptor, inheritable=False)
-    socket.setdefaulttimeout(timeout)
-    os.close(null)
-
-
-def _port_of(descriptor: int) -> int | None:
-    # Not `socket.socket`, which gevent replaces.
-    borrowed = _socket.socket(fileno=descriptor)
-    try:
-        is_tcp = borrowed.family in (socket.AF_INET, socket.AF_INET6) and borrowed.type == socket.SOCK_STREAM
-        return borrowed.getsockname()[1] if is_tcp else None
-    finally:
-        borrowed.detach()
-
-
-if hasattr(os, "register_at_fork"):
-    os.register_at_fork(after_in_child=_release_in_child)
+from txraft.server.process.children import lock_file
 
 
 def is_worker() -> bool:
@@ -129,7 +75,7 @@ def is_port_in_use(error: BaseException | None) -> bool:
 def other_owner(config: Config) -> int | None:
     """Return the pid that last locked the data directory, if that is a different process and still runs; else None."""
     try:
-        with open(_lock_file(config), "rb") as file:
+        with open(lock_file(config), "rb") as file:
             pid = int(file.read(20))
         os.kill(pid, 0)
     except (OSError, ValueError):
@@ -149,7 +95,3 @@ def is_rpc_port_free(config: Config) -> bool:
     except OSError:
         return False
     return True
-
-
-def _lock_file(config: Config) -> str:
-    return os.path.join(config.data_dir, "lock")

@@ -1,0 +1,82 @@
+"""
+Releases a server's ports and data directory lock in each child that the user's code forks, such as a pool's worker.
+
+A child can outlive the server. It would then block the restart, and clients would connect to ports that nobody serves.
+"""
+
+from __future__ import annotations
+
+import _socket
+import contextlib
+import os
+import socket
+import stat
+from collections.abc import Callable, Iterable
+
+from txraft.config.keys import Config
+
+_owned: dict[object, tuple[Config, Callable[[], Iterable[int]]]] = {}
+"""The arguments of `own` for each running server."""
+
+
+def own(server: object, config: Config, client_ports: Callable[[], Iterable[int]]) -> None:
+    """
+    Register a server, so that children of this process release its ports and lock file after a fork.
+
+    :param client_ports: returns the numbers of the state machine's ports. It is called in each child.
+    """
+    _owned[server] = config, client_ports
+
+
+def disown(server: object) -> None:
+    """Record that the server has closed its ports and files."""
+    _owned.pop(server, None)
+
+
+def _release_in_child() -> None:
+    """
+    In a newly forked child, replace the registered sockets and lock files with /dev/null.
+
+    They aren't closed, since Python objects still hold their descriptors, and the numbers must not be reused.
+    """
+    if not _owned:
+        return
+    ports: set[int | None] = set()
+    locks = []
+    for config, client_ports in _owned.values():
+        ports |= {config.rpc_port, config.http_server_port, config.metrics_port, *client_ports()}
+        ports |= {config.manhole_port, config.manhole_ssh_port}
+        with contextlib.suppress(OSError):
+            locks.append(os.stat(lock_file(config)))
+    ports -= {None, 0}
+    _owned.clear()
+    null, timeout = os.open(os.devnull, os.O_RDWR), socket.getdefaulttimeout()
+    # With a default timeout, wrapping a socket would make it non-blocking, also for the parent.
+    socket.setdefaulttimeout(None)
+    for descriptor in map(int, os.listdir("/dev/fd")):
+        with contextlib.suppress(OSError):
+            found = os.fstat(descriptor)
+            is_ours = stat.S_ISSOCK(found.st_mode) and _port_of(descriptor) in ports
+            if is_ours or any(os.path.samestat(found, lock) for lock in locks):
+                os.dup2(null, descriptor, inheritable=False)
+    socket.setdefaulttimeout(timeout)
+    os.close(null)
+
+
+def _port_of(descriptor: int) -> int | None:
+    # Not `socket.socket`, which gevent replaces.
+    borrowed = _socket.socket(fileno=descriptor)
+    try:
+        is_tcp = borrowed.family in (socket.AF_INET, socket.AF_INET6) and borrowed.type == socket.SOCK_STREAM
+        return borrowed.getsockname()[1] if is_tcp else None
+    finally:
+        borrowed.detach()
+
+
+if hasattr(os, "register_at_fork"):
+    os.register_at_fork(after_in_child=_release_in_child)
+
+
+def lock_file(config: Config) -> str:
+    """Return the path of the file that locks the data directory. It contains the server's pid."""
+    return os.path.join(config.data_dir, "lock")
