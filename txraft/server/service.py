@@ -338,8 +338,13 @@ class FrontEnd(Part):
         port.factory = LimitedFactory(self._secure(factory), Peers.CLIENTS)
 
     def _start_checked(self, start: Callable[[], None], before: set[Any]) -> None:
-        with hiding(self._secrets), _endpoints_raising():
-            start()
+        try:
+            with hiding(self._secrets), _endpoints_raising():
+                start()
+        except OSError as error:
+            # This isn't the port's `CannotListenError`, and only the traceback shows what the service was doing.
+            log.failure("the state machine's service failed to start")
+            raise TxraftError(f"the state machine's service failed: {error}; the log has the traceback") from error
         opened = self._listening() - before
         try:
             for address in [port.getHost() for port in opened]:

@@ -139,6 +139,13 @@ def test_an_endpoint_whose_port_is_in_use_ends_the_start(daemon):
     assert "raft.conf:3: Couldn't listen" in started.stderr and "Address already in use" in started.stderr
 
 
+@pytest.mark.long
+def test_an_os_error_in_start_service_is_blamed_on_the_service_and_logged_with_its_traceback(daemon):
+    started = daemon.start(service="service = Wrapper(service)", startService="raise ConnectionRefusedError('no db')")
+    assert started.returncode == 1 and "the state machine's service failed: no db" in started.stderr
+    assert 'till.py", line' in daemon.log()
+
+
 def test_twistd_still_reports_its_own_errors(tmp_path):
     started = run([*TWISTD, "--pidfile=missing/pid", "raftcore"], tmp_path)
     assert started.returncode == 1 and "FileNotFoundError" in started.stderr
