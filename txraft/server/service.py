@@ -180,7 +180,7 @@ class ServerProcess(ServerService):
         if self._daemon is not None:
             self._daemon.after_fork()
         # Register only now, because the fork that makes a daemon would clear the registration.
-        children.own(self, self._config, self.client_ports)
+        children.own(self, self._config, self.client_ports, may_share=True)
         self._try(super().privilegedStartService)
         self._is_bound = True
 

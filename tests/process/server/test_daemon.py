@@ -62,6 +62,19 @@ def work():
 def fork_worker():
     multiprocessing.get_context("fork").Process(target=work, daemon=True).start()
 
+def hand_over_port(door, data):
+    (port := door.transport.server).stopReading()
+    if not os.fork():
+        port.socket.settimeout(30)
+        with port.socket.accept()[0] as client:
+            client.sendall(b"child\\r\\n" * bool(client.recv(99)))
+        os._exit(0)
+    door.transport.write(b"server\\r\\n")
+
+def hand_over_connection(door, data):
+    answer = lambda: os.write(door.transport.fileno(), b"worker\\r\\n")
+    multiprocessing.get_context("fork").Process(target=answer).start()
+
 @implementer(IStateMachinePlugin)
 class Plugin:
     name = description = "till"
@@ -228,3 +241,15 @@ def test_sigterm_ends_a_forked_child_and_not_the_server(daemon):
         wait_until(lambda: is_gone(worker), "the end of the worker")
         assert ask(daemon.port, "next") == "1"
         assert "Received SIGTERM" not in daemon.log()
+
+
+@pytest.mark.long
+def test_a_plugin_can_hand_its_port_to_a_forked_child(daemon):
+    assert daemon.start(module="Door.dataReceived = hand_over_port").returncode == 0
+    assert [ask(daemon.port, "next") for _ in range(2)] == ["server", "child"]
+
+
+@pytest.mark.long
+def test_a_plugin_can_hand_a_connection_to_a_worker(daemon):
+    assert daemon.start(module="Door.dataReceived = hand_over_connection").returncode == 0
+    assert ask(daemon.port, "next") == "worker"
