@@ -1,4 +1,4 @@
-"""What `--check-config` says about the copy of an old class, and about changed keys."""
+"""What `--check-config` says about the copy of an old class, about edits, and about changed keys."""
 
 import asyncio
 import shutil
@@ -73,6 +73,45 @@ async def test_a_start_after_a_crash_gives_advice_for_the_last_version(project, 
     machine = project.load("bank:Bank", {"bank.py": source(1).replace("owners:", "renamed:")})
     async with project.serving(machine, data_dir="crashed-2") as server:
         assert "the cluster uses version 2" in str(await asyncio.wait_for(server.when_failed(), 60))
+
+
+ENUM = "import enum\nclass Status(enum.Enum):\n    PAID = enum.auto()\n    SHIPPED = enum.auto()\n"
+SHOP = """
+import models
+from txraft import Machine, command
+from txraft.parts import Database
+
+class Shop(Machine):
+    db: Database = Database("CREATE TABLE orders (status INTEGER)")
+
+    @command
+    def ship(self) -> None:
+        self.db.execute("INSERT INTO orders VALUES (?)", (models.Status.SHIPPED,))
+"""
+
+
+def warnings_about(project, files):
+    plugin = TypedPlugin(project.load("shop:Shop", files))
+    lines = check_fit(make_plan(None, as_overrides({"data_dir": project.data_dir}), plugin), plugin.build({}))
+    return [line.removeprefix("warning: ").partition(". ")[0] for line in lines if line.startswith("warning: ")]
+
+
+@in_asyncio
+async def test_changed_values_of_an_enum_that_only_rows_store_are_named(project):
+    pytest.importorskip("apsw")
+    machine = project.load("shop:Shop", {"shop.py": SHOP, "models.py": ENUM})
+    async with project.serving(machine) as server:
+        await server.call(machine.ship)
+
+    def after(old, new):
+        return warnings_about(project, {"models.py": ENUM.replace(old, new)})
+
+    assert after("    SHIPPED", "    HELD = enum.auto()\n    SHIPPED") == ["`Status.SHIPPED = 2` is now 3"]
+    assert after("    PAID = enum.auto()\n", "") == ["`Status.SHIPPED = 2` is now 1"]
+    assert after("    SHIPPED = enum.auto()\n", "") == ["`Status.SHIPPED = 2` is missing"]
+    assert after(".Enum", ".StrEnum") == ["`Status.PAID = 1` is now 'paid'; `Status.SHIPPED = 2` is now 'shipped'"]
+    for harmless in "SHIPPED = 2", "SENT = enum.auto()", "SHIPPED = enum.auto(); HELD = enum.auto()", "SHIPPED = 1 + 1":
+        assert after("SHIPPED = enum.auto()", harmless) == []
 
 
 @in_asyncio

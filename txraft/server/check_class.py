@@ -2,19 +2,26 @@
 
 from __future__ import annotations
 
-from collections.abc import Iterator
-from typing import Any, NamedTuple
+import ast
+import contextlib
+import enum
+from collections.abc import Iterator, Mapping
+from typing import Any, NamedTuple, cast
 
 from txraft.config.keys import Config
 from txraft.core.log import EntryKind
+from txraft.deploy.source_archive import archives
 from txraft.errors import ConfigError, WrongVersion
 from txraft.sessions.active_code import Activate
+from txraft.storage.files import Syncs
 from txraft.storage.peeking import Peeked
+from txraft.storage.stopped import ReadOnlyFiles
+from txraft.typed.model.machine import has_store
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.replica.offline_checks import active_version, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
-from txraft.user_code.fingerprint import Code
+from txraft.user_code.fingerprint import Code, tree_of
 
 _MAX_PROBLEMS = 5
 
@@ -26,7 +33,7 @@ class Fit(NamedTuple):
     :ivar code: the code that would run. Before a migration, it is that of the old class.
     :ivar wrong_copy: a message for the operator if the copy of the old class doesn't match the active code; otherwise
         empty.
-    :ivar notes: a message for the operator if the version would change.
+    :ivar notes: messages for the operator about a change of version, and about edits that the server can't check.
     """
 
     code: Code | None
@@ -59,7 +66,57 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
             f"note: version {version} is active, and {wrong_copy}. Move the copy away, and run {command}; "
             "see docs/migrations.md#the-copy"
         )
-    return Fit(fingerprinted(machine if old is None else old), wrong_copy, [*_notes_on_version(machine, version)])
+    notes = [*_warnings_on_edits(machine, config, active), *_notes_on_version(machine, version)]
+    return Fit(fingerprinted(machine if old is None else old), wrong_copy, notes)
+
+
+def _warnings_on_edits(machine: Any, config: Config, active: Activate | None) -> Iterator[str]:
+    """Compare the source with the active code's archives, and warn about edits that no stored schema reveals."""
+    if active is None or (code := fingerprinted(machine)) is None:
+        return
+    found, _ = archives.ArchiveFolder(config.data_dir, Syncs(ReadOnlyFiles(), enabled=False)).load()
+    sources = [archives.read(each.path)[1] for each in found if each.has(active)]
+    # Use the oldest archive, because a newer one may have the active code only as the copy for a migration.
+    if sources and has_store(machine) and (changes := [*_changed_enum_values(sources[-1], code)]):
+        yield (
+            f"warning: {'; '.join(changes[:_MAX_PROBLEMS])}. SQL rows keep the old values. If a column stores such an "
+            "enum, undo this change, or make sure that a migration converts the rows; "
+            "see docs/database.md#how-values-are-stored"
+        )
+
+
+def _changed_enum_values(archived: Mapping[str, bytes], code: Code) -> Iterator[str]:
+    """Describe each enum member of the `archived` modules whose value no longer identifies that member in `code`."""
+    for module in code.files:
+        before, after = _enums_in(archived.get(module.name, b"")), _enums_in(module.data)
+        for title in sorted(before.keys() & after):
+            for name, value in before[title].items():
+                if name in after[title] and after[title][name] != value:
+                    yield f"`{title}.{name} = {value!r}` is now {after[title][name]!r}"
+                elif value not in after[title].values():
+                    yield f"`{title}.{name} = {value!r}` is missing"
+
+
+def _enums_in(source: bytes) -> dict[str, dict[str, int | str]]:
+    """
+    Return the member values that a column can store, by enum name and member name, without running the `source`.
+
+    An enum is omitted unless it derives directly from a class of `enum`, and its values are literals or `auto()`.
+    """
+    found = {}
+    for node in ast.walk(tree) if (tree := tree_of(source)) else ():
+        if not (isinstance(node, ast.ClassDef) and node.bases) or "_generate_next_value_" in ast.dump(node):
+            continue
+        base = getattr(enum, ast.unparse(node.bases[-1]).removeprefix("enum."), None)
+        texts = {ast.unparse(it.targets[0]): ast.unparse(it.value) for it in node.body if isinstance(it, ast.Assign)}
+        if isinstance(base, enum.EnumType):
+            with contextlib.suppress(ValueError, TypeError):
+                values = {
+                    key: enum.auto() if it.endswith("auto()") else ast.literal_eval(it) for key, it in texts.items()
+                }
+                members = cast(Any, base)(node.name, values).__members__
+                found[node.name] = {key: it.value for key, it in members.items() if isinstance(it.value, int | str)}
+    return found
 
 
 def _notes_on_version(machine: Any, active: int) -> Iterator[str]:

@@ -265,7 +265,7 @@ def use_archive(recipes: Iterable[Recipe], modules: Iterable[Module]) -> None:
 def hash_of_source(source: bytes, for_alias: bool = False) -> str:
     """Return a hash of one module's source that ignores comments, docstrings, formatting and migrations."""
     if source not in _source_hashes:
-        if tree := _tree_of(source):
+        if tree := tree_of(source):
             prune(tree)
         _keep_hashes(source, tree)
     return _source_hashes[source][for_alias]
@@ -278,7 +278,7 @@ def _keep_hashes(source: bytes, pruned: ast.Module | None) -> None:
 @functools.cache
 def imports_outside_functions(module: Module) -> frozenset[str]:
     """Return those of a module's `running_imports` that aren't inside a function, and so run when it is imported."""
-    if (tree := _tree_of(module.data)) is None:
+    if (tree := tree_of(module.data)) is None:
         return frozenset()
     prune(tree)
     for node in _outline_of(tree):
@@ -290,7 +290,7 @@ def imports_outside_functions(module: Module) -> frozenset[str]:
 
 def with_imports(module: Module) -> Module:
     """Parse a module's source, and return a copy of the module whose `imports` has the names that it may import."""
-    return _module(module.spec, module.data, _tree_of(module.data))
+    return _module(module.spec, module.data, tree_of(module.data))
 
 
 def read_module(spec: ModuleSpec, will_hash: bool = False) -> Module:
@@ -300,7 +300,7 @@ def read_module(spec: ModuleSpec, will_hash: bool = False) -> Module:
     :param will_hash: compute `hash_of_source` now, so that a later call needn't parse the source again.
     """
     source = _read(spec)
-    module = _module(spec, source, tree := _tree_of(source))
+    module = _module(spec, source, tree := tree_of(source))
     if will_hash:
         _keep_hashes(source, tree)
     return module
@@ -464,7 +464,7 @@ class _Project:
         Read a module, queue the user's modules that it imports, and return what it contributes to the fingerprint.
         """
         source = self.read(spec)
-        tree = _tree_of(source)
+        tree = tree_of(source)
         self._files.append(_module(spec, source, tree))
         if tree is None:
             return _Description(spec.name, (source, source), "")
@@ -525,7 +525,7 @@ class _ArchivedProject(_Project):
         return spec.has_location
 
 
-def _tree_of(source: bytes) -> ast.Module | None:
+def tree_of(source: bytes) -> ast.Module | None:
     """Parse a module. Return None if it isn't valid source, such as a C extension or a file for a newer Python."""
     try:
         with without_warnings():
