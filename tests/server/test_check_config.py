@@ -115,6 +115,29 @@ async def test_changed_values_of_an_enum_that_only_rows_store_are_named(project)
 
 
 @in_asyncio
+async def test_an_edit_to_the_migration_of_the_active_version_is_named(project):
+    old = bank("pass", "", 1).replace("Bank", "Shop")
+
+    def with_migration(body):
+        new = bank("pass", "import shop_v1", 2).replace("Bank", "Shop")
+        return {"shop.py": f"{new}    @migration\n    def convert(self, old: shop_v1.Shop) -> None: {body}\n"}
+
+    async def serve(files):
+        machine = project.load("shop:Shop", files)
+        async with project.serving(machine) as server:
+            await server.call(machine.add, 1)
+
+    await serve({"shop.py": bank("pass", "", 2).replace("Bank", "Shop"), "shop_v1.py": old})
+    warning = (
+        "Shop.convert is new or has changed, but won't be applied to the data, because version 2 is already active"
+    )
+    assert warnings_about(project, with_migration("self.total = 5")) == [warning]
+    await serve({})
+    assert warnings_about(project, with_migration('\n        "Reformatted."\n        self.total=(5)  # again')) == []
+    assert warnings_about(project, with_migration("self.total = 6")) == [warning]
+
+
+@in_asyncio
 async def test_a_changed_key_is_named_without_its_values(project):
     source = plugin_shop(members='service_keys = {"shop_token"}', ports="")
     plugin, keys = project.load("shop:Shop", {"shop.py": source}), {"shop_fee": "105", "shop_token": "hunter2"}

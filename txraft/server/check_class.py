@@ -5,7 +5,7 @@ from __future__ import annotations
 import ast
 import contextlib
 import enum
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterable, Iterator, Mapping
 from typing import Any, NamedTuple, cast
 
 from txraft.config.keys import Config
@@ -21,7 +21,7 @@ from txraft.typed.model.stores import fingerprinted
 from txraft.typed.replica.offline_checks import active_version, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
-from txraft.user_code.fingerprint import Code, tree_of
+from txraft.user_code.fingerprint import Code, prune, tree_of
 
 _MAX_PROBLEMS = 5
 
@@ -66,16 +66,17 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
             f"note: version {version} is active, and {wrong_copy}. Move the copy away, and run {command}; "
             "see docs/migrations.md#the-copy"
         )
-    notes = [*_warnings_on_edits(machine, config, active), *_notes_on_version(machine, version)]
+    notes = [*_warnings_on_edits(machine, config, active, version), *_notes_on_version(machine, version)]
     return Fit(fingerprinted(machine if old is None else old), wrong_copy, notes)
 
 
-def _warnings_on_edits(machine: Any, config: Config, active: Activate | None) -> Iterator[str]:
+def _warnings_on_edits(machine: Any, config: Config, active: Activate | None, version: int) -> Iterator[str]:
     """Compare the source with the active code's archives, and warn about edits that no stored schema reveals."""
     if active is None or (code := fingerprinted(machine)) is None:
         return
     found, _ = archives.ArchiveFolder(config.data_dir, Syncs(ReadOnlyFiles(), enabled=False)).load()
-    sources = [archives.read(each.path)[1] for each in found if each.has(active)]
+    read = [archives.read(each.path) for each in found if each.has(active)]
+    sources = [{name: contents[name] for name in manifest.files} for manifest, contents in read]
     # Use the oldest archive, because a newer one may have the active code only as the copy for a migration.
     if sources and has_store(machine) and (changes := [*_changed_enum_values(sources[-1], code)]):
         yield (
@@ -83,6 +84,23 @@ def _warnings_on_edits(machine: Any, config: Config, active: Activate | None) ->
             "enum, undo this change, or make sure that a migration converts the rows; "
             "see docs/database.md#how-values-are-stored"
         )
+    if sources and version == version_of(machine):
+        # Use all archives, because a failed method may have been corrected without changing the fingerprint.
+        known = _migrations_in(data for each in sources for data in each.values())
+        edited = {name for text, name in _migrations_in(each.data for each in code.files).items() if text not in known}
+        for each in lineage_of(machine).migrations:
+            if each.new == machine and each.method.__name__ in edited:
+                yield (
+                    f"warning: {each.name} is new or has changed, but won't be applied to the data, because version "
+                    f"{version} is already active. Unless the method is only for old backups, undo this, and write a "
+                    f"migration to version {version + 1}; see docs/migrations.md#if-it-fails"
+                )
+
+
+def _migrations_in(sources: Iterable[bytes]) -> dict[str, str]:
+    """Map the syntax tree of each `@migration` method, as text without formatting or comments, to the method's name."""
+    trees = filter(None, map(tree_of, sources))
+    return {ast.dump(each): each.name for tree in trees for each in prune(tree) if isinstance(each, ast.FunctionDef)}
 
 
 def _changed_enum_values(archived: Mapping[str, bytes], code: Code) -> Iterator[str]:
