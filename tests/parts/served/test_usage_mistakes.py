@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import os
+import secrets
 from collections.abc import Callable
 from datetime import timedelta
 
@@ -58,6 +59,21 @@ def test_the_wrong_keyword_for_a_client_is_named(server: Server, shop: Shop, nam
         assert lock.is_held, "another thread may block"
     with pytest.raises(RuntimeError, match="was already used"), lock:
         pass
+
+
+def test_a_shared_hold_refuses_a_second_thread_while_the_first_is_entering(shop: Shop, name: str, monkeypatch) -> None:
+    def switch_threads(count: int) -> str:
+        # Reading random bytes releases the GIL, so another thread usually runs here.
+        monkeypatch.undo()
+        with pytest.raises(RuntimeError, match="was already used"), lock:
+            pass
+        return secrets.token_hex(count)
+
+    lock = shop.locks.hold(name, owner="first")
+    monkeypatch.setattr(secrets, "token_hex", switch_threads)
+    with lock:
+        assert (lock.is_held, shop.locks.owner(name)) == (True, "first")
+    assert shop.locks.owner(name) is None
 
 
 @pytest.mark.parametrize(

@@ -54,6 +54,7 @@ class Hold:
         self._owner = owner
         self._count = count
         self._on_lost = on_lost
+        self._is_entered = False
         self._claim = ""
         self._lease = Lease(lease, -inf)
         self._is_over = False
@@ -116,13 +117,11 @@ class Hold:
         if kind is None and not was_held:
             raise self._loss() from error
 
-    @property
-    def _is_entered(self) -> bool:
-        return bool(self._claim)
-
     async def _take(self, remote: Remote) -> None:
         if self._is_entered:
             raise RuntimeError(f"this hold of {self._name!r} was already used; call `hold` again")
+        # Set this first, because `token_hex` releases the GIL, and a second thread would then replace the claim.
+        self._is_entered = True
         self._claim = secrets.token_hex(12)
         try:
             await self._wait_in_queue(remote)
