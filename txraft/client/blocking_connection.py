@@ -53,6 +53,9 @@ A `Bell` uses two file descriptors, and a program may have hundreds of clients, 
 threads actually share it.
 """
 
+CLONE_S = 1.0
+"""How often a waiting clone checks whether the client that it was cloned from has been closed."""
+
 IDLE_S = 0.01
 """If the connection has been idle for this long, a call first reads whatever the server sent in the meantime."""
 
@@ -108,13 +111,19 @@ class BlockingConnection:
         self._dialling: _Dialling | None = None
         self._unsent = b""
         self._unshared_s = UNSHARED_S
+        self._original: BlockingConnection | None = None
         self.is_closed = False
         self._begin(numbering or Numbering())
 
     def clone(self) -> Self:
-        """Return a client with the same settings but a separate connection, for use by a single thread."""
+        """
+        Return a client with the same settings but a separate connection, for use by a single thread.
+
+        If this client is still open, closing it later also ends the clone's calls.
+        """
         clone = object.__new__(type(self))
-        vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
+        vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=CLONE_S, is_closed=False)
+        clone._original = None if self.is_closed else self
         clone._begin(self.protocol.calls.numbering)
         clone.protocol.learn_from(self.protocol)
         return clone
@@ -270,6 +279,8 @@ class BlockingConnection:
                 now = monotonic()
                 if limit is not None:
                     self._apply_limit(call, limit, now)
+                if self._original is not None and self._original.is_closed:
+                    self.protocol.close(now)
                 ready = self._act(now)
                 if call.outcome is None:
                     self._exchange(_wait_s(min(ready.wake_at, end), limit, now), limit)

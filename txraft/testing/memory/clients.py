@@ -138,14 +138,15 @@ class Client:
     It backs the proxy that `InMemory.connect` returns, and the other in-memory clients are built on it.
     """
 
-    def __init__(self, shared: Shared, why_closed: str = _CLOSED) -> None:
+    def __init__(self, shared: Shared, why_closed: str = _CLOSED, original: Client | None = None) -> None:
         self.shared = shared
+        self._original = original
         self.is_closed = False
         self._replica = shared.replica
         self._why_closed = why_closed
 
     def clone(self) -> Client:
-        return Client(self.shared)
+        return Client(self.shared, original=None if self.is_closed else self)
 
     def caller(self) -> BlockingCaller:
         return BlockingCaller(self)
@@ -165,7 +166,7 @@ class Client:
         method = untimed(method)
         request = encode_call(method, args, kwargs)
         end = inf if timeout_s is None else self._replica.seconds() + timeout_s
-        while not self.is_closed:
+        while not (self.is_closed or (self._original is not None and self._original.is_closed)):
             with self.shared.turn:
                 outcome = self._replica.outcome(method, request, seen)
             if outcome is not None:
@@ -250,7 +251,7 @@ class BlockingCaller:
         self._client.block(self._client.sleeping(seconds))
 
     def twin(self) -> BlockingCaller:
-        return BlockingCaller(self._client.clone())
+        return BlockingCaller(Client(self._client.shared))
 
 
 @attrs.frozen
@@ -292,7 +293,7 @@ class Server(AsyncClient[Any]):
         client = self._running()
         caller = _LoopCaller(
             outcome=lambda *call: client.wait(client.calling(*call)),
-            sleep=lambda seconds: client.wait(client.clone().sleeping(seconds)),
+            sleep=lambda seconds: client.wait(Client(client.shared).sleeping(seconds)),
             seconds=client.shared.replica.seconds,
             twin=client.caller().twin,
             has_ended=lambda: client.is_closed,
