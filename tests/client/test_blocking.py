@@ -210,14 +210,36 @@ def test_a_signal_handler_that_calls_in_the_middle_of_a_call_gets_an_error(clien
 
     def interrupted(data: bytes, now: float) -> None:
         client.protocol.received = received  # type: ignore[method-assign]
-        for use in (lambda: deposit("ann", 1), client.close):
-            with pytest.raises(RuntimeError, match="a signal handler needs a client of its own"):
-                use()
+        with pytest.raises(RuntimeError, match="a signal handler needs a client of its own"):
+            deposit("ann", 1)
         received(data, now)
 
     client.protocol.received = interrupted  # type: ignore[method-assign]
     assert deposit("ann", 1) == 1
     assert deposit("ann", 1) == 2
+
+
+@pytest.mark.parametrize("exits", [False, True])
+def test_a_signal_handler_closes_the_client_in_the_middle_of_a_call(client: _Client, exits: bool) -> None:
+    deposit = _Method(client, Bank.deposit)
+    received = client.protocol.received
+
+    def interrupted(data: bytes, now: float) -> None:
+        client.protocol.received = received  # type: ignore[method-assign]
+        client.close()
+        if exits:
+            raise SystemExit
+        received(data, now)
+
+    client.protocol.received = interrupted  # type: ignore[method-assign]
+    if exits:
+        with pytest.raises(SystemExit):
+            deposit("ann", 1)
+    else:
+        assert deposit("ann", 1) == 1
+    assert client._socket is None and client.caller().is_closed
+    with pytest.raises(Unavailable, match="closed"):
+        deposit("ann", 1)
 
 
 class Door(Machine):

@@ -107,11 +107,12 @@ silent = socket.create_server(("127.0.0.1", 0))
 bank = connect(Bank, "127.0.0.1:%d" % silent.getsockname()[1], timeout=60)
 
 def handler(*_):
-    for use in (lambda: bank.deposit("bob", 1), bank.close):
-        try:
-            use()
-        except RuntimeError as error:
-            print(gevent.getcurrent() is gevent.get_hub(), str(error).partition("; ")[2])
+    try:
+        bank.deposit("bob", 1)
+    except RuntimeError as error:
+        print(gevent.getcurrent() is gevent.get_hub(), str(error).partition("; ")[2])
+    bank.close()
+    print("closed")
 
 signal.signal(signal.SIGUSR1, handler)
 caller = gevent.spawn(bank.deposit, "ann", 1)
@@ -127,7 +128,7 @@ caller.kill()
 def test_a_signal_handler_gets_its_error_while_a_greenlet_waits_for_an_answer(options):
     """The handler then runs in gevent's hub, and not in the greenlet that it interrupts."""
     lines = output_with_gevent(f"gevent.monkey.patch_all({options})", HANDLER)
-    assert lines == ["True a signal handler needs a client of its own"] * 2
+    assert lines == ["True a signal handler needs a client of its own", "closed"]
 
 
 PAUSE = """

@@ -55,9 +55,9 @@ def connect(
     - `NotAllowed`: the user may not do this, or the password is wrong.
 
     Threads may share the object. Their calls run concurrently, on one connection. Other processes can use it too, after
-    a fork or `pickle`, and each opens its own connection. A signal handler that may interrupt a call needs a separate
-    object. An exception that the handler raises can be lost if the signal arrives while the client is running the
-    `__post_init__` of an argument or a result.
+    a fork or `pickle`, and each opens its own connection. A signal handler may close the object, but needs a separate
+    one for its own calls. An exception that the handler raises can be lost if the signal arrives while the client is
+    running the `__post_init__` of an argument or a result.
 
     :param machine: the class of the state machine that the servers run.
     :param servers: some of the cluster's servers, as `host:port,host:port`. The default port is 29921. The client

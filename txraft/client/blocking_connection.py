@@ -143,7 +143,7 @@ class BlockingConnection:
         self._begun: dict[int, _Call] = {}
         self._bell: Bell | None = None
         self._outcomes: list[tuple[int, bytes | Exception]] = []
-        self._is_polling = self._is_waiting = self._is_starting = False
+        self._is_polling = self._is_waiting = self._is_starting = self._is_close_deferred = False
         self._scouting: _Dialling | None = None
         self._turns = count(random.Random().getrandbits(16))
         self._read_at = -inf
@@ -196,18 +196,27 @@ class BlockingConnection:
             return Unavailable(CLOSED)
         now = monotonic()
         call = _Call(partial(begin, self.protocol, method, request, seen, now, timeout_s))
-        self._run_call(call, limit, now + timeout_s + LOST_S if seen is None else inf)
+        try:
+            self._run_call(call, limit, now + timeout_s + LOST_S if seen is None else inf)
+        finally:
+            if self._is_close_deferred:
+                self.close()
         if call.outcome is None:
             why = f"no answer within {timeout_s:g} s"
             return OutcomeUnknown(0, why) if signature_of(method).is_command else Unavailable(why)
         return call.outcome
 
     def close(self) -> None:
-        """Refuse further calls, wait for those of other threads, and end the connection."""
+        """
+        Refuse further calls, wait for those of other threads, and end the connection.
+
+        A signal handler can't wait for the call that it has interrupted, so that call finishes closing when it ends.
+        """
         self.notice_fork()
-        self._require_no_call()
         self.is_closed = True
-        self._run_call(_Call(None), None, inf)
+        self._is_close_deferred = self._is_in_call(current_task())
+        if not self._is_close_deferred:
+            self._run_call(_Call(None), None, inf)
 
     def wake(self) -> None:
         """Wake the thread that is waiting for the server, so that it notices new calls and rechecks its `Limit`."""
@@ -215,25 +224,22 @@ class BlockingConnection:
             self._is_polling = False
             bell.ring()
 
-    def _require_no_call(self) -> tuple[int, int]:
-        """
-        Check that the current thread or greenlet isn't already inside a call of this client. Return `current_task()`.
-
-        :raises RuntimeError: it is, as when a signal handler interrupts a call. Waiting for that call would deadlock.
-        """
-        task = current_task()
+    def _is_in_call(self, task: tuple[int, int]) -> bool:
+        """Return whether the current thread or greenlet, `task`, is already inside a call, as in a signal handler."""
         # While gevent's hub runs a signal handler, all greenlets of its thread are suspended.
-        if self._tasks and (task in self._tasks or (is_in_hub() and task[0] in dict([*self._tasks]))):
-            raise RuntimeError(
-                "this call interrupts another call of the same client; a signal handler needs a client of its own"
-            )
-        return task
+        return task in self._tasks or (is_in_hub() and task[0] in dict([*self._tasks]))
 
     def _run_call(self, call: _Call, limit: Limit | None, end: float) -> None:
         """
         Queue the call and block until it has an outcome. While it is the oldest, do the I/O for all calls, until `end`.
+
+        :raises RuntimeError: this call interrupts another one in the same thread, so waiting would deadlock.
         """
-        task = self._require_no_call()
+        task = current_task()
+        if self._tasks and self._is_in_call(task):
+            raise RuntimeError(
+                "this call interrupts another call of the same client; a signal handler needs a client of its own"
+            )
         tasks, calls = self._tasks, self._calls
         # Python runs signal handlers only at calls and loops, so Ctrl-C can't come between this line and the `try`.
         tasks[task] = call
