@@ -1,18 +1,23 @@
-"""Closing a client ends the waits of other threads, so that the program can exit."""
+"""Closing a client ends the waits of other threads, so that the program can exit, and leaves no lock behind."""
 
 from __future__ import annotations
 
+import asyncio
+import subprocess
+import sys
 import threading
 from collections.abc import Callable
 from concurrent.futures import Future
 from functools import partial
+from pathlib import Path
 from typing import Any
 
 import pytest
 
+from tests.support.lone_parts import seconds
 from tests.support.processes import DEADLINE_S, wait_until
 from tests.support.served_parts import SHORT, Server, Shop
-from txraft.client import connect, watch
+from txraft.client import AsyncClient, connect, watch
 from txraft.errors import Unavailable
 from txraft.testing import InMemory
 
@@ -65,3 +70,47 @@ def test_a_watch_or_a_hold_that_starts_after_the_close_works(new_client: Connect
     with shop.locks.hold(name, owner="ann"):
         assert next(owners) == "ann"
     assert next(owners) is None
+
+
+def test_a_body_that_ends_after_its_client_releases_its_lock(server: Server, shop: Shop, name: str) -> None:
+    async def main() -> None:
+        async with AsyncClient(Shop, server.address) as client:
+            lock = await client.part(Shop.locks).hold(name, lease=seconds(2 * DEADLINE_S)).__aenter__()
+        assert shop.locks.owner(name) is not None
+        await lock.__aexit__(None, None, None)
+
+    asyncio.run(main())
+    wait_until(lambda: shop.locks.owner(name) is None, "the lock is released")
+
+
+LEADER = """
+import asyncio, sys
+from tests.support.served_parts import Shop
+from txraft.client import AsyncClient
+
+async def lead(client, is_leading):
+    async with client.part(Shop.locks).hold(sys.argv[2]):
+        is_leading.set()
+        await asyncio.Event().wait()
+
+async def main():
+    async with AsyncClient(Shop, sys.argv[1]) as client:
+        is_leading = asyncio.Event()
+        task = asyncio.create_task(lead(client, is_leading))
+        await is_leading.wait()
+        if sys.argv[3] == "main":
+            task.cancel()
+
+asyncio.run(main())
+"""
+
+
+@pytest.mark.long
+@pytest.mark.process
+@pytest.mark.parametrize("cancelled_by", ["main", "asyncio.run"])
+def test_a_task_that_ends_after_its_client_releases_its_lock_before_the_program_exits(
+    server: Server, shop: Shop, name: str, cancelled_by: str
+) -> None:
+    program = [sys.executable, "-c", LEADER, server.address, name, cancelled_by]
+    subprocess.run(program, cwd=Path(__file__).parents[3], check=True, timeout=DEADLINE_S)
+    assert shop.locks.owner(name) is None

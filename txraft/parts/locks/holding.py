@@ -5,10 +5,13 @@ from __future__ import annotations
 import asyncio
 import contextlib
 import secrets
+import sys
+import threading
 import time
 import weakref
 from collections.abc import Callable
 from datetime import timedelta
+from functools import partial
 from math import inf
 from typing import TYPE_CHECKING, Any, Self
 
@@ -229,17 +232,23 @@ class Hold:
     async def _release(self, remote: Remote) -> None:
         await leases.say_goodbye(remote, self._locks.release, self._name, self._claim)
         self._statement = None
+        # The end of `asyncio.run` cancels the remaining tasks after the program has closed their client.
+        if remote.is_closed and not remote.is_blocking:
+            self._abandon()
 
     def _abandon(self) -> None:
-        """
-        Release the lock through the keeper, because an exception ended the `with` statement before `_release` finished.
-        """
+        """Release the lock through the keeper, because an exception interrupted `_release`, or the client is closed."""
         self._end()
-        # If no thread can be started, as during interpreter shutdown, the lease simply expires.
+        if self._lease.is_inherited or sys.is_finalizing():
+            return
+        # If no thread can be started, the lease simply expires.
         with contextlib.suppress(RuntimeError):
-            if not self._lease.is_inherited:
-                remote = Keeper.of(self._remote).remote._for_goodbye(leases.GOODBYE_S)
-                remote._send(self._locks.release, (self._name, self._claim), lambda *_: None)
+            answered = threading.Event()
+            remote = Keeper.of(self._remote).remote._for_goodbye(leases.GOODBYE_S)
+            remote._send(self._locks.release, (self._name, self._claim), lambda *_: answered.set())
+            if self._remote.is_closed:
+                # The program may be about to exit, and wouldn't wait for the keeper's daemon thread.
+                leases.start_thread(f"lock {self._name}", partial(answered.wait, leases.GOODBYE_S), is_daemon=False)
 
     def _loss(self) -> LockLost:
         if self._lease.is_inherited:
