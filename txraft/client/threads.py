@@ -138,11 +138,14 @@ class HomeLoop:
         self.require_running()
 
     def require_running(self) -> None:
-        """Raise `Stopped` if the home loop has ended, or `RuntimeError` in a forked child."""
+        """Raise `Stopped` if the home loop isn't running, or `RuntimeError` in a forked child."""
         if self.is_forked:
             raise RuntimeError(FORKED)
         if not self.loop.is_running():
-            raise Stopped("this client or server has ended; call it inside of its `with` or `async with`")
+            raise Stopped(
+                "this client or server has ended, or the event loop that entered it isn't running; call it inside of "
+                "its `with` or `async with`, while that loop runs"
+            )
 
 
 def require_other_thread(loop: asyncio.AbstractEventLoop | None) -> None:
