@@ -112,6 +112,7 @@ class BlockingConnection:
         self._unsent = b""
         self._unshared_s = UNSHARED_S
         self._original: BlockingConnection | None = None
+        self._closed_by: tuple[int, int] | None = None
         self.is_closed = False
         self._begin(numbering or Numbering())
 
@@ -119,7 +120,7 @@ class BlockingConnection:
         """
         Return a client with the same settings but a separate connection, for use by a single thread.
 
-        If this client is still open, closing it later also ends the clone's calls.
+        If this client is still open, closing it later also ends the clone's calls in other threads.
         """
         clone = object.__new__(type(self))
         vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=CLONE_S, is_closed=False)
@@ -214,7 +215,8 @@ class BlockingConnection:
         """
         self.notice_fork()
         self.is_closed = True
-        self._is_close_deferred = self._is_in_call(current_task())
+        self._closed_by = current_task()
+        self._is_close_deferred = self._is_in_call(self._closed_by)
         if not self._is_close_deferred:
             self._run_call(_Call(None), None, inf)
 
@@ -285,7 +287,7 @@ class BlockingConnection:
                 now = monotonic()
                 if limit is not None:
                     self._apply_limit(call, limit, now)
-                if self._original is not None and self._original.is_closed:
+                if self._original is not None and self._original._closed_by not in (None, current_task()):
                     self.protocol.close(now)
                 ready = self._act(now)
                 if call.outcome is None:

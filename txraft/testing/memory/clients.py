@@ -141,6 +141,7 @@ class Client:
     def __init__(self, shared: Shared, why_closed: str = _CLOSED, original: Client | None = None) -> None:
         self.shared = shared
         self._original = original
+        self._closed_by: int | None = None
         self.is_closed = False
         self._replica = shared.replica
         self._why_closed = why_closed
@@ -153,6 +154,7 @@ class Client:
 
     def close(self) -> None:
         self.is_closed = True
+        self._closed_by = threading.get_ident()
         self._replica.notify()
 
     def outcome(
@@ -166,7 +168,8 @@ class Client:
         method = untimed(method)
         request = encode_call(method, args, kwargs)
         end = inf if timeout_s is None else self._replica.seconds() + timeout_s
-        while not (self.is_closed or (self._original is not None and self._original.is_closed)):
+        original = self._original
+        while not self.is_closed and (original is None or original._closed_by in (None, threading.get_ident())):
             with self.shared.turn:
                 outcome = self._replica.outcome(method, request, seen)
             if outcome is not None:
