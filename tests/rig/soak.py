@@ -128,6 +128,8 @@ class Long(Stage):
         self._list.write_text(json.dumps(cases))
         # With work stealing, the second worker would begin in the middle of the list.
         options = ("--dist=load", "--maxschedchunk=1", f"--results={self.results.path}", f"--seconds={seconds}")
+        # Many tests wait, hence one more worker than cores, as in .ci/run. A stage's `selection` may override that.
+        options += ("-n", str(len(os.sched_getaffinity(0)) + 1))
         # Status 5 means that none of the cases was collected. They are recorded as skipped.
         if self._pytest(*options, allowed=(0, 1, 5)) == 1 and not self.having(FAILED):
             raise RuntimeError("pytest has failed outside of any test")
