@@ -403,6 +403,43 @@ def test_removing_the_server_that_differs_ends_the_alarm():
     assert (shown(cluster).result, shown(cluster).differing) == ("equal", ())
 
 
+def quarantined_and_added_again(restarts=False):
+    """Return a cluster and a server that was quarantined, removed, omitted from a check, and added with its data."""
+    cluster = started(check_percent=0)
+    odd = followers(cluster)[0]
+    quarantine(cluster, odd)
+    outcome(cluster, cluster.elect().change_membership(Change((), (), (odd,))))
+    assert check(cluster).result == "equal"
+    outcome(cluster, cluster.elect().change_membership(Change((odd,), (), ())))
+    if restarts:
+        restart(cluster, odd)
+    write(cluster)
+    assert cluster.run_until(lambda: cluster.node(odd).status().applied_index == cluster.elect().status().last_index)
+    return cluster, odd
+
+
+@pytest.mark.parametrize("restarts", [False, True])
+def test_a_quarantined_server_that_is_removed_and_added_again_stays_quarantined(restarts):
+    cluster, odd = quarantined_and_added_again(restarts)
+    assert isinstance(outcome(cluster, cluster.node(odd).read(b"")), Quarantined)
+    assert any("when that server was removed" in each for each in cluster.node(odd).status().waiting_for)
+
+
+def test_a_server_that_was_added_again_in_quarantine_can_be_rebuilt():
+    cluster, odd = quarantined_and_added_again()
+    assert check(cluster).quarantined == (odd,)
+    rebuild(cluster, odd)
+    assert cluster.run_until(lambda: not cluster.node(odd).replicas.is_quarantined, 60)
+    assert check(cluster).result == "equal"
+
+
+def test_a_server_that_was_added_again_in_quarantine_serves_once_its_state_is_equal():
+    cluster, odd = quarantined_and_added_again()
+    del cluster.record.skews[odd]
+    assert check(cluster).result == "equal"
+    assert cluster.run_until(lambda: not cluster.node(odd).replicas.is_quarantined)
+
+
 @pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 60))])
 def test_a_rebuild_ends_although_servers_crash(seed):
     rng = random.Random(seed)

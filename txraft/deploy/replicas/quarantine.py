@@ -28,6 +28,10 @@ _UNCHECKED = (
     "{0} first, before you stop another server, since a deployment could spread its state. This warning also ends when "
     "a check finds no difference; `raftctl check` compares now."
 )
+_RETURNED = (
+    "The state of {0} differed from the majority's when that server was removed, so {0} gives clients no results "
+    "until a check finds its state equal. Run `raftctl check`."
+)
 
 
 class Quarantine:
@@ -46,6 +50,10 @@ class Quarantine:
         # The restriction has no health reason, because each server already reports all differences from the comparison
         # table.
         self._restriction = Restriction(self.refusal, "the state of this server differs from the others'", reason=None)
+        self._origin = 0
+        """The `State.origin` at the last `update`, which identifies the state that the quarantine applies to."""
+        self._is_held = False
+        """Whether the quarantine continues although this server's removal has deleted its alarm from the table."""
         self.rebuilder = rebuilder
         self.sender = sender
 
@@ -74,7 +82,10 @@ class Quarantine:
         diverged.
         """
         alarm = self._own_alarm
-        self._server.is_quarantined = alarm is not None and alarm.is_quarantined
+        has_alarm = alarm is not None and alarm.is_quarantined
+        self._is_held = self._server.is_quarantined and not has_alarm and not self._is_cleared(raft)
+        self._origin = self._state.origin
+        self._server.is_quarantined = has_alarm or self._is_held
         if self._server.is_quarantined:
             self._server.restrict(raft, self._restriction)
         elif self._server.restrictions:
@@ -84,6 +95,21 @@ class Quarantine:
             is_outlier = bool(findings.outliers({raft.server_id: self._server.identity.incarnation}))
             agreed_index = 0 if self.rebuild_index else findings.agreed.get(raft.server_id, Point()).index
             self._state.verification.snapshots_compared(is_outlier, agreed_index)
+
+    def _is_cleared(self, raft: Raft) -> bool:
+        """
+        Return whether a quarantine that no longer has an alarm may end.
+
+        The table forgets the alarm of a removed server, which may be added again with the same wrong state. That
+        server must first agree with a majority, be chosen by the operator, or receive a snapshot. A quarantined server
+        takes no snapshot, so its replay reaches the same conclusion after a restart.
+        """
+        findings, own_id = self._findings, raft.server_id
+        # The only member can't be compared.
+        if findings is None or self._origin != self._state.origin or {*raft.membership.members} == {own_id}:
+            return True
+        was_removed = self._is_held or own_id not in findings.current.check.members
+        return not was_removed or own_id in findings.agreed or own_id in findings.sources
 
     def refusal(self, raft: Raft) -> Quarantined:
         """
@@ -133,7 +159,13 @@ class Quarantine:
             )
 
     def reasons(self) -> Iterator[Reason]:
-        """Yield a message for operators if a disk error delays this server's rebuild, or if it may have failed."""
+        """
+        Yield a message for operators if this server's quarantine has no alarm to explain it, or if its rebuild is
+        delayed by a disk error or may have failed.
+        """
+        raft = self._server.raft
+        if self._is_held and raft is not None and raft.server_id in raft.membership.members:
+            yield Reason(reason_codes.DIVERGED, _RETURNED.format(raft.server_id), raft.server_id, is_out=True)
         if self.rebuild_index and self.rebuilder.problem:
             yield Reason(reason_codes.DIVERGED, f"The rebuild of this server has to wait: {self.rebuilder.problem}.")
         # Don't warn on a standby. It has already been restarted, and won't be the last old server, whose state is
