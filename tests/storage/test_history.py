@@ -163,6 +163,16 @@ def test_a_snapshot_takes_its_space_from_the_oldest_files():
     assert server.starts()[-3:] == [33, 36, 37]
 
 
+def test_the_history_of_a_server_that_joined_with_a_snapshot_starts_at_that_snapshot():
+    server = Server()
+    meta = SnapshotMeta("c", 50, 1, 50, b"", 0)
+    server.store.snapshots.begin(meta).commit()
+    server.store.reset(meta)
+    server.index = 50
+    assert server.grow("a").starts() == [50, 53]
+    assert server.history.reach.first_index == 51
+
+
 def test_a_full_disk_costs_the_oldest_files_and_makes_no_gap():
     server = on_a_full_disk()
     assert server.history.keep(server.archive.look().snapshots[-1].paths[0])
