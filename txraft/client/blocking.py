@@ -79,8 +79,6 @@ def disconnect(client: object) -> None:
     """
     Close an object from `connect`, as the end of `with` does. Its later calls raise `Unavailable`.
 
-    Within a few seconds, so do other threads' watches and waits for a lock or a job. Held locks remain held.
-
     `client.close()` does the same, unless the machine has a `close` of its own. Type checkers accept only this
     function.
     """
@@ -97,8 +95,7 @@ def watch(query: Callable[P, R], /, *args: P.args, **kwargs: P.kwargs) -> Iterat
             for balance in watch(bank.balance, "ann"):
                 print(balance)
 
-    It has a connection of its own, so other threads can use `bank` meanwhile. If another thread closes `bank`, a
-    running watch raises `Unavailable`. See also `AsyncClient.watch`.
+    It has a connection of its own, so other threads can use `bank` meanwhile. See also `AsyncClient.watch`.
 
     :param query: a method of an object that `connect` has returned.
     """

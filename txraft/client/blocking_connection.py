@@ -53,9 +53,6 @@ A `Bell` uses two file descriptors, and a program may have hundreds of clients, 
 threads actually share it.
 """
 
-CLONE_S = 1.0
-"""How often a waiting clone checks whether the client that it was cloned from has been closed."""
-
 IDLE_S = 0.01
 """If the connection has been idle for this long, a call first reads whatever the server sent in the meantime."""
 
@@ -111,20 +108,13 @@ class BlockingConnection:
         self._dialling: _Dialling | None = None
         self._unsent = b""
         self._unshared_s = UNSHARED_S
-        self._original: BlockingConnection | None = None
-        self._closed_by: tuple[int, int] | None = None
         self.is_closed = False
         self._begin(numbering or Numbering())
 
     def clone(self) -> Self:
-        """
-        Return a client with the same settings but a separate connection, for use by a single thread.
-
-        If this client is still open, closing it later also ends the clone's calls in other threads.
-        """
+        """Return a client with the same settings but a separate connection, for use by a single thread."""
         clone = object.__new__(type(self))
-        vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=CLONE_S, is_closed=False)
-        clone._original = None if self.is_closed else self
+        vars(clone).update(vars(self), _locks={}, _socket=None, _unshared_s=inf, is_closed=False)
         clone._begin(self.protocol.calls.numbering)
         clone.protocol.learn_from(self.protocol)
         return clone
@@ -215,8 +205,7 @@ class BlockingConnection:
         """
         self.notice_fork()
         self.is_closed = True
-        self._closed_by = current_task()
-        self._is_close_deferred = self._is_in_call(self._closed_by)
+        self._is_close_deferred = self._is_in_call(current_task())
         if not self._is_close_deferred:
             self._run_call(_Call(None), None, inf)
 
@@ -287,8 +276,6 @@ class BlockingConnection:
                 now = monotonic()
                 if limit is not None:
                     self._apply_limit(call, limit, now)
-                if self._original is not None and self._original._closed_by not in (None, current_task()):
-                    self.protocol.close(now)
                 ready = self._act(now)
                 if call.outcome is None:
                     self._exchange(_wait_s(min(ready.wake_at, end), limit, now), limit)

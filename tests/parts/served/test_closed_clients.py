@@ -72,15 +72,6 @@ def test_a_watch_or_a_hold_that_starts_after_the_close_works(new_client: Connect
     assert next(owners) is None
 
 
-def test_a_watch_continues_in_the_thread_that_has_closed_its_client(new_client: Connect, name: str) -> None:
-    """A view may read the first value to check its arguments, and stream the others after its client was closed."""
-    with new_client() as shop:
-        owners = watch(shop.locks.owner, name)
-        assert next(owners) is None
-    with new_client() as other, other.locks.hold(name, owner="ann"):
-        assert next(owners) == "ann"
-
-
 def test_a_body_that_ends_after_its_client_releases_its_lock(server: Server, shop: Shop, name: str) -> None:
     async def main() -> None:
         async with AsyncClient(Shop, server.address) as client:

@@ -16,7 +16,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Self
 
 from txraft.client import Remote
-from txraft.errors import LockLost, LockTimeout, Unavailable
+from txraft.errors import LockLost, LockTimeout
 from txraft.parts import leases
 from txraft.parts.leases import FRESH_FRACTION, RENEW_FRACTION, TRANSIENT_ERRORS, TRUSTED_FRACTION, Keeper, Lease, clock
 from txraft.parts.statements import watched
@@ -142,22 +142,17 @@ class Hold:
     async def _wait_in_queue(self, remote: Remote) -> None:
         end = clock() + self._timeout_s
         outage = leases.Outage(f"the waiter for the lock {self._name!r}")
-        # A blocking wait uses a twin, which outlives the program's client, so closing that client doesn't abort a call.
-        was_open = not self._remote.is_closed
         while True:
             asked = clock()
             try:
-                is_acquired = await self._acquire(remote, asked, end)
-                if was_open and self._remote.is_closed:
-                    raise Unavailable("the client was closed")
-                if is_acquired:
+                if await self._acquire(remote, asked, end):
                     return
                 outage.end()
                 if asked >= end:
                     raise LockTimeout(self._name, self._timeout_s)
                 await self._wait_for_turn(remote, min(end - clock(), self._until_renewal(asked)))
             except TRANSIENT_ERRORS as error:
-                if clock() >= end or (was_open and self._remote.is_closed):
+                if clock() >= end:
                     raise
                 await outage.pause_before_retry(remote, error)
 

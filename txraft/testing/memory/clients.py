@@ -138,23 +138,20 @@ class Client:
     It backs the proxy that `InMemory.connect` returns, and the other in-memory clients are built on it.
     """
 
-    def __init__(self, shared: Shared, why_closed: str = _CLOSED, original: Client | None = None) -> None:
+    def __init__(self, shared: Shared, why_closed: str = _CLOSED) -> None:
         self.shared = shared
-        self._original = original
-        self._closed_by: int | None = None
         self.is_closed = False
         self._replica = shared.replica
         self._why_closed = why_closed
 
     def clone(self) -> Client:
-        return Client(self.shared, original=None if self.is_closed else self)
+        return Client(self.shared)
 
     def caller(self) -> BlockingCaller:
         return BlockingCaller(self)
 
     def close(self) -> None:
         self.is_closed = True
-        self._closed_by = threading.get_ident()
         self._replica.notify()
 
     def outcome(
@@ -168,8 +165,7 @@ class Client:
         method = untimed(method)
         request = encode_call(method, args, kwargs)
         end = inf if timeout_s is None else self._replica.seconds() + timeout_s
-        original = self._original
-        while not self.is_closed and (original is None or original._closed_by in (None, threading.get_ident())):
+        while not self.is_closed:
             with self.shared.turn:
                 outcome = self._replica.outcome(method, request, seen)
             if outcome is not None:
@@ -254,7 +250,7 @@ class BlockingCaller:
         self._client.block(self._client.sleeping(seconds))
 
     def twin(self) -> BlockingCaller:
-        return BlockingCaller(Client(self._client.shared))
+        return BlockingCaller(self._client.clone())
 
 
 @attrs.frozen
@@ -296,7 +292,7 @@ class Server(AsyncClient[Any]):
         client = self._running()
         caller = _LoopCaller(
             outcome=lambda *call: client.wait(client.calling(*call)),
-            sleep=lambda seconds: client.wait(Client(client.shared).sleeping(seconds)),
+            sleep=lambda seconds: client.wait(client.clone().sleeping(seconds)),
             seconds=client.shared.replica.seconds,
             twin=client.caller().twin,
             has_ended=lambda: client.is_closed,
