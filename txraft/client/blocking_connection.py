@@ -134,7 +134,8 @@ class BlockingConnection:
         self._begun: dict[int, _Call] = {}
         self._bell: Bell | None = None
         self._outcomes: list[tuple[int, bytes | Exception]] = []
-        self._is_polling = self._is_waiting = self._is_starting = self._is_close_deferred = False
+        self._is_polling = self._is_waiting = self._is_starting = False
+        self._closing_task: tuple[int, int] | None = None
         self._scouting: _Dialling | None = None
         self._turns = count(random.Random().getrandbits(16))
         self._read_at = -inf
@@ -190,7 +191,8 @@ class BlockingConnection:
         try:
             self._run_call(call, limit, now + timeout_s + LOST_S if seen is None else inf)
         finally:
-            if self._is_close_deferred:
+            # Only the interrupted thread may finish closing. The signal handler may be waiting for the other threads.
+            if self._closing_task is not None and self._closing_task[0] == current_task()[0]:
                 self.close()
         if call.outcome is None:
             why = f"no answer within {timeout_s:g} s"
@@ -205,8 +207,8 @@ class BlockingConnection:
         """
         self.notice_fork()
         self.is_closed = True
-        self._is_close_deferred = self._is_in_call(current_task())
-        if not self._is_close_deferred:
+        self._closing_task = task if self._is_in_call(task := current_task()) else None
+        if self._closing_task is None:
             self._run_call(_Call(None), None, inf)
 
     def wake(self) -> None:
