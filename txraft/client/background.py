@@ -85,11 +85,13 @@ class Background:
     :param known: returns one of the client's protocol objects, at whose server the thread's connection starts.
     :ivar keeper: where `txraft.parts.leases` stores its object for this thread.
     :ivar before_stop: coroutine functions that an embedded server awaits before it stops, to give back held jobs.
+    :ivar has_stopped_server: whether the program has stopped its embedded server, which may have been the only one.
     """
 
     def __init__(self, settings: ClientSettings, known: Callable[[], ClientProtocol]) -> None:
         self.keeper: Any = None
         self.before_stop: dict[Callable[[], Any], None] = {}
+        self.has_stopped_server = False
         self._tls_dir, self._known = settings.tls_dir, known
         later = partial(self._add, is_own=True)
         self._driver = Driver(object, settings, monotonic, later, partial(later, 0), self._connect)

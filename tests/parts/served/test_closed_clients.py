@@ -14,8 +14,9 @@ from typing import Any
 
 import pytest
 
+import txraft
 from tests.support.lone_parts import seconds
-from tests.support.processes import DEADLINE_S, wait_until
+from tests.support.processes import DEADLINE_S, free_ports, wait_until
 from tests.support.served_parts import SHORT, Server, Shop
 from txraft.client import AsyncClient, connect, watch
 from txraft.errors import Unavailable
@@ -114,3 +115,16 @@ def test_a_task_that_ends_after_its_client_releases_its_lock_before_the_program_
     program = [sys.executable, "-c", LEADER, server.address, name, cancelled_by]
     subprocess.run(program, cwd=Path(__file__).parents[3], check=True, timeout=DEADLINE_S)
     assert shop.locks.owner(name) is None
+
+
+def test_a_program_does_not_wait_to_release_a_lock_at_its_own_stopped_server(tmp_path: Path) -> None:
+    async def main() -> None:
+        async with txraft.serve(
+            Shop, data_dir=str(tmp_path), rpc_port=rpc_port, client_port=port, http_server_port="off"
+        ) as server:
+            lock = await server.part(Shop.locks).hold("leader").__aenter__()
+        await lock.__aexit__(None, None, None)
+
+    rpc_port, port = free_ports(2)
+    asyncio.run(main())
+    assert "lock leader" not in " ".join(each.name for each in threading.enumerate() if not each.daemon)

@@ -241,7 +241,7 @@ class Hold:
             answered = threading.Event()
             remote = Keeper.of(self._remote).remote._for_goodbye(leases.GOODBYE_S)
             remote._send(self._locks.release, (self._name, self._claim), lambda *_: answered.set())
-            if self._remote.is_closed:
+            if self._remote.is_closed and not self._remote._background().has_stopped_server:
                 # The program may be about to exit, and wouldn't wait for the keeper's daemon thread.
                 leases.start_thread(f"lock {self._name}", partial(answered.wait, leases.GOODBYE_S), is_daemon=False)
 

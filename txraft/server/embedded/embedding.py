@@ -593,9 +593,10 @@ class AsyncServer:
         try:
             # Let the helpers give back what they hold, such as prefetched jobs, before the server stops. Afterwards,
             # the cluster may have no server left to handle that.
-            client = self._service._client
-            for give_back in [*client._pool.background().before_stop] if client is not None else ():
-                await give_back()
+            if (client := self._service._client) is not None:
+                (background := client._pool.background()).has_stopped_server = True
+                for give_back in [*background.before_stop]:
+                    await give_back()
         finally:
             try:
                 await _wait_until_done(self._service.stopService().asFuture(asyncio.get_running_loop()))
