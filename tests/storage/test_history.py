@@ -173,6 +173,13 @@ def test_the_history_of_a_server_that_joined_with_a_snapshot_starts_at_that_snap
     assert server.history.reach.first_index == 51
 
 
+def test_the_history_starts_with_the_empty_state_although_the_first_write_has_skipped_a_segment():
+    server = Server()
+    server.store.write(None, [run(1, [b"x" * 3000], time_ms=1)], 0)
+    server.index = 1
+    assert server.grow("a").starts() == [0, 4]
+
+
 def test_a_full_disk_costs_the_oldest_files_and_makes_no_gap():
     server = on_a_full_disk()
     assert server.history.keep(server.archive.look().snapshots[-1].paths[0])

@@ -103,8 +103,8 @@ class Inventory:
     def starts(self) -> list[ArchivedFile]:
         """The snapshots from which a replay can start. If the log still has entry 1, the empty state comes first."""
         # A server that has joined with a snapshot has an empty first segment, although its header names entry 1.
-        times = [each.time_ms for each in self.segments[:1] if each.index == 1]
-        initial = [ArchivedFile((), 0, 0, time_ms) for time_ms in times if time_ms is not None]
+        filled = [each for each in self.segments if each.time_ms is not None]
+        initial = [ArchivedFile((), 0, 0, each.time_ms) for each in filled[:1] if each.index == 1]
         return [*initial, *self.snapshots]
 
     def segments_from(self, index: int) -> list[ArchivedSegment]:
