@@ -12,7 +12,7 @@ from tests.support.processes import TWISTD, ask, free_ports, is_gone, run, wait_
 pytestmark = pytest.mark.process
 
 PLUGIN = """
-import ctypes, multiprocessing, os, pathlib, threading
+import concurrent.futures, ctypes, multiprocessing, os, pathlib, threading
 from twisted.application.internet import StreamServerEndpointService
 from twisted.application.service import Service
 from twisted.internet import endpoints, protocol
@@ -59,16 +59,21 @@ def work():
     os.rename("new.pid", "worker.pid")
     threading.Event().wait(300)
 
-def fork_worker():
-    multiprocessing.get_context("fork").Process(target=work, daemon=True).start()
+def fork_pool():
+    global pool
+    (pool := multiprocessing.get_context("fork").Pool(1)).apply_async(work)
+
+def fork_executor():
+    global pool
+    (pool := concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork"))).submit(work)
 
 def hand_over_port(door, data):
     (port := door.transport.server).stopReading()
-    if not os.fork():
+    def answer():
         port.socket.settimeout(30)
         with port.socket.accept()[0] as client:
             client.sendall(b"child\\r\\n" * bool(client.recv(99)))
-        os._exit(0)
+    multiprocessing.get_context("fork").Process(target=answer).start()
     door.transport.write(b"server\\r\\n")
 
 def hand_over_connection(door, data):
@@ -206,7 +211,7 @@ def test_a_release_that_calls_chdir_at_import_keeps_the_data_and_reloads_raft_co
     assert f"reloaded from {daemon.directory}/raft.conf" in (elsewhere / "twistd.log").read_text()
 
 
-FORK_LATER = "from twisted.internet import reactor; reactor.callLater(0, fork_worker)"
+FORK_LATER = "from twisted.internet import reactor; reactor.callLater(0, fork_executor)"
 
 
 @contextlib.contextmanager
@@ -223,8 +228,8 @@ def forked_worker(daemon, line):
 
 
 @pytest.mark.long
-@pytest.mark.parametrize("line", ["fork_worker()", FORK_LATER], ids=["in startService", "later"])
-def test_a_killed_server_restarts_beside_a_child_that_its_plugin_has_forked(daemon, line):
+@pytest.mark.parametrize("line", ["fork_pool()", FORK_LATER], ids=["a pool in startService", "an executor later"])
+def test_a_killed_server_restarts_beside_the_pool_that_its_plugin_has_forked(daemon, line):
     with forked_worker(daemon, line) as worker:
         assert ask(daemon.port, "next") == "1"
         server = int(daemon.pid_file.read_text())
@@ -232,15 +237,6 @@ def test_a_killed_server_restarts_beside_a_child_that_its_plugin_has_forked(daem
         wait_until(lambda: is_gone(server), "the end of the daemon")
         daemon.count_and_stop("2")
         assert not is_gone(worker)
-
-
-@pytest.mark.long
-def test_sigterm_ends_a_forked_child_and_not_the_server(daemon):
-    with forked_worker(daemon, FORK_LATER) as worker:
-        os.kill(worker, signal.SIGTERM)
-        wait_until(lambda: is_gone(worker), "the end of the worker")
-        assert ask(daemon.port, "next") == "1"
-        assert "Received SIGTERM" not in daemon.log()
 
 
 @pytest.mark.long

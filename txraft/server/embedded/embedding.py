@@ -222,7 +222,7 @@ class RaftService(Service):
         self.node = made.node
         parts = with_collector(made, plan.config, self._reactor, by_default=False)
         self._server = ServerService(made.node, parts, partial(self._fail, made.node))
-        children.own(self._server, plan.config, self._server.client_ports)
+        children.own(self._server, plan.config, self._server.client_ports, may_share=True)
         try:
             self._server.privilegedStartService()
             self._server.startService()
@@ -233,6 +233,8 @@ class RaftService(Service):
                 raise CannotStart(f"{error} {_STARTED_TWICE.format(owner=owner)}") from error.__cause__
             raise
         if self._server is not None:
+            # A web server's children must not keep any port, since another worker may be waiting to take it over.
+            children.own(self._server, plan.config, self._server.client_ports)
             self._write_settings(plan)
             self._own_port = _own_port(plan, made)
             self._attach_client()

@@ -17,6 +17,9 @@ from collections.abc import Callable, Iterable
 
 from txraft.config.keys import Config
 
+_POOLS = "multiprocessing.pool", "concurrent.futures.process"
+"""The modules that fork the workers of a process pool."""
+
 _owned: dict[object, tuple[Config, Callable[[], Iterable[int]], bool]] = {}
 """The arguments of `own` for each running server."""
 
@@ -27,7 +30,7 @@ def own(server: object, config: Config, client_ports: Callable[[], Iterable[int]
 
     :param client_ports: returns the numbers of the state machine's ports. It is called in each child.
     :param may_share: whether the service may hand its sockets to a child, as with `spawnProcess(childFDs=...)`. Then
-        only a child of `multiprocessing` releases `client_ports`, and even that one keeps their connections.
+        only the workers of a process pool release `client_ports`.
     """
     _owned[server] = config, client_ports, may_share
 
@@ -46,16 +49,19 @@ def _release_in_child() -> None:
     if not _owned:
         return
     callers = traceback.walk_stack(sys._getframe())
-    is_worker = any(frame.f_globals.get("__name__") == "multiprocessing.popen_fork" for frame, _ in callers)
-    endpoints: set[tuple[int | None, bool]] = set()
+    is_in_pool = any(frame.f_globals.get("__name__") in _POOLS for frame, _ in callers)
+    ports: set[int | None] = set()
     locks = []
     for config, client_ports, may_share in _owned.values():
-        ports = [config.rpc_port, config.http_server_port, config.metrics_port]
-        ports += [config.manhole_port, config.manhole_ssh_port, *(() if may_share else client_ports())]
-        endpoints |= {(port, is_listening) for port in ports if port for is_listening in (False, True)}
-        endpoints |= {(port, True) for port in client_ports() if is_worker}
+        ports |= {config.rpc_port, config.http_server_port, config.metrics_port}
+        ports |= {
+            config.manhole_port,
+            config.manhole_ssh_port,
+            *(client_ports() if is_in_pool or not may_share else ()),
+        }
         with contextlib.suppress(OSError):
             locks.append(os.stat(lock_file(config)))
+    ports -= {None, 0}
     _owned.clear()
     null, timeout = os.open(os.devnull, os.O_RDWR), socket.getdefaulttimeout()
     # With a default timeout, wrapping a socket would make it non-blocking, also for the parent.
@@ -63,30 +69,21 @@ def _release_in_child() -> None:
     for descriptor in map(int, os.listdir("/dev/fd")):
         with contextlib.suppress(OSError):
             found = os.fstat(descriptor)
-            is_ours = stat.S_ISSOCK(found.st_mode) and _endpoint_of(descriptor) in endpoints
+            is_ours = stat.S_ISSOCK(found.st_mode) and _port_of(descriptor) in ports
             if is_ours or any(os.path.samestat(found, lock) for lock in locks):
                 os.dup2(null, descriptor, inheritable=False)
     socket.setdefaulttimeout(timeout)
     os.close(null)
 
 
-def _endpoint_of(descriptor: int) -> tuple[int, bool] | None:
-    """Return a TCP socket's local port, and whether it is listening; None for any other socket."""
+def _port_of(descriptor: int) -> int | None:
     # Not `socket.socket`, which gevent replaces.
     borrowed = _socket.socket(fileno=descriptor)
     try:
         is_tcp = borrowed.family in (socket.AF_INET, socket.AF_INET6) and borrowed.type == socket.SOCK_STREAM
-        return (borrowed.getsockname()[1], not _has_peer(borrowed)) if is_tcp else None
+        return borrowed.getsockname()[1] if is_tcp else None
     finally:
         borrowed.detach()
-
-
-def _has_peer(sock: _socket.socket) -> bool:
-    # macOS can't read `SO_ACCEPTCONN`.
-    try:
-        return bool(sock.getpeername())
-    except OSError:
-        return False
 
 
 if hasattr(os, "register_at_fork"):

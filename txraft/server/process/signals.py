@@ -186,17 +186,6 @@ def handle_signals(reactor: Any, log_file: LogFile | None, reload: Callable[[], 
     install(signal.SIGHUP, hang_up)
     install(signal.SIGUSR1, reopen)
     _allow_repeated_stops(reactor)
-    os.register_at_fork(after_in_child=lambda: _restore_sigterm(reactor))
-
-
-def _restore_sigterm(reactor: Any) -> None:
-    """
-    In a forked child, remove the reactor's SIGTERM handler, so that `multiprocessing` can terminate the child.
-
-    That handler would only log that the server is shutting down, since the child runs no reactor.
-    """
-    if getattr(signal.getsignal(signal.SIGTERM), "__self__", None) is reactor:
-        signal.signal(signal.SIGTERM, signal.SIG_DFL)
 
 
 def _allow_repeated_stops(reactor: Any) -> None:
