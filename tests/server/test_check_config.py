@@ -112,6 +112,9 @@ async def test_changed_values_of_an_enum_that_only_rows_store_are_named(project)
     assert after(".Enum", ".StrEnum") == ["`Status.PAID = 1` is now 'paid'; `Status.SHIPPED = 2` is now 'shipped'"]
     for harmless in "SHIPPED = 2", "SENT = enum.auto()", "SHIPPED = enum.auto(); HELD = enum.auto()", "SHIPPED = 1 + 1":
         assert after("SHIPPED = enum.auto()", harmless) == []
+    assert after("SHIPPED =", "SHIPPED: int =") == []
+    namesake = "\nclass Invoice:\n    class Status(enum.Enum):\n        OPEN = 7\n"
+    assert warnings_about(project, {"models.py": ENUM + namesake}) == []
 
 
 @in_asyncio

@@ -76,7 +76,7 @@ def _warnings_on_edits(machine: Any, config: Config, active: Activate | None, ve
         return
     found, _ = archives.ArchiveFolder(config.data_dir, Syncs(ReadOnlyFiles(), enabled=False)).load()
     read = [archives.read(each.path) for each in found if each.has(active)]
-    sources = [{name: contents[name] for name in manifest.files} for manifest, contents in read]
+    sources = [{name: contents[name] for name in manifest.files} for manifest, contents in read if manifest.files]
     # Use the oldest archive, because a newer one may have the active code only as the copy for a migration.
     if sources and has_store(machine) and (changes := [*_changed_enum_values(sources[-1], code)]):
         yield (
@@ -122,19 +122,33 @@ def _enums_in(source: bytes) -> dict[str, dict[str, int | str]]:
     An enum is omitted unless it derives directly from a class of `enum`, and its values are literals or `auto()`.
     """
     found = {}
-    for node in ast.walk(tree) if (tree := tree_of(source)) else ():
-        if not (isinstance(node, ast.ClassDef) and node.bases) or "_generate_next_value_" in ast.dump(node):
+    for title, node in _classes_in(tree) if (tree := tree_of(source)) else ():
+        if not node.bases or "_generate_next_value_" in ast.dump(node):
             continue
         base = getattr(enum, ast.unparse(node.bases[-1]).removeprefix("enum."), None)
-        texts = {ast.unparse(it.targets[0]): ast.unparse(it.value) for it in node.body if isinstance(it, ast.Assign)}
+        texts = {
+            ast.unparse(it.targets[0] if isinstance(it, ast.Assign) else it.target): ast.unparse(it.value)
+            for it in node.body
+            if isinstance(it, ast.Assign | ast.AnnAssign) and it.value
+        }
         if isinstance(base, enum.EnumType):
             with contextlib.suppress(ValueError, TypeError):
                 values = {
                     key: enum.auto() if it.endswith("auto()") else ast.literal_eval(it) for key, it in texts.items()
                 }
                 members = cast(Any, base)(node.name, values).__members__
-                found[node.name] = {key: it.value for key, it in members.items() if isinstance(it.value, int | str)}
+                found[title] = {key: it.value for key, it in members.items() if isinstance(it.value, int | str)}
     return found
+
+
+def _classes_in(parent: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.ClassDef]]:
+    """Yield each class below `parent`, with a name that includes the classes around it."""
+    for node in ast.iter_child_nodes(parent):
+        if isinstance(node, ast.ClassDef):
+            yield prefix + node.name, node
+            yield from _classes_in(node, f"{prefix}{node.name}.")
+        elif isinstance(node, ast.stmt):
+            yield from _classes_in(node, prefix)
 
 
 def _notes_on_version(machine: Any, active: int) -> Iterator[str]:
