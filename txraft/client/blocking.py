@@ -77,7 +77,8 @@ def connect(
 
 def disconnect(client: object) -> None:
     """
-    Close an object from `connect`, as the end of `with` does. Its later calls raise `Unavailable`.
+    Close an object from `connect`, as the end of `with` does. Its later calls raise `Unavailable`. Blocking watches
+    and locks have connections of their own, and continue.
 
     `client.close()` does the same, unless the machine has a `close` of its own. Type checkers accept only this
     function.

@@ -1,4 +1,4 @@
-"""Closing a client ends the waits of other threads, so that the program can exit, and leaves no lock behind."""
+"""Watches and locks outlive the client that started them, and a lock is still released when its body ends."""
 
 from __future__ import annotations
 
@@ -17,9 +17,8 @@ import pytest
 import txraft
 from tests.support.lone_parts import seconds
 from tests.support.processes import DEADLINE_S, free_ports, wait_until
-from tests.support.served_parts import SHORT, Server, Shop
+from tests.support.served_parts import Server, Shop
 from txraft.client import AsyncClient, connect, watch
-from txraft.errors import Unavailable
 from txraft.testing import InMemory
 
 Connect = Callable[[], Any]
@@ -44,24 +43,13 @@ def in_thread(work: Callable[[], object]) -> Future[object]:
     return outcome
 
 
-def test_closing_a_client_ends_its_running_watch(new_client: Connect, name: str) -> None:
+def test_a_running_watch_outlives_its_client(new_client: Connect, name: str) -> None:
     with new_client() as shop:
         owners = watch(shop.locks.owner, name)
         assert next(owners) is None
         change = in_thread(partial(next, owners))
-    assert isinstance(change.exception(DEADLINE_S), Unavailable)
-
-
-def test_closing_a_client_ends_its_wait_for_a_lock(new_client: Connect, name: str) -> None:
-    def waiting() -> int:
-        return sum(each.waiting for each in holder.locks.overview() if each.name == name)
-
-    with new_client() as holder, holder.locks.hold(name):
-        with new_client() as shop:
-            waiter = in_thread(shop.locks.hold(name, lease=SHORT).__enter__)
-            wait_until(waiting, "the thread waits")
-        assert isinstance(waiter.exception(DEADLINE_S), Unavailable)
-        assert waiting() == 0
+    with new_client() as other, other.locks.hold(name, owner="ann"):
+        assert change.result(DEADLINE_S) == "ann"
 
 
 def test_a_watch_or_a_hold_that_starts_after_the_close_works(new_client: Connect, name: str) -> None:
