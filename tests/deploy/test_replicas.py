@@ -425,6 +425,20 @@ def test_a_quarantined_server_that_is_removed_and_added_again_stays_quarantined(
     assert any("when that server was removed" in each for each in cluster.node(odd).status().waiting_for)
 
 
+def test_a_server_that_was_removed_while_no_majority_agreed_is_quarantined_when_added_again():
+    cluster = started(check_percent=0)
+    odd, other = followers(cluster)
+    cluster.record.skews |= {odd: b"odd", other: b"other"}
+    assert check(cluster).quarantined == ()
+    outcome(cluster, cluster.elect().change_membership(Change((), (), (odd,))))
+    check(cluster)
+    outcome(cluster, cluster.elect().change_membership(Change((odd,), (), ())))
+    assert cluster.run_until(lambda: cluster.node(odd).replicas.is_quarantined)
+    check(cluster)
+    rebuild(cluster, odd, keep=True)
+    assert cluster.run_until(lambda: not cluster.node(odd).replicas.is_quarantined)
+
+
 def test_a_server_that_was_added_again_in_quarantine_can_be_rebuilt():
     cluster, odd = quarantined_and_added_again()
     assert check(cluster).quarantined == (odd,)

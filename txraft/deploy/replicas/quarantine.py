@@ -29,7 +29,7 @@ _UNCHECKED = (
     "a check finds no difference; `raftctl check` compares now."
 )
 _RETURNED = (
-    "The state of {0} differed from the majority's when that server was removed, so {0} gives clients no results "
+    "The state of {0} differed from the others' when that server was removed, so {0} gives clients no results "
     "until a check finds its state equal. Run `raftctl check`."
 )
 
@@ -50,10 +50,10 @@ class Quarantine:
         # The restriction has no health reason, because each server already reports all differences from the comparison
         # table.
         self._restriction = Restriction(self.refusal, "the state of this server differs from the others'", reason=None)
-        self._origin = 0
-        """The `State.origin` at the last `update`, which identifies the state that the quarantine applies to."""
+        self._differing_origin: int | None = None
+        """The `State.origin` of this server's state if it was known to differ at the last `update`; else None."""
         self._is_held = False
-        """Whether the quarantine continues although this server's removal has deleted its alarm from the table."""
+        """Whether this server is quarantined because of an alarm that its removal has deleted from the table."""
         self.rebuilder = rebuilder
         self.sender = sender
 
@@ -82,10 +82,10 @@ class Quarantine:
         diverged.
         """
         alarm = self._own_alarm
-        has_alarm = alarm is not None and alarm.is_quarantined
-        self._is_held = self._server.is_quarantined and not has_alarm and not self._is_cleared(raft)
-        self._origin = self._state.origin
-        self._server.is_quarantined = has_alarm or self._is_held
+        is_outvoted = alarm is not None and alarm.is_quarantined
+        self._is_held = self._differing_origin == self._state.origin and not is_outvoted and not self._is_cleared(raft)
+        self._differing_origin = self._state.origin if alarm is not None or self._is_held else None
+        self._server.is_quarantined = is_outvoted or self._is_held
         if self._server.is_quarantined:
             self._server.restrict(raft, self._restriction)
         elif self._server.restrictions:
@@ -98,7 +98,7 @@ class Quarantine:
 
     def _is_cleared(self, raft: Raft) -> bool:
         """
-        Return whether a quarantine that no longer has an alarm may end.
+        Return whether a state that was known to differ may be served, given that the table doesn't quarantine it.
 
         The table forgets the alarm of a removed server, which may be added again with the same wrong state. That
         server must first agree with a majority, be chosen by the operator, or receive a snapshot. A quarantined server
@@ -106,10 +106,10 @@ class Quarantine:
         """
         findings, own_id = self._findings, raft.server_id
         # The only member can't be compared.
-        if findings is None or self._origin != self._state.origin or {*raft.membership.members} == {own_id}:
+        if findings is None or {*raft.membership.members} == {own_id}:
             return True
         was_removed = self._is_held or own_id not in findings.current.check.members
-        return not was_removed or own_id in findings.agreed or own_id in findings.sources
+        return not was_removed or own_id in findings.agreed or findings.sources == [own_id]
 
     def refusal(self, raft: Raft) -> Quarantined:
         """
