@@ -58,7 +58,7 @@ LEARNER_DOWN = _code("learner_down", "Start it again, or take it out with `raftc
 NO_MAJORITY = _code("no_majority", is_absence=True)
 NO_LEADER = _code("no_leader", is_local_only=True, still_votes=True)
 NOTHING_COMMITTED = _code("nothing_committed")
-LINK_DOWN = _code("link_down", "Check the network and the firewall between these servers.", is_implied_by_down=True)
+LINK_DOWN = _code("link_down", "Check these servers' network, firewall and certificates.", is_implied_by_down=True)
 LEADER_CHANGES = _code(
     "leader_changes", "Look for an overloaded server or a bad network. Or raise the election timeouts in raft.conf."
 )

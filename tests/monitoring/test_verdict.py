@@ -194,6 +194,7 @@ def test_a_broken_link_between_followers_is_a_problem_but_no_failure():
     cluster.run(7)
     verdict = cluster.verdict(cluster.leader_id)
     assert (verdict.state, verdict.failures_survived, {*codes(verdict)}) == ("degraded", 1, {"link_down"})
+    assert "certificates" in verdict.problems[0].advice
 
 
 def test_the_full_disk_of_a_follower_shows_on_all_servers_and_counts_as_a_failure():

@@ -328,7 +328,7 @@ class ConnectionTests(TestCase):
         await dial(US).connect(Factory.forProtocol(lambda: link))
         await link.closed
         self.assertIn("Perhaps the peer doesn't encrypt: set tls_dir in its raft.conf", reasons[0])
-        self.assertIn("because this process was paused or busy", reasons[0])
+        self.assertIn("has exited, or has stopped waiting because this process was paused or busy", reasons[0])
 
     async def test_a_server_that_is_only_slow_is_dialled_with_tls_again(self) -> None:
         received: list[bytes] = []

@@ -60,7 +60,7 @@ TLS_HANDSHAKE = b"\x16"
 _PERSIST_TIMEOUT, _TCP_RXT_CONNDROPTIME = 0x40, 0x80  # From macOS's netinet/tcp.h. Python has no names for them.
 
 _NO_TLS = "Perhaps the peer doesn't encrypt: set tls_dir in its raft.conf"
-_GAVE_UP = "Or it has stopped waiting, because this process was paused or busy"
+_GAVE_UP = "Or it has exited, or has stopped waiting because this process was paused or busy"
 
 _TLS_ERRORS = (
     ("alert", "The peer refuses our certificate, and its log says why"),
