@@ -188,6 +188,15 @@ def test_a_server_that_only_misses_the_leader_knows_from_its_peer_that_the_clust
     assert cluster.why_not_ready(victim).startswith(f"1 of 3 voters is down ({victim}, no answer to the leader")
 
 
+@pytest.mark.parametrize("size", [3, 4])
+def test_removing_a_dead_voter_is_suggested_if_the_number_of_voters_is_even(size):
+    cluster = Watched(size=size)
+    dead = cluster.followers[0]
+    cluster.crash(dead)
+    cluster.run(3.5)
+    assert (f"`raftctl remove {dead}`" in cluster.verdict(cluster.leader_id).problems[0].advice) is (size == 4)
+
+
 def test_a_broken_link_between_followers_is_a_problem_but_no_failure():
     cluster = Watched()
     cluster.network.cut(*cluster.followers)

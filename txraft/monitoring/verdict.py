@@ -171,6 +171,8 @@ def _down(membership: Membership, down: Mapping[str, Absence]) -> Problem:
         advice.append("If a majority is lost for good, see `raftctl recover --help`.")
     elif len(gone) == 1:
         advice.append(f"If it is lost for good, run `raftctl replace {gone[0]} NEW`.")
+        if len(membership.voters) % 2 == 0:
+            advice.append(f"If you have already added its replacement, run `raftctl remove {gone[0]}` instead.")
     elif gone:
         advice.append("If one is lost for good, use `raftctl replace`.")
     code = reason_codes.NO_MAJORITY if missing > 0 else reason_codes.VOTERS_DOWN
