@@ -40,6 +40,7 @@ DOCUMENTED = {
     "ast:AST._fields": "the fingerprint walks all fields of a node",
     **{f"row:{name}": "named tuples" for name in ("_fields", "_field_defaults", "_asdict", "_replace")},
     **{f"member:{name}": "an enum may override `name` and `value`" for name in ("_name_", "_value_")},
+    "enum:Enum._generate_next_value_": "an enum that overrides it has values that its source doesn't show",
     "enum:Flag._missing_": "makes a combination of flags without the user's override",
 }
 UNDOCUMENTED = {
