@@ -96,7 +96,7 @@ def test_a_snapshot_for_a_new_member_and_a_backup_disturb_nothing(tmp_path, stac
     with repeating(lambda: client.run(0)):
         leader.raftctl("add", cluster.spare.server_id)
         leader.raftctl("backup", "backup")
-    assert [*cluster.spare.directory.rglob("*.snapshot")]
+    assert [*cluster.spare.directory.glob("raft-data/snapshots/*.snapshot")]
     assert cluster.spare.call("count") == client.count()
     assert cluster.terms() == terms
     assert_healthy(cluster, line)
