@@ -43,6 +43,9 @@ RESERVE_S = 600
 FROZEN = ("tests/releases/test_frozen_", "tests/releases/test_files_of_", "tests/releases/test_entries_of_")
 """The files that open each release's frozen data."""
 
+LONGEST = "tests/core/test_core_coverage.py"
+"""A test in this file takes over 20 minutes. It starts first, or the other cores would be idle until it ends."""
+
 LAST_TWO = {"last", *[*RELEASES][-2:]}
 """The parameters that name the last two releases; see `releases.since`."""
 
@@ -143,7 +146,8 @@ def ranks_of(stage: Stage, commit: str) -> dict[str, Rank]:
         required.update({case.partition("[")[0]: case for case in best_last}.values())
         required.update(filter(is_about_recent_data, drawn))
     # Keep the order of the required cases, so that the tests of one file can share a cluster.
-    ranks = {case: Rank.REQUIRED for case in stage.cases if case in required}
+    in_order = sorted(stage.cases, key=lambda case: not case.startswith(LONGEST))
+    ranks = {case: Rank.REQUIRED for case in in_order if case in required}
     return ranks | {case: Rank.CHANGED if case in changed else Rank.SAMPLE for case in drawn if case not in required}
 
 

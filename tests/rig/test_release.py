@@ -59,6 +59,11 @@ def test_changed_cases_come_before_the_sample_but_leave_time_for_it(run):
     assert functions_of(ran) == ["old", "new", *["new"] * 3, *["old"] * 3]
 
 
+def test_the_longest_test_starts_first(run):
+    longest = f"{release.LONGEST}::test_it"
+    assert (ROOT / release.LONGEST).exists() and run([*OLD, longest])[0][0] == longest
+
+
 def test_the_commit_decides_the_sample(run):
     first, again, other = (run(OLD, each[0], RESERVE_S + 60, directory=each)[0] for each in ("a1", "a2", "b"))
     assert first == again != other
