@@ -33,6 +33,7 @@ class Ticker:
     :param tick: called for each tick during which the server is awake.
     :param make_up: called later for each tick that the server has slept through, with that tick's scheduled time.
     :ivar skipped: how many of the next ticks the server sleeps through; 0 while it is awake.
+    :ivar is_resting: whether only the core gets the next tick, because the other components have no work.
     """
 
     def __init__(
@@ -43,17 +44,13 @@ class Ticker:
         self._tick = tick
         self._make_up = make_up
         self.skipped = 0
+        self.is_resting = False
         self._rest_ticks = 0
-        """The number of ticks after the current sleep until the components other than the core get their next one."""
+        """While `is_resting`, the number of ticks after the current sleep until the other components get one."""
         self._timer: IDelayedCall | None = None
         self._activity: object = None
         self._role_and_members: object = None
         self._stable_ticks = 0
-
-    @property
-    def is_resting(self) -> bool:
-        """Whether only the core gets the next tick, because the other components have no work."""
-        return self._rest_ticks > 0
 
     def start(self) -> None:
         self._due = self._clock.seconds() + self._tick_s
@@ -61,7 +58,7 @@ class Ticker:
 
     def stop(self) -> None:
         self.skipped = 0
-        self._rest_ticks = 0
+        self.is_resting = False
         if self._timer is not None and self._timer.active():
             self._timer.cancel()
 
@@ -103,14 +100,14 @@ class Ticker:
         self._role_and_members = role_and_members
         before = self._activity
         self._activity = _activity(raft)
-        rest_ticks = self._rest_ticks
-        self._rest_ticks = 0
+        was_resting = self.is_resting
+        self.is_resting = False
         ticks = _quiet_ticks(raft) if self._stable_ticks >= raft.settings.max_election_ticks else 0
-        if ticks and not rest_ticks and is_idle(raft):
+        if ticks and not was_resting and is_idle(raft):
             self._sleep(raft, ticks, math.ceil(REST_MS / raft.settings.tick_ms))
-        elif ticks and rest_ticks and before == self._activity:
+        elif ticks and was_resting and before == self._activity:
             # The components were skipped in this tick. They keep resting only if there is nothing new for them.
-            self._sleep(raft, ticks, rest_ticks)
+            self._sleep(raft, ticks, self._rest_ticks)
 
     def wake_unless_idle(self, raft: Raft) -> None:
         """Wake a sleeping server, unless the messages that have just arrived were only heartbeats."""
@@ -127,12 +124,12 @@ class Ticker:
             return
         self._skip(min(ticks, rest_ticks - 1))
         # Tick the components together with a heartbeat, for which the server wakes up anyway.
-        left = rest_ticks - self.skipped - 1
-        self._rest_ticks = left if left >= raft.settings.heartbeat_ticks else 0
+        self._rest_ticks = rest_ticks - self.skipped - 1
+        self.is_resting = self._rest_ticks >= raft.settings.heartbeat_ticks
 
     def wake(self) -> None:
         """End an idle server's sleep, so that the core and the other components get the next tick on time."""
-        self._rest_ticks = 0
+        self.is_resting = False
         if self.skipped:
             self.catch_up()
             self._skip(0)
