@@ -31,6 +31,7 @@ RELEASED_ANCHORS = [
     "configure.md#keys-of-the-service",
     "containers.md#run-your-own-class",
     "database.md#change-the-schema",
+    "database.md#how-values-are-stored",
     "database.md#migrations",
     "database.md#update-sqlite",
     "debugging.md#get-dropped-data-back",
