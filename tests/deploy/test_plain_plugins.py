@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.support.changes import decided
 from tests.support.machine_kinds import PLUGIN
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
@@ -286,3 +287,22 @@ def test_each_acknowledged_result_outlasts_deployments_under_faults(seed):
     world.goes_on()
     amounts.clear()
     world.check(plain_capped)
+
+
+def test_a_healthy_server_that_was_removed_before_its_rebuild_serves_when_it_is_added_again():
+    world = with_a_past()
+    leader = world.cluster.elect()
+    absent, odd = (name for name in world.ids if name != leader.raft.server_id)
+    world.cluster.servers[odd].machine.total += 1
+    check(world)
+    world.kill(absent)
+    leader.replicas.rebuild(leader.raft.server_id, keep=True)
+    world.wait(lambda: world.cluster.servers[odd].machine.total == 5020 and world.serves(odd))
+    decided(world.cluster, leader, Change((), (), (absent,)))
+    leader.replicas.check()
+    world.wait(lambda: absent not in leader.replicas.findings.alarms)
+    world.start(absent)
+    decided(world.cluster, leader, Change((absent,), (), ()))
+    assert world.sell(1, leader.raft.server_id) == 5021
+    world.wait(lambda: world.cluster.servers[absent].machine.total == 5021)
+    assert not world.node(absent).replicas.is_quarantined

@@ -439,6 +439,23 @@ def test_a_server_that_was_removed_while_no_majority_agreed_is_quarantined_when_
     assert cluster.run_until(lambda: not cluster.node(odd).replicas.is_quarantined)
 
 
+def test_a_leader_that_was_added_again_in_quarantine_does_not_send_clients_to_itself():
+    cluster = started(check_percent=0)
+    first, odd = cluster.elect().settings.server_id, followers(cluster)
+    cluster.record.skews |= {name: name.encode() for name in odd}
+    check(cluster)
+    for name in odd:
+        outcome(cluster, cluster.elect().change_membership(Change((), (), (name,))))
+        check(cluster)
+        outcome(cluster, cluster.elect().change_membership(Change((name,), (), ())))
+        assert cluster.run_until(lambda name=name: cluster.node(name).replicas.is_quarantined)
+    cluster.crash(first)
+    assert cluster.run_until(lambda: any(node.raft.leader_id == node.raft.server_id for node in cluster.running()))
+    [leader] = (node for node in cluster.running() if node.raft.leader_id == node.raft.server_id)
+    refusal = outcome(cluster, leader.read(b""))
+    assert isinstance(refusal, Quarantined) and refusal.leader_id is None
+
+
 def test_a_server_that_was_added_again_in_quarantine_can_be_rebuilt():
     cluster, odd = quarantined_and_added_again()
     assert check(cluster).quarantined == (odd,)

@@ -8,6 +8,7 @@ import msgspec
 import pytest
 from twisted.logger import LogLevel, formatEvent
 
+from tests.support.changes import decided
 from tests.support.scanned_worlds import (  # noqa: F401
     OFTEN,
     PAUSE_S,
@@ -26,6 +27,7 @@ from tests.support.scanned_worlds import (  # noqa: F401
 from tests.support.switches import compare, rollout_world
 from tests.support.tills import booked
 from tests.support.tills.booked import PURGE
+from txraft.core.change import Change
 from txraft.core.log import EntryKind
 from txraft.deploy.source_archive import child
 from txraft.monitoring.health import Health
@@ -460,3 +462,19 @@ def test_without_a_database_entries_and_tables_have_no_new_field():
     entries = [data for _, data in node.raft.log.entries_of(EntryKind.CHECK, 1)]
     stored = b"".join([*entries, *node.sessions.comparisons.records()])
     assert b"halves" in stored and b"scan" not in stored
+
+
+def test_equal_sums_do_not_end_the_quarantine_of_a_server_that_was_removed_and_added_again():
+    world = scanned_world()
+    plant_wrong_row(world, "s3")
+    save(world, "s3")
+    world.sell(1)
+    assert compare(world).quarantined == ("s3",)
+    decided(world.cluster, world.cluster.elect(), Change((), (), ("s3",)))
+    world.wait(lambda: not findings(world).alarms)
+    # The snapshot has the damaged row, with the sum from before the damage.
+    world.start_again("s3")
+    decided(world.cluster, world.cluster.elect(), Change(("s3",), (), ()))
+    work(world, 8)
+    assert "s3" in findings(world).agreed and not findings(world).alarms
+    assert quarantined(world) == ["s3"]

@@ -84,7 +84,9 @@ class Quarantine:
         alarm = self._own_alarm
         is_outvoted = alarm is not None and alarm.is_quarantined
         self._is_held = self._differing_origin == self._state.origin and not is_outvoted and not self._is_cleared(raft)
-        self._differing_origin = self._state.origin if alarm is not None or self._is_held else None
+        # An alarm without parts only orders a rebuild. It shows no difference, and without digests no check refutes it.
+        differs = self._is_held or (alarm is not None and bool(alarm.parts))
+        self._differing_origin = self._state.origin if differs else None
         self._server.is_quarantined = is_outvoted or self._is_held
         if self._server.is_quarantined:
             self._server.restrict(raft, self._restriction)
@@ -109,7 +111,9 @@ class Quarantine:
         if findings is None or {*raft.membership.members} == {own_id}:
             return True
         was_removed = self._is_held or own_id not in findings.current.check.members
-        return not was_removed or own_id in findings.agreed or findings.sources == [own_id]
+        # A check of running checksums can miss a damaged row. It updates `agreed`, but only a scan updates `sources`.
+        has_agreed = own_id in findings.agreed and own_id in findings.sources
+        return not was_removed or has_agreed or findings.sources == [own_id]
 
     def refusal(self, raft: Raft) -> Quarantined:
         """
@@ -118,7 +122,8 @@ class Quarantine:
         """
         findings = self._findings
         leader = self._server.not_leader(raft)
-        if findings is not None and findings.is_quarantined(leader.leader_id or ""):
+        leader_id = leader.leader_id or ""
+        if leader_id == raft.server_id or (findings is not None and findings.is_quarantined(leader_id)):
             return Quarantined(None)
         return Quarantined(leader.leader_id, leader.client_address, leader.admin_address)
 
