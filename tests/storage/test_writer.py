@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import asyncio
 import threading
 import time
 from queue import Empty, SimpleQueue
@@ -10,6 +11,7 @@ from twisted.internet.task import Clock
 from twisted.trial.unittest import SynchronousTestCase
 from zope.interface.verify import verifyObject
 
+from txraft.server.embedded.loop_reactor import LoopReactor
 from txraft.storage import writer
 from txraft.storage.writer import IWriter, WriterThread
 from txraft.testing.world.writer import FakeWriter
@@ -115,6 +117,19 @@ class WriterThreadTests(SynchronousTestCase):
         self.assertIsNone(self.result(self.writer.stop()))
         self.assertEqual(order, list(range(20)))
         self.assertEqual(threading.active_count(), before)
+
+
+def test_a_job_that_outlives_an_embedded_servers_loop_ends_the_thread_quietly(monkeypatch):
+    uncaught = []
+    monkeypatch.setattr(threading, "excepthook", uncaught.append)
+    loop, threads, has_closed = asyncio.new_event_loop(), SimpleQueue(), threading.Event()
+    disk = WriterThread(LoopReactor(loop))
+    disk.run(lambda: (threads.put(threading.current_thread()), has_closed.wait(DEADLINE_S)))
+    thread = threads.get(timeout=DEADLINE_S)
+    loop.close()
+    has_closed.set()
+    thread.join(DEADLINE_S)
+    assert not thread.is_alive() and uncaught == []
 
 
 class WaitTests(SynchronousTestCase):

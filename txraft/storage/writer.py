@@ -146,7 +146,11 @@ class WriterThread:
             # Check the flag only after the `put`. Otherwise, `wait` could time out in between, and the result would
             # never be reported.
             if not self._is_waiting:
-                self._reactor.callFromThread(self._report)
+                try:
+                    self._reactor.callFromThread(self._report)
+                except RuntimeError:
+                    # An embedded server has stopped during this job, and its program has closed the asyncio loop.
+                    return
             if afterwards is not None:
                 afterwards()
             # Don't keep a large chunk in memory until the next job.
