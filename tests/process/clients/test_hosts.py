@@ -214,13 +214,21 @@ def test_workers_share_one_server_and_one_takes_over(site, host):
 def test_the_new_worker_serves_while_the_old_one_finishes_a_request(site):
     master = gunicorn_with_uvicorn(site)
     balance, old = site.deposit_everywhere(workers=1), site.owner()
+    answers = []
+
+    def new_worker_answers():
+        # A stopping uvicorn closes the connections that it has accepted but not yet read. Such a request never
+        # reaches the application, so the balances below must not include it.
+        with contextlib.suppress(httpx.RemoteProtocolError, httpx.ReadError):
+            answers.append(site.get())
+        return answers and answers[-1][1] != old
+
     with ThreadPoolExecutor(1) as pool:
         slow = pool.submit(site.get, "slow")
         try:
             wait_until((site.directory / "begun").exists, "the slow request")
             master.send_signal(signal.SIGHUP)
-            answers = []
-            wait_until(lambda: answers.append(site.get()) or answers[-1][1] != old, "the new worker", 120)
+            wait_until(new_worker_answers, "the new worker", 120)
         finally:
             (site.directory / "finish").touch()
     balance += len(answers)
