@@ -120,7 +120,9 @@ MANY = f"""
 with contextlib.ExitStack() as stack:
     held = [stack.enter_context(locks.hold(str(number))) for number in range(10_000)]
     compute(35)
-    print(sum(each.is_held for each in held), locks.size(), len(os.listdir("/proc/self/task")))
+    # Count first. The next call reopens the idle connection, in a short-lived thread.
+    threads = len(os.listdir("/proc/self/task"))
+    print(sum(each.is_held for each in held), locks.size(), threads)
 print(locks.size())
 """
 
