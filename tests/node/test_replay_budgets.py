@@ -13,6 +13,8 @@ from tests.support.tills import first
 from tests.support.timed_worlds import CALM
 from txraft.core.chain import CHAIN_START
 from txraft.core.log import EntryKind, Log
+from txraft.deploy import tracked_state
+from txraft.deploy.verification import Verification
 
 
 def account_of(frame):
@@ -58,6 +60,8 @@ def calls_of_a_restart(count, is_quiet, is_clean):
 def test_a_restart_stays_within_its_calls_for_each_command(is_quiet, is_clean, budgets, monkeypatch):
     """The budgets are for reading and replaying, on one server."""
     show_code(monkeypatch)
+    # Count what a real server does. `CheckedVerification` would add a copy of its records for each event.
+    monkeypatch.setattr(tracked_state, "Verification", Verification)
     few, *counts = (10, 30, 70) if is_quiet else (50, 150, 350)
     young = calls_of_a_restart(few, is_quiet, is_clean)
     for count in counts:
