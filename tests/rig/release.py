@@ -157,6 +157,21 @@ def due_cases(stage: Stage, rank: Rank, commit: str) -> list[str]:
     return [case for case, found in ranks_of(stage, commit).items() if found is rank and case not in passed]
 
 
+def run_required(stages: Sequence[Stage], commit: str) -> None:
+    """Run each required case once. If the case that represents a test function is skipped, try its other cases."""
+    tried = {stage: set[str]() for stage in stages}
+    due = {stage: due_cases(stage, Rank.REQUIRED, commit) for stage in stages}
+    while due:
+        soak.divide_time(due, math.inf)
+        for stage, cases in due.items():
+            tried[stage].update(cases)
+        due = {
+            stage: cases
+            for stage in due
+            if (cases := [case for case in due_cases(stage, Rank.REQUIRED, commit) if case not in tried[stage]])
+        }
+
+
 def report(stages: Sequence[Stage], commit: str, left_out_path: pathlib.Path) -> int:
     """Print the results and what was left out, and list the latter in a file. Return the exit status."""
     totals = soak.print_results(stages)
@@ -197,8 +212,10 @@ def check(stages: Sequence[Stage], commit: str, seconds: float) -> int:
             left_s = began + seconds - RESERVE_S - time.monotonic()
             if rank is Rank.REQUIRED or left_s > 0:
                 print(f"== {rank.name.lower()} cases, after {(time.monotonic() - began) / 60:.0f} minutes", flush=True)
-                due = {stage: due_cases(stage, rank, commit) for stage in stages}
-                soak.divide_time(due, math.inf if rank is Rank.REQUIRED else left_s * rank.value)
+                if rank is Rank.REQUIRED:
+                    run_required(stages, commit)
+                else:
+                    soak.divide_time({stage: due_cases(stage, rank, commit) for stage in stages}, left_s * rank.value)
     except KeyboardInterrupt:
         print("Interrupted. The next run goes on from here.")
     took_s = time.monotonic() - began

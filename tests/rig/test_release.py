@@ -97,6 +97,15 @@ def test_a_skipped_case_does_not_stand_for_its_function(run, tmp_path):
     assert second != first
 
 
+@pytest.mark.parametrize("runnable", [OLD[:1], []], ids=["one can run", "all are skipped"])
+@pytest.mark.usefixtures("run")
+def test_one_run_tries_further_cases_of_a_function_while_they_are_skipped(tmp_path, runnable):
+    stage = Listed(tmp_path, OLD)
+    stage.run = lambda cases, _: [stage.results.record(each, PASSED if each in runnable else SKIPPED) for each in cases]
+    assert check([stage], "a", 0) == 0
+    assert stage.having(PASSED) == runnable
+
+
 @pytest.mark.parametrize(
     ("case", "status"),
     [("tests/releases/test_frozen_it.py::test_it", soak.INCOMPLETE), (OLD[0], 0)],
