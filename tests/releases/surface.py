@@ -1,7 +1,7 @@
 """
 Lists what programs may rely on: Python names with their signatures, flags, keys, routes and JSON fields.
 
-    python tests/releases/surface.py > tests/releases/surface/0.13.txt
+    python tests/releases/surface.py > tests/releases/surface/0.14.txt
 
 Run that in the checkout of a release. The lists of earlier releases are never changed.
 """
