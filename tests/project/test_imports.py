@@ -88,7 +88,7 @@ RULES = {
     "admin.cli.active_code": "admin.cli config core.log deploy.source_archive.archives errors sessions storage typed "
     "user_code util.development",
     "admin.cli.copy_code": "admin.cli.active_code admin.cli.copy_imports admin.cli.mistakes config.plugins errors "
-    "user_code typed util.development",
+    "user_code typed util.development util.working_directory",
     "admin.cli.copy_imports": "typed.versions.migration user_code",
     "admin.cli.client_port": "admin client errors net.addresses typed",
     "server": "__version__ admin client compat config config_values core.quorum deploy errors frontend interfaces "
@@ -113,7 +113,7 @@ RULES = {
     "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
     "testing": "compat config.plugins config_values core deploy errors formats interfaces machine_extras net node "
-    "seams sessions storage typed user_code.launching util.exports",
+    "seams sessions storage typed user_code.launching util.exports util.working_directory",
 }
 MAY_IMPORT = {
     f"txraft.{part}".rstrip("."): [f"txraft.{name}" for name in [part, *allowed.split()]]

@@ -308,8 +308,8 @@ def command_from_text(plugin: IStateMachinePlugin, options: dict[str, str], text
 
 def _import_from(directory: str) -> None:
     # Scripts such as twistd don't import from the current directory. Last in the path, so that nothing there can
-    # replace another module.
-    if directory not in (each or os.getcwd() for each in sys.path):
+    # replace another module. An empty entry doesn't count, because it would follow the user's `os.chdir`.
+    if directory not in sys.path:
         sys.path.append(directory)
 
 

@@ -34,6 +34,7 @@ from txraft.net.addresses import (
     wildcard_for,
 )
 from txraft.util.text import decode
+from txraft.util.working_directory import StartDirectory
 
 ENVELOPE_BYTES = 4096
 """The most overhead that a message between servers adds to the commands in it."""
@@ -212,6 +213,7 @@ def load_config(
     machine_name: Callable[[str], str | None] = lambda value: value,
     environ: Mapping[str, str] | None = None,
     machine_keys: _MachineKeys = lambda value: None,
+    start: StartDirectory | None = None,
 ) -> Config:
     """
     Read and validate the configuration file at `path` and the environment variables. Nothing is created on disk.
@@ -224,13 +226,15 @@ def load_config(
         it returns None, the state machine isn't needed, and unknown keys are tolerated since they may belong to it.
     :param environ: None for the environment of this process.
     :param machine_keys: returns the keys that the plugin declares for the value of `state_machine`, or None.
+    :param start: replaces the current directory, if the state machine may have been imported already.
     :raises ExceptionGroup: of one `ConfigError` for each problem.
     """
     environ = os.environ if environ is None else environ
     if path is None:
-        return parse_config("", "", overrides, machine_name, environ, machine_keys)
+        return parse_config("", "", overrides, machine_name, environ, machine_keys, start)
+    file = start.locate(path) if start else path
     try:
-        content = _read(path) if os.path.isfile(path) else _read_once(path)
+        content = _read(file) if os.path.isfile(file) else _read_once(os.path.abspath(file))
     except OSError as error:
         advice = "; `raftctl init` writes one" if isinstance(error, FileNotFoundError) else ""
         raise ExceptionGroup(path, [ConfigError(f"can't read this file: {error.strerror}{advice}", path)]) from None
@@ -238,7 +242,7 @@ def load_config(
     text = decode(content, "replace")
     if len(content) > MAX_FILE_BYTES or "\0" in text:
         raise ExceptionGroup(path, [ConfigError("this isn't a short text in UTF-8; is it the right file?", path)])
-    return parse_config(text, path, overrides, machine_name, environ, machine_keys)
+    return parse_config(text, path, overrides, machine_name, environ, machine_keys, start)
 
 
 def find_state_file(path: str | None, overrides: Iterable[str]) -> str | None:
@@ -270,12 +274,13 @@ def parse_config(
     machine_name: Callable[[str], str | None] = lambda value: value,
     environ: Mapping[str, str] | None = None,
     machine_keys: _MachineKeys = lambda value: None,
+    start: StartDirectory | None = None,
 ) -> Config:
     """Like `load_config`, but with the file's contents given as `text`. If `environ` is None, no variables are used."""
-    reading = _Reading(path)
+    reading = _Reading(path, start=start)
     problems = reading.problems
     reading.add(from_file(text, path, problems))
-    file_alone = _Reading(path, reading.found)
+    file_alone = _Reading(path, reading.found, start)
     reading.add(from_environment(environ or {}))
     reading.add(from_overrides(overrides, problems, reading.warnings))
     options = reading.machine_options(machine_name, machine_keys)
@@ -310,10 +315,12 @@ class _Reading:
     Collects the settings, errors and warnings while a configuration is parsed. `path` is empty if there is no file.
     """
 
-    def __init__(self, path: str, found: Mapping[str, Setting] | None = None) -> None:
+    def __init__(
+        self, path: str, found: Mapping[str, Setting] | None = None, start: StartDirectory | None = None
+    ) -> None:
         self.path = path
         # Resolve this before the state machine is imported, because its module may call `os.chdir`.
-        self._home = _directory_of(path)
+        self._home = _directory_of(start.locate(path) if start else path)
         self.found = dict(found or {})
         self._like_servers: list[Setting] = []
         self.machine_keys: Mapping[str, Key] | None = None
@@ -583,8 +590,8 @@ class _Reading:
 
 
 def _directory_of(path: str) -> str:
-    """Return the absolute directory of the configuration file, or the working directory if `path` is empty."""
-    return os.path.dirname(os.path.abspath(path)) if path else os.getcwd()
+    """Return the absolute directory of the configuration file. Without a file name, `path` is that directory."""
+    return os.path.abspath(os.path.dirname(path))
 
 
 def _has_started(core_map_file: str | None) -> bool:

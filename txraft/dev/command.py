@@ -37,6 +37,7 @@ from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.schemas import methods_of
 from txraft.util.clock import use_monotonic_clock
+from txraft.util.working_directory import StartDirectory
 
 LAST_PORT = 65535
 BASE_PORT, API_PORT = 8877, 8080
@@ -171,7 +172,8 @@ def find_checked(machine: str) -> IStateMachinePlugin:
     # A plugin that starts Twisted's log when it is imported would turn this command's output into log lines.
     vars(globalLogBeginner)["beginLoggingTo"] = lambda *_, **__: None
     try:
-        plugin = find_state_machine(machine)
+        with StartDirectory():
+            plugin = find_state_machine(machine)
     finally:
         del globalLogBeginner.beginLoggingTo
     if isinstance(plugin, TypedPlugin):

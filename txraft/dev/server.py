@@ -49,6 +49,7 @@ from txraft.typed.versions.migration import version_of
 from txraft.user_code.dependencies import Source, is_secret
 from txraft.user_code.ownership import TXRAFT_DIRECTORY
 from txraft.util import breakpoints, development
+from txraft.util.working_directory import StartDirectory
 
 if TYPE_CHECKING:
     from txraft.dev.carry_over.cluster import CarryOver
@@ -116,11 +117,8 @@ def _load(
         sys.path.insert(0, import_from)
         twisted.plugins.__path__.insert(0, os.path.join(import_from, "twisted", "plugins"))
     watch = ImportWatch(functools.partial(channel.tell, Message.FILE))
-    alarm = threading.Timer(SLOW_IMPORT_S, _tell_stack, [channel, threading.get_ident()])
-    alarm.start()
     with watch:
-        find_state_machine(machine)
-    alarm.cancel()
+        _import(channel, machine)
     # Turn SIGTERM into an exception, so that an import trace can remove its temporary files.
     signal.signal(signal.SIGTERM, signal.default_int_handler)
     options.parseOptions()
@@ -147,6 +145,16 @@ def _load(
     if copy_to:
         _save_initial_state(plan.plugin.machine, copy_to)
     return identity, version_of(plan.plugin.machine), need
+
+
+def _import(channel: Channel, machine: str) -> None:
+    """Import the state machine before `twistd` reads its command line. If that is slow, report the current stack."""
+    start, config_index = StartDirectory(), sys.argv.index("--config") + 1
+    alarm = threading.Timer(SLOW_IMPORT_S, _tell_stack, [channel, threading.get_ident()])
+    alarm.start()
+    find_state_machine(machine)
+    alarm.cancel()
+    sys.argv[config_index] = start.locate(sys.argv[config_index])
 
 
 def _deployment_requirement(plan: Plan, built: IStateMachine) -> str:

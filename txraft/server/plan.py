@@ -21,6 +21,7 @@ from txraft.interfaces import IStateMachinePlugin
 from txraft.server.late_addresses import LateAddress
 from txraft.server.secret_values import SecretKey
 from txraft.server.undeclared import undeclared_interfaces
+from txraft.util.working_directory import StartDirectory
 
 
 @attrs.frozen
@@ -53,9 +54,10 @@ def make_plan(
     overrides: Sequence[str] = (),
     plugin: IStateMachinePlugin | None = None,
     directories: Sequence[str] = (),
+    start: StartDirectory | None = None,
 ) -> Plan:
     """
-    Read and check the configuration. For `path` and `overrides`, see `load_config`.
+    Read and check the configuration. For `path`, `overrides` and `start`, see `load_config`.
 
     :param plugin: the state machine; None for the one that the configuration names.
     :param directories: see `find_state_machine`.
@@ -74,7 +76,7 @@ def make_plan(
         }
 
     try:
-        config = load_config(path, overrides, lambda wanted: str(find(wanted).name), machine_keys=keys)
+        config = load_config(path, overrides, lambda wanted: str(find(wanted).name), machine_keys=keys, start=start)
     except ExceptionGroup as problems:
         kind = LateAddress if all(isinstance(problem, NotInDns) for problem in problems.exceptions) else CannotStart
         raise kind("\n".join(str(problem) for problem in problems.exceptions)) from None

@@ -44,6 +44,7 @@ from txraft.server.process.user_logging import adopt_logging, note_own_code
 from txraft.storage.writer import MAX_WAIT_S
 from txraft.util.loading import keep_until_exit, release, without_collections
 from txraft.util.streams import open_closed_streams
+from txraft.util.working_directory import StartDirectory
 
 if TYPE_CHECKING:
     from txraft.server.assembly import Server
@@ -68,6 +69,7 @@ class Options(usage.Options):
         self.overrides: list[str] = []
         self.plan: Plan | None = None
         self.absolute_path: str | None = None
+        self.start: StartDirectory | None = None
         self.frozen_count = 0
         # Under systemd, wait forever. systemd has its own timeout, after which it restarts the server, whereas it
         # wouldn't restart it after exit status 1.
@@ -97,6 +99,7 @@ class Options(usage.Options):
         """Read the configuration. For options that only print something, print it and exit."""
         self["config"] = self._find_file()
         # The user's code, and later twistd, may change the working directory.
+        self.start = StartDirectory()
         self.absolute_path = self["config"] and os.path.abspath(self["config"])
         if self["list-state-machines"]:
             for plugin in installed_state_machines(self._code_directories()):
@@ -126,7 +129,7 @@ class Options(usage.Options):
             from txraft.server.plan import make_plan
         if self.parent is not None:
             self.frozen_count = keep_until_exit()
-        make = functools.partial(make_plan, self["config"], self.overrides, directories=self._code_directories())
+        make = functools.partial(make_plan, self["config"], self.overrides, None, self._code_directories(), self.start)
         return make() if self["check-config"] or self["list-keys"] else self.waiting.until(make)
 
     def _rundir(self) -> str | None:
@@ -248,7 +251,10 @@ def config_reader(options: Options, reactor: Any) -> Callable[[], Deferred[Confi
 
     def load() -> Config:
         return load_config(
-            options.absolute_path, options.overrides, lambda wanted: str(find_state_machine(wanted).name)
+            options.absolute_path,
+            options.overrides,
+            lambda wanted: str(find_state_machine(wanted).name),
+            start=options.start,
         )
 
     return lambda: deferToThreadPool(reactor, reactor.getThreadPool(), load)

@@ -17,6 +17,7 @@ from txraft.testing.running import command_line, write_regression
 from txraft.testing.shrinking import kind_of
 from txraft.testing.simulation import Options
 from txraft.testing.workloads.machines import find_simulated, tolerated_mistakes
+from txraft.util.working_directory import StartDirectory
 
 PROGRESS_EVERY_S = 0.5
 BAR_WIDTH = 30
@@ -98,7 +99,7 @@ def run(
     more_rows: Callable[[Totals], Sequence[tuple[str, str]]] = lambda totals: (),
 ) -> int:
     """Run the seeds and print the results. Return the exit status: 0 if no safety property was violated, else 1."""
-    machine_options = tuple(options.option)
+    machine_options, start = tuple(options.option), StartDirectory()
     if options.machine:
         plugin = find_simulated(options.machine, dict(machine_options))
         # A failed seed's script includes the options, so leave out those that only the machine's service uses.
@@ -123,10 +124,11 @@ def run(
         print_line(f"warning: {warning}")
     for line in _table(totals, more_rows(totals)):
         print_line(line)
-    _print_failures(failures, options.scripts, print_line)
-    if options.ledger is not None:
-        add_to_ledger(options.ledger, totals, failures, options.profile, first_seed)
-        sum_ = ledger_totals(options.ledger)
+    scripts, ledger = (each and pathlib.Path(start.locate(str(each))) for each in (options.scripts, options.ledger))
+    _print_failures(failures, scripts, print_line)
+    if ledger is not None:
+        add_to_ledger(ledger, totals, failures, options.profile, first_seed)
+        sum_ = ledger_totals(ledger)
         print_line(f"ledger {options.ledger}: {sum_.seeds} seeds, {sum_.events} events, {sum_.violations} violations")
     return 1 if failures else 0
 

@@ -50,6 +50,7 @@ from txraft.storage.snapshot_file import SnapshotFileReader, verify
 from txraft.storage.stopped import NewServer, Paths, Restoration
 from txraft.storage.windows_files import WindowsFiles
 from txraft.util.system import IS_WINDOWS
+from txraft.util.working_directory import StartDirectory
 
 # -- the command lines
 
@@ -318,7 +319,7 @@ class BackupFile:
 
 def restore(options: argparse.Namespace) -> int:
     """Run `raftctl restore`. Return the exit status, which is 2 for an invalid command line or raft.conf."""
-    find = functools.cache(find_state_machine)
+    find, start = functools.cache(find_state_machine), StartDirectory()
     with checking_usage():
         config = _config(options, find)
         # Without a raft.conf, the new server gets the state machine of the backup.
@@ -326,7 +327,8 @@ def restore(options: argparse.Namespace) -> int:
         machine = build_with(plugin, config.machine_options) if plugin is not None else None
     machine_id = id_of(plugin) if plugin is not None else ""
     files = files_of_server(config.data_dir, config.core_map_file)
-    print(restore_backup(options.file, config, files, machine_id, machine, "state_machine" in config.places))
+    path = start.locate(options.file)
+    print(restore_backup(path, config, files, machine_id, machine, "state_machine" in config.places))
     return 0
 
 

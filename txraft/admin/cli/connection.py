@@ -38,6 +38,7 @@ from txraft.net.lookups import lookups_within
 from txraft.util.clock import use_monotonic_clock
 from txraft.util.durations import parse_duration
 from txraft.util.watched import Watched
+from txraft.util.working_directory import StartDirectory
 
 DEV_DIR = "raft-dev"
 """Where `raftctl dev` keeps its cluster by default."""
@@ -176,7 +177,8 @@ def find_target(
     :raises ExceptionGroup: of `ConfigError`: raft.conf has errors.
     :raises ConfigError: the token file can't be used, or `http_server_port` is off in raft.conf.
     """
-    config = None if config_path is None else load_config(config_path, (), functools.cache(_machine_name))
+    with StartDirectory():
+        config = None if config_path is None else load_config(config_path, (), functools.cache(_machine_name))
     return _target(servers, config, token_path, tls_dir)
 
 

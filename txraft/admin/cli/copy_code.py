@@ -43,6 +43,7 @@ from txraft.user_code.libraries import directory_of, locate
 from txraft.user_code.originals import ATTRIBUTE, HEAD, Content, File
 from txraft.user_code.overlay import mode_of
 from txraft.util.development import COPIES_DIR
+from txraft.util.working_directory import StartDirectory
 
 _VERIFY = """\
 import importlib, operator, sys
@@ -215,15 +216,17 @@ def run(options: argparse.Namespace) -> int:
 def _from_files(options: argparse.Namespace, active: ActiveCode | None) -> _Plan | None:
     """Plan a copy of the project's files. Return None if `active` is given and the files don't match it."""
     try:
-        machine, code = _load(options.machine)
-        migrations = None if options.keep_migrations else lineage_of(machine).migrations
+        with StartDirectory():
+            machine, code = _load(options.machine)
+            migrations = None if options.keep_migrations else lineage_of(machine).migrations
+            # The names of data files depend on the working directory, so use the same one as a server.
+            source = gather([(machine, code)])
     except (ConfigError, TypeError):
         # The import may have failed because the edited module already imports the copy, which doesn't exist yet.
         if active:
             return None
         _compare_with_nearby(options, None)
         raise
-    source = gather([(machine, code)])
     if active and not active.matches(code):
         return None
     # The copy records only one form of its dependency hashes, so use the form that the active fingerprint uses.

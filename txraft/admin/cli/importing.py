@@ -26,6 +26,7 @@ from txraft.errors import DatabaseError, TxraftError
 from txraft.storage.backup_file import open_backup
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.snapshot_file import SnapshotFileWriter, verify
+from txraft.util.working_directory import StartDirectory
 
 _CLUSTER_ID = "import"
 """The placeholder cluster id of a backup that didn't come from a cluster. A restore assigns a new id anyway."""
@@ -50,11 +51,13 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
 
 
 def run(options: argparse.Namespace) -> int:
-    path, directory = options.backup, os.path.dirname(options.backup) or os.curdir
+    start = StartDirectory()
     with checking_usage():
         plugin: Any = find_state_machine(options.machine)
+    source, path, base = (each and start.locate(each) for each in (options.file, options.backup, options.base))
+    directory = os.path.dirname(path) or os.curdir
     _require_database(plugin, options.machine)
-    if options.base == "":
+    if base == "":
         raise WrongUsage("--base is empty; name a backup, or leave the option out")
     _require_new(path)
     if not os.access(directory, os.W_OK | os.X_OK):
@@ -62,9 +65,9 @@ def run(options: argparse.Namespace) -> int:
     # Work next to the output file, since the system's temporary directory is often small.
     with tempfile.TemporaryDirectory(prefix=".import-", dir=directory) as scratch:
         with without_a_server():
-            replica, meta = _new(plugin, scratch) if options.base is None else _from_base(plugin, options.base, scratch)
-            lines = _copy_rows(options.file, replica, scratch)
-            size = _save(os.path.join(scratch, "backup"), meta, _sessions_in(options.base), replica.chunks())
+            replica, meta = _new(plugin, scratch) if base is None else _from_base(plugin, base, scratch)
+            lines = _copy_rows(source, replica, scratch)
+            size = _save(os.path.join(scratch, "backup"), meta, _sessions_in(base), replica.chunks())
         _require_new(path)
         with writing_files():
             os.rename(os.path.join(scratch, "backup"), path)
