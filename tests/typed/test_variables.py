@@ -6,7 +6,7 @@ from datetime import timedelta
 import pytest
 from twisted.logger import formatEvent
 
-from tests.support.counting_calls import counted
+from tests.support.counting_calls import assert_within, counted, is_in
 from tests.support.projects import bank, in_asyncio
 from txraft.testing import InMemory
 from txraft.typed.lint import variables
@@ -77,6 +77,72 @@ def test_a_timer_and_a_part_are_watched_too(load):
         cluster.pass_time(timedelta(seconds=5))
 
 
+BOX = "class Box:\n    __slots__ = 'n', '__dict__'\nit = Box()"
+LATE_CHANGES = {
+    "number": ("it = 1000", "global it; it += 1"),
+    "count": ("it = itertools.count(1000)", "next(it)"),
+    "Random": ("it = random.Random(1)", "it.random()"),
+    "large dict grows": ("it = dict.fromkeys(range(9999))", "it[-1] = 1"),
+    "value in a table": ("it = {n: [n] for n in range(9999)}", "it[20][0] = -1"),
+    "last compared value": ("it = dict.fromkeys(range(9999))", "it[48] = 1"),
+    "key": ("it = {'a': 1}", "it['b'] = it.pop('a')"),
+    "item moves": ("it = [1, 2], [3]", "it[1].insert(0, it[0].pop())"),
+    "set": ("it = {1}", "it.add(it.pop() + 1)"),
+    "Counter": ("it = collections.Counter('a')", "it['a'] += 1"),
+    "slot": (f"{BOX}\nit.n = 1", "it.n += 1"),
+    "empty slot": (BOX, "it.n = 1"),
+    "attribute": (f"{BOX}\nit.m = 1", "it.m += 1"),
+    "new attribute": (BOX, "it.m = 1"),
+    "replaced attributes": (BOX, "it.__dict__ = {'m': 1}"),
+    "new class attribute": (BOX, "Box.it = 1"),
+    "classmethod's default": ("class Box:\n    @classmethod\n    def it(cls, all=[]): all.append(1)", "Box.it()"),
+    "property's default": ("class Box:\n    @property\n    def it(self, all=[]): all.append(1)", "Box().it"),
+}
+
+
+@pytest.mark.parametrize(("top", "change"), LATE_CHANGES.values(), ids=LATE_CHANGES)
+def test_a_single_change_in_a_late_command_is_reported_immediately(load, recwarn, top, change):
+    client = InMemory(load(bank(f"if amount: {change}", f"import collections, itertools, random\n{top}"))).connect()
+    for _ in range(20):
+        client.add(0)
+    assert recwarn.list == []
+    client.add(1)
+    assert ["it has changed" in str(each.message) for each in recwarn] == [True]
+
+
+def test_a_command_is_not_blamed_for_an_earlier_patch(load, recwarn):
+    machine = load(bank("seen.extend(FEES[:amount])", "FEES = [1]\nseen = []"))
+    client = InMemory(machine).connect()
+    client.add(0)
+    module_of(machine)["FEES"][0] = 2
+    client.add(1)
+    assert ["seen has changed" in str(each.message) for each in recwarn] == [True]
+
+
+RECORD = """
+@dataclasses.dataclass
+class Record{0}:
+    tags: list[str] = dataclasses.field(default_factory=list)
+    price: int = 0
+    @property
+    def double(self): return self.price * 2
+    @classmethod
+    def make(cls): return cls()
+"""
+
+
+def test_constants_cost_few_calls_for_each_command_even_in_a_new_cluster(load):
+    tables = [f"TABLE{n} = {{n: [n, str(n)] for n in range(500)}}" for n in range(6)]
+    top = "\n".join(["import dataclasses", *tables, *map(RECORD.format, range(15)), "calls = 0  # deterministic"])
+    names = [*(f"TABLE{n}" for n in range(6)), *(f"Record{n}" for n in range(15))]
+    machine = load(bank(f"global calls\ncalls += 1\n{', '.join(names)}", top))
+    for _ in range(3):
+        client = InMemory(machine).connect()
+        with counted(lambda frame: is_in(frame, variables.__name__)) as calls:
+            client.add(0)
+    assert_within([calls[True]], [21])
+
+
 # -- the comparison
 
 
@@ -91,6 +157,8 @@ def test_no_code_of_the_user_runs_and_no_iterator_advances(load):
     traps = [type("Trap", (base,), SPIES)() for base in bases]
     number = type("Number", (), {"__repr__": spy, "__int__": spy})()
     traps += [iter(type("Items", (), {"__getitem__": spy, "__len__": spy})()), itertools.count(number)]
+    traps.append(type("Holder", (), {})())
+    traps[-1].__dict__ = type("Space", (dict,), dict.fromkeys(["get", "keys", "__len__"], spy))(a=1)
     ids = [itertools.count(), iter([0]), (n for n in [0]), itertools.cycle([0])]
     """
     machine = load(bank("traps, ids", trap))
@@ -121,7 +189,7 @@ def test_a_variable_that_cannot_be_read_does_not_hide_the_others(load):
 def test_the_work_does_not_grow_with_a_constant_table(load, item):
     def work(size):
         watch = Variables(load(bank("TABLE", f"TABLE = {{n: {item} for n in range({size})}}")))
-        watch.summaries()
+        watch.summaries(1)  # Summaries with the same limit would be reused.
         with counted(lambda frame: "all") as calls:
             summary = watch.summaries()["bank"]["TABLE"]
         assert len(summary) <= variables.MAX_VALUES
@@ -136,7 +204,7 @@ def test_the_work_does_not_grow_with_an_enum(load):
             load(bank("Code", f"import enum\nCode = enum.Enum('Code', [f'A{{n}}' for n in range({size})])"))
         )
         with counted(lambda frame: "all") as calls:
-            watch.summaries()
+            watch.summaries(1)
             calls.clear()
             watch.summaries()
         return calls["all"]

@@ -4,6 +4,9 @@ Detects changes to the variables of the user's modules and classes, which no sna
 There is one rule instead of a list of source patterns: find the variables that a machine's code can reach, summarize
 their values, and compare the summaries later. This calls no method or property of the user's objects, and advances no
 iterator. The objects of libraries, such as loggers and metrics, count only by their identity.
+
+`InMemory` compares around each command, where new summaries would take milliseconds. So summaries are reused for as
+long as a `_Probe` finds the same objects in every place that they were made from.
 """
 
 from __future__ import annotations
@@ -16,9 +19,11 @@ import sys
 import types
 from array import array
 from collections import deque
-from collections.abc import Iterator
+from collections.abc import Collection, Iterator
 from enum import Enum
-from itertools import chain, count, islice
+from functools import partial
+from itertools import chain, compress, count, islice
+from operator import call, is_not
 from random import Random
 from typing import Any
 
@@ -74,6 +79,7 @@ class Variables:
         self._globals: dict[str, set[str]] = {}  # The names that the code mentions, by module.
         self._classes: dict[type, dict[str, object]] = {}  # Each class in use, with its fields' default factories.
         self._ignored: set[tuple[Any, str]] = set()  # The variables that were reported, and plain methods.
+        self._latest: dict[int, tuple[Summaries, _Probe]] = {}  # By limit.
 
     def summaries(self, limit: int = MAX_VALUES) -> Summaries:
         """Summarize the current value of each variable that hasn't been reported, in at most `limit` values."""
@@ -83,8 +89,15 @@ class Variables:
             if self._module_count != len(sys.modules):
                 self._module_count = len(sys.modules)
                 self._find()
+            elif (latest := self._latest.get(limit)) and latest[1].is_unchanged():
+                return latest[0]
+            probe = _Probe()
             for owner in [*self._globals, *(each for each in self._classes if not issubclass(each, Enum))]:
-                found[owner] = {name: self._summary(it, limit) for name, it in self._variables_of(owner).items()}
+                variables = self._variables_of(owner)
+                probe.add_names(globals_of(owner) if type(owner) is str else vars(owner), variables)
+                found[owner] = {name: self._summary(it, limit, probe) for name, it in variables.items()}
+            probe.expected = probe.read()
+            self._latest[limit] = found, probe
         return found
 
     def changes(self, before: Summaries, limit: int = MAX_VALUES) -> list[str]:
@@ -93,9 +106,11 @@ class Variables:
 
         :param limit: the limit with which `before` was made.
         """
+        if (now := self.summaries(limit)) is before:
+            return []
         found = []
-        for owner, summaries in self.summaries(limit).items():
-            earlier = before.setdefault(owner, summaries)
+        for owner, summaries in now.items():
+            earlier = before.setdefault(owner, dict(summaries))
             for name, summary in summaries.items():
                 # A class's new attribute is a change. A module's new variable may only have been found late.
                 if (old := earlier.get(name, None if type(owner) is str else ())) is None:
@@ -119,6 +134,7 @@ class Variables:
     def _report(self, owner: Any, name: str) -> list[str]:
         """Mark a changed variable as reported. Return its warning, unless it is silenced or belongs to a library."""
         value: Any = self._variables_of(owner).get(name)
+        self._latest = {}
         # An imported variable is reported under the name that its own module declares.
         modules = sorted(self._modules)
         aliases = ((each, key) for each in modules for key, it in [*globals_of(each).items()] if it is value)
@@ -141,7 +157,7 @@ class Variables:
         files = [file for machine in self._machines if (code := code_of(machine)) for file in code.files]
         names = {*(file.name for file in files), *(part.machine.__module__ for part in parts)}
         self._modules = {name for name in names if not name.startswith("txraft.")}
-        self._globals, self._classes = {}, {}
+        self._globals, self._classes, self._latest = {}, {}, {}
         roots: list[Any] = [kind for part in parts for kind in (part.machine, *classes_in(types_in(part)))]
         for value in chain.from_iterable(map(self._values, roots)):
             if self._is_users_function(value):
@@ -177,30 +193,34 @@ class Variables:
 
     # -- summarizing a value
 
-    def _summary(self, value: object, limit: int) -> object:
+    def _summary(self, value: object, limit: int, probe: _Probe) -> object:
         """Return an object that compares equal to a later summary if the value is unchanged, or None if unknown."""
         if type(value) is _LAZY_IMPORT:
             return None
         # `==` never reaches the object in a pair: either the ids differ, or it is the same object.
-        return [each if type(each) in _SCALARS else (id(each), each) for each in self._values(value, limit)]
+        return [each if type(each) in _SCALARS else (id(each), each) for each in self._values(value, limit, probe)]
 
-    def _values(self, value: object, limit: int = MAX_VALUES) -> list[Any]:
+    def _values(self, value: object, limit: int = MAX_VALUES, probe: _Probe | None = None) -> list[Any]:
         """Return a value and what it contains, breadth first, up to `limit` values. Skip what can't be read."""
         values = [value]
         for each in values:
             if type(each) not in _SCALARS and (share := (limit - len(values)) // 2):
                 with contextlib.suppress(Exception):
-                    values += islice(self._inside(each), share)
+                    values += islice(self._inside(each, share, probe or _Probe()), share)
         return values
 
-    def _inside(self, value: Any) -> Iterator[Any]:
-        """Iterate over the items and attributes of an object, and numbers that describe its state."""
+    def _inside(self, value: Any, share: int, probe: _Probe) -> Iterator[Any]:
+        """Iterate over an object's attributes, items and state. Add the attributes and `share` items to `probe`."""
         kind = type(value)
         if kind in _PLAIN_CONTAINERS or issubclass(kind, (type, types.ModuleType)):
+            probe.add_items(value, share)
             return _items_of(value)
         is_of_python = kind.__module__ in _OF_PYTHON and kind is not types.FunctionType
         if is_of_python or kind.__module__ in self._modules or self._is_users_function(value):
-            return chain(chain.from_iterable(_attributes_of(value, kind).items()), _items_of(value))
+            attributes = _attributes_of(value, kind)
+            probe.add_attributes(value, attributes)
+            probe.add_items(value, share)
+            return chain(chain.from_iterable(attributes.items()), _items_of(value))
         # A library's decorator leads to the user's function.
         return iter([_attributes_of(value, kind).get("__wrapped__")] if callable(value) else ())
 
@@ -209,8 +229,56 @@ variables_of = functools.cache(Variables)
 """Return the `Variables` of these machine classes. All replicas in a process share them, as they do the variables."""
 
 
+class _Probe:
+    """
+    Rereads the places that summaries were made from, mostly in C, without deciding again how to read each object.
+
+    :ivar expected: what `read` returned when the summaries were made.
+    """
+
+    def __init__(self) -> None:
+        self.expected: list[Any] = []
+        self._sized: list[Any] = []
+        self._getters: list[Any] = []  # Each returns one value.
+        self._readers: list[Any] = []  # Each returns an iterator.
+
+    def add_names(self, space: Any, names: Collection[str]) -> None:
+        """Watch these names in a namespace, and its size, which reveals a new name."""
+        base: Any = dict if issubclass(type(space), dict) else types.MappingProxyType
+        self._sized.append(keys := base.keys(space))
+        self._getters += [partial(base.get, space, name) for name in keys & names]
+
+    def add_attributes(self, value: object, names: Collection[str]) -> None:
+        """Watch these attributes of an object, whether they are in its slots or in its `__dict__`."""
+        slots = _slots_of(type(value))
+        self._getters += [partial(_slot_value, slots[name], value) for name in slots.keys() & {*names, "__dict__"}]
+        if "__dict__" in slots:
+            self.add_names(slots["__dict__"].__get__(value), names)
+
+    def add_items(self, value: Any, share: int) -> None:
+        """Watch the first `share` values of `_items_of(value)`."""
+        if type(value) in (dict, list, set):
+            self._sized.append(value)
+            views = [value, value.values()] if type(value) is dict else [value]
+            self._readers += [partial(islice, each, share // len(views)) for each in views if each]
+        elif not issubclass(type(value), (tuple, frozenset)) and [*islice(_items_of(value), 1)]:
+            self._readers.append(lambda: islice(_items_of(value), share))
+
+    def read(self) -> list[Any]:
+        return [*map(len, self._sized), *map(call, self._getters), *chain.from_iterable(map(call, self._readers))]
+
+    def is_unchanged(self) -> bool:
+        """Return whether each place has the same object as before, or an equal scalar."""
+        old, new = self.expected, self.read()
+        differing = compress(zip(old, new, strict=False), map(is_not, old, new))
+        return len(old) == len(new) and all(type(a) in _SCALARS and type(b) is type(a) and a == b for a, b in differing)
+
+
 def _is_plain_method(value: Any) -> bool:
-    """Return whether a class's member is a function that holds no data. Skipping those saves most of the time."""
+    """Return whether a class's member is a method or property that holds no data. Skipping those saves much time."""
+    if type(value) is property:
+        return all(_is_plain_method(each) for each in (value.fget, value.fset, value.fdel) if each is not None)
+    value = value.__func__ if type(value) is classmethod else value
     if type(value) is not types.FunctionType or set(value.__code__.co_freevars) - {"__class__"}:
         return False
     return _SCALARS.issuperset(map(type, [*(value.__defaults__ or ()), *(value.__kwdefaults__ or {}).values()]))
@@ -235,13 +303,17 @@ def _items_of(value: Any) -> Iterator[Any]:
 
 def _attributes_of(value: object, kind: Any) -> dict[str, object]:
     """Return the attributes in an object's slots and `__dict__`, without running a property or a `__getattr__`."""
-    found: dict[str, Any] = {}
-    for name, slot in _slots_of(kind).items():
-        # A slot or a closure's cell may be empty.
-        with contextlib.suppress(AttributeError, ValueError):
-            found[name] = slot.__get__(value)
+    found = {name: _slot_value(slot, value) for name, slot in _slots_of(kind).items()}
     found |= found.pop("__dict__", {})
     return {name: each for name, each in found.items() if not _is_internal(name) or _HOLDS(name)}
+
+
+def _slot_value(slot: Any, value: object) -> Any:
+    """Return what an object has in a slot, or the slot itself if it is empty, as a closure's cell may also be."""
+    try:
+        return slot.__get__(value)
+    except (AttributeError, ValueError):
+        return slot
 
 
 @functools.lru_cache(1024)
