@@ -1,5 +1,7 @@
 """When a changed variable outside the state is reported, and what the comparison must not do."""
 
+import importlib
+import sys
 import warnings
 from datetime import timedelta
 
@@ -141,6 +143,140 @@ def test_constants_cost_few_calls_for_each_command_even_in_a_new_cluster(load):
         with counted(lambda frame: is_in(frame, variables.__name__)) as calls:
             client.add(0)
     assert_within([calls[True]], [21])
+
+
+# -- which variables count
+
+
+@pytest.fixture
+def reported(load, recwarn):
+    """Return a function that runs a command once, and returns the place and the name in each warning."""
+
+    def run(body, top, **files):
+        machine = load(bank(body, top), **{f"{name.replace('__', '/')}.py": text for name, text in files.items()})
+        InMemory(machine).connect().add(1)
+        return [str(each.message).partition(" has changed")[0] for each in recwarn]
+
+    return run
+
+
+LOG = "import logging\nclass Log(logging.Logger): ...\nlog = Log('a')"
+HOOKS = """
+import string
+class Schema(string.Template):
+    {}
+# This is how marshmallow gives each subclass a table, which grows when it is read.
+Schema.load = eval("lambda: Schema._hooks.setdefault('load', [])", dict(Schema=Schema))
+exec("Schema._hooks = dict()")
+"""
+BAG = "class Bag:\n    def __init__(self): self.{0} = []\n    def add(self): self.{0}.append(1)\nbag = Bag()"
+PRIVATE = {
+    "library's attribute": ("log.debug('a')", LOG, []),
+    "library's attribute and a global namesake": ("log.debug(_cache)", f"{LOG}\n_cache = 1", []),
+    "library's class attribute": ("Schema.load()", HOOKS.format("pass"), []),
+    "mentioned": ("log._cache[1] = True", LOG, ["bank.py:4: log"]),
+    "mentioned in a string": ("getattr(log, '_cache')[1] = True", LOG, ["bank.py:4: log"]),
+    "mentioned in the class body": ("Schema.load()", HOOKS.format("_hooks: dict = {}"), ["bank.py:5: Schema._hooks"]),
+    "mentioned in a method": ("bag.add()", BAG.format("_all"), ["bank.py:5: bag"]),
+    "mangled": ("bag.add()", BAG.format("__all"), ["bank.py:5: bag"]),
+    "mangled in the class body": (
+        "Bag.add()",
+        "class Bag:\n    __all = []\n    def add(): Bag.__all.append(1)",
+        ["bank.py:3: Bag.__all"],
+    ),
+    "mangled and silenced": (
+        "Bag.add()",
+        "class Bag:\n    __all = []  # deterministic\n    def add(): Bag.__all.append(1)",
+        [],
+    ),
+    "added to the class": ("Bank._n = 1", "", ["bank.py:3: Bank._n"]),
+    "leads to a function": (
+        "bag.run()",
+        "seen = []\nclass Bag:\n    def run(self): self._run()\nbag = Bag()\nbag._run = lambda: seen.append(1)",
+        ["bank.py:2: seen"],
+    ),
+}
+
+
+@pytest.mark.parametrize(("body", "top", "expected"), PRIVATE.values(), ids=PRIVATE)
+def test_a_private_attribute_counts_only_if_the_users_code_mentions_it(reported, body, top, expected):
+    assert reported(body, top) == expected
+
+
+USES = {
+    "seen.append(1)": True,
+    "global seen; seen = [1]": True,
+    "(lambda: seen.append(1))()": True,
+    "[seen.append(n) for n in [1]]": True,
+    "any(seen.append(n) for n in [1])": True,
+    "class Inner: seen.append(1)": True,
+    "def inner():\n    class Inner: seen.append(1)\ninner()": True,
+    "this.seen.append(1)": True,
+    "self.seen": False,
+    "amount.seen": False,
+    "self.bank.seen": False,
+    "this.RATE, amount.seen": False,
+    "from math import seen": False,
+    "helpers.seen += [1]": True,
+    "helpers.seen = [1]": True,
+    "h.seen.append(1)": True,
+    "each = h; each.seen.append(1)": True,
+    "for each in [helpers]: each.seen.append(1)": True,
+    "import helpers as local; local.seen.append(1)": True,
+    "import helpers as local; (lambda: local.seen.append(1))()": True,
+    "from helpers import RATE, seen; seen.append(1)": True,
+    "shop.parts.seen.append(1)": True,
+    "each = shop.parts; each.seen.append(1)": True,
+    "import shop; shop.parts.seen.append(1)": True,
+    "import shop.parts; shop.parts.seen.append(1)": True,
+    "from shop import parts; parts.seen.append(1)": True,
+    "from shop.parts import seen; seen.append(1)": True,
+    "helpers.RATE, amount.seen": False,
+    "shop.parts.RATE, amount.seen": False,
+    "from helpers import RATE; amount.seen": False,
+    "import helpers; helpers.RATE, self.seen, self.part.seen": False,
+}
+if sys.version_info >= (3, 12):
+    USES["class Inner:\n    type Alias = seen.append(1)"] = True
+if sys.version_info >= (3, 15):
+    USES["later.seen.append(1)"] = True
+
+
+@pytest.mark.parametrize(("body", "is_used"), USES.items())
+def test_a_modules_variable_is_watched_only_if_the_code_uses_it(load, body, is_used):
+    variable = "RATE = 1\nseen = []\n"
+    lazy = "lazy import later" if "later" in body else ""
+    top = f"import helpers, helpers as h, shop.parts, bank as this\n{variable}{lazy}"
+    files = dict.fromkeys(["helpers.py", "later.py", "shop/parts.py"], variable) | {"shop/__init__.py": ""}
+    machine = load(bank(body, top), **files)
+    importlib.import_module("later")
+    watched = [owner for owner, names in Variables(machine).summaries().items() if "seen" in names]
+    assert len(watched) == is_used
+
+
+SILENCED = "calls = []  # deterministic"
+STARS = {
+    "silenced": ("calls.append(1)", "", SILENCED, []),
+    "not silenced": ("calls.append(1)", "", "calls = []", ["helpers.py:1: calls"]),
+    "used in both modules": ("add(); calls", "", "calls = []\ndef add(): calls.append(1)", ["helpers.py:1: calls"]),
+    "rebound, silenced": ("global calls; calls = [1]", "", SILENCED, []),
+    "rebound, silenced here": ("global calls; calls = [1]  # deterministic", "", "calls = []", []),
+    "rebound, not silenced": ("global calls; calls = [1]", "", "calls = []", ["helpers.py:1: calls"]),
+    "declared again": ("calls.append(1)", "if True: calls = []", SILENCED, ["bank.py:3: calls"]),
+    "defined again": ("calls.n = 1", "def calls(): ...", SILENCED, ["bank.py:3: calls holds data that"]),
+    "in a cycle": ("calls.append(1)", "", "from other import *\nfrom bank import *", ["other.py:1: calls"]),
+    "not from there": ("calls.append(1)", "for calls in [[]]: pass", "", ["bank.py: calls"]),
+    "through two modules": ("calls.append(1)", "", "from shop.parts import *", []),
+    "relative": ("calls.append(1)", "", "from shop.all import *", []),
+    "renamed on the way": ("more.append(1)", "", "from shop.parts import calls as more", []),
+    "library's": ("path_importer_cache[__file__] = None", "", "from sys import *", []),
+}
+
+
+@pytest.mark.parametrize(("body", "top", "helpers", "expected"), STARS.values(), ids=STARS)
+def test_a_star_import_leads_to_the_declaration(reported, body, top, helpers, expected):
+    files = {"helpers": helpers, "other": "calls = []", "shop__parts": SILENCED, "shop__all": "from .parts import *"}
+    assert reported(body, f"from helpers import *\n{top}", **files) == expected
 
 
 # -- the comparison

@@ -11,28 +11,32 @@ long as a `_Probe` finds the same objects in every place that they were made fro
 
 from __future__ import annotations
 
+import ast
 import contextlib
+import dis
 import functools
 import gc
+import linecache
 import re
 import sys
 import types
 from array import array
-from collections import deque
+from collections import defaultdict, deque
 from collections.abc import Collection, Iterator
 from enum import Enum
 from functools import partial
+from importlib.util import resolve_name
 from itertools import chain, compress, count, islice
 from operator import call, is_not
 from random import Random
 from typing import Any
 
 from txraft.typed.lint.declarations import declaration_of
-from txraft.typed.lint.determinism import ALLOWED, global_names
+from txraft.typed.lint.determinism import ALLOWED
 from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.values.encoding import classes_in, is_exact_subclass
 from txraft.typed.values.records import fields_of
-from txraft.user_code.fingerprint import code_of
+from txraft.user_code.fingerprint import code_of, parse
 from txraft.user_code.loaded import globals_of
 
 MAX_VALUES = 2000
@@ -76,7 +80,8 @@ class Variables:
         self._machines = machines
         self._modules: set[str] = set()  # The user's.
         self._module_count = 0
-        self._globals: dict[str, set[str]] = {}  # The names that the code mentions, by module.
+        self._globals: dict[str, set[str]] = {}  # The variables that the code uses, by module.
+        self._mentioned: set[str] = set()  # The attribute names and the strings in that code.
         self._classes: dict[type, dict[str, object]] = {}  # Each class in use, with its fields' default factories.
         self._ignored: set[tuple[Any, str]] = set()  # The variables that were reported, and plain methods.
         self._latest: dict[int, tuple[Summaries, _Probe]] = {}  # By limit.
@@ -135,13 +140,18 @@ class Variables:
         """Mark a changed variable as reported. Return its warning, unless it is silenced or belongs to a library."""
         value: Any = self._variables_of(owner).get(name)
         self._latest = {}
+        if type(owner) is not str and self._is_unmentioned(name) and not _binds(_body_of(owner), name):
+            self._ignored.add((owner, name))
+            return []
         # An imported variable is reported under the name that its own module declares.
         modules = sorted(self._modules)
         aliases = ((each, key) for each in modules for key, it in [*globals_of(each).items()] if it is value)
-        for variable in chain([(owner, name)], aliases):
+        origins = {_origin_of(owner, name)} & self._modules - {owner}
+        for variable in chain([(owner, name)], ((each, name) for each in origins), aliases):
             is_new = variable not in self._ignored
             self._ignored.add(variable)
-            if (declaration := declaration_of(*variable)) is not None:
+            declaration = declaration_of(variable[0], _unmangled(*variable))
+            if declaration is not None and (declaration.is_allowed or _origin_of(*variable) is variable[0]):
                 is_function = type(value) is types.FunctionType
                 # A test may have replaced a function with a spy.
                 is_spy = declaration.is_function and not (is_function and value.__name__ == variable[1])
@@ -173,14 +183,22 @@ class Variables:
                     self._ignored |= {(kind, name) for name, each in vars(kind).items() if _is_plain_method(each)}
 
     def _follow(self, function: types.FunctionType) -> Iterator[object]:
-        """Record the names that a function mentions, in its own module and in those that it names. Yield new values."""
-        names, space = global_names(function.__code__), function.__globals__
-        imported = [each.__name__ for each in map(space.get, names) if type(each) is types.ModuleType]
-        words = {*".".join([*names, *imported]).split(".")}
-        for module in [space["__name__"], *sorted(each for each in self._modules if each.rpartition(".")[2] in words)]:
+        """Record the variables that a function uses, in its own module and in those that it names. Yield new values."""
+        own, attributes, passed = _uses_of(function)
+        self._mentioned.update(*attributes.values())
+        home, words = function.__globals__["__name__"], {*attributes, *attributes[None], *passed}
+        for module in sorted(each for each in self._modules if each == home or each.rpartition(".")[2] in words):
+            last = module.rpartition(".")[2]
+            names = attributes[last] | (own if module == home else set())
+            if last in passed or (last in attributes[None] and passed.intersection(module.split("."))):
+                names |= attributes[None]
             known = self._globals.setdefault(module, set())
             yield from map(globals_of(module).get, sorted(names - known))
             known |= names
+
+    def _is_unmentioned(self, name: str) -> bool:
+        """Return whether an attribute is private and unknown to the user's code, so that a library must maintain it."""
+        return name.startswith("_") and name not in self._mentioned and not _HOLDS(name)
 
     def _is_users_function(self, value: Any) -> bool:
         return type(value) is types.FunctionType and value.__globals__.get("__name__") in self._modules
@@ -206,20 +224,28 @@ class Variables:
         for each in values:
             if type(each) not in _SCALARS and (share := (limit - len(values)) // 2):
                 with contextlib.suppress(Exception):
-                    values += islice(self._inside(each, share, probe or _Probe()), share)
+                    values += islice(self._inside(each, share, probe), share)
         return values
 
-    def _inside(self, value: Any, share: int, probe: _Probe) -> Iterator[Any]:
-        """Iterate over an object's attributes, items and state. Add the attributes and `share` items to `probe`."""
+    def _inside(self, value: Any, share: int, probe: _Probe | None) -> Iterator[Any]:
+        """
+        Iterate over the items and attributes of an object, and numbers that describe its state.
+
+        :param probe: receives the attributes and `share` items. None during `_find`, which also needs the private
+            attributes, because it hasn't seen all mentions yet.
+        """
         kind = type(value)
         if kind in _PLAIN_CONTAINERS or issubclass(kind, (type, types.ModuleType)):
-            probe.add_items(value, share)
+            if probe:
+                probe.add_items(value, share)
             return _items_of(value)
         is_of_python = kind.__module__ in _OF_PYTHON and kind is not types.FunctionType
         if is_of_python or kind.__module__ in self._modules or self._is_users_function(value):
             attributes = _attributes_of(value, kind)
-            probe.add_attributes(value, attributes)
-            probe.add_items(value, share)
+            if probe:
+                attributes = {name: each for name, each in attributes.items() if not self._is_unmentioned(name)}
+                probe.add_attributes(value, kind, attributes)
+                probe.add_items(value, share)
             return chain(chain.from_iterable(attributes.items()), _items_of(value))
         # A library's decorator leads to the user's function.
         return iter([_attributes_of(value, kind).get("__wrapped__")] if callable(value) else ())
@@ -248,9 +274,9 @@ class _Probe:
         self._sized.append(keys := base.keys(space))
         self._getters += [partial(base.get, space, name) for name in keys & names]
 
-    def add_attributes(self, value: object, names: Collection[str]) -> None:
+    def add_attributes(self, value: object, kind: Any, names: Collection[str]) -> None:
         """Watch these attributes of an object, whether they are in its slots or in its `__dict__`."""
-        slots = _slots_of(type(value))
+        slots = _slots_of(kind)
         self._getters += [partial(_slot_value, slots[name], value) for name in slots.keys() & {*names, "__dict__"}]
         if "__dict__" in slots:
             self.add_names(slots["__dict__"].__get__(value), names)
@@ -272,6 +298,89 @@ class _Probe:
         old, new = self.expected, self.read()
         differing = compress(zip(old, new, strict=False), map(is_not, old, new))
         return len(old) == len(new) and all(type(a) in _SCALARS and type(b) is type(a) and a == b for a, b in differing)
+
+
+# -- reading the user's code
+
+
+def _uses_of(function: types.FunctionType) -> tuple[set[str], defaultdict[str | None, set[str]], set[str]]:
+    """
+    Return the globals that a function uses, its attribute names by owner, and the modules that it passes around.
+
+    An owner is the last word of what may be a module's name, "" for `self` and for strings, or None for any other
+    object. A module that is passed around, as in `import helpers as local`, may be such an object.
+    """
+    own: set[str] = set()
+    attributes: defaultdict[str | None, set[str]] = defaultdict(set)
+    passed: set[str] = set()
+    loaded: str | None = None  # The dotted name of the previous instruction's result.
+    source = ""
+    for operation, name in _instructions_of(function.__code__):
+        if operation in ("LOAD_ATTR", "LOAD_METHOD", "STORE_ATTR", "DELETE_ATTR", "IMPORT_FROM"):
+            owner = source if operation == "IMPORT_FROM" else loaded
+            attributes[owner and owner.rpartition(".")[2]].add(name)
+            loaded = name if owner or operation == "IMPORT_FROM" else owner
+            continue
+        passed.update((loaded or "").split("."))
+        loaded = "" if name == "self" else None
+        if "GLOBAL" in operation or operation == "LOAD_NAME":
+            own.add(name)
+            value: Any = function.__globals__.get(name)
+            # Asking a lazily imported module for its name would import it.
+            is_lazy = value is None or type(value) is _LAZY_IMPORT or issubclass(type(value), types.ModuleType)
+            loaded = value.__name__ if type(value) is types.ModuleType else name if is_lazy else None
+        elif operation == "IMPORT_NAME":
+            loaded = source = name
+        elif operation in ("LOAD_CONST", "LOAD_SUPER_ATTR") and name:
+            attributes[""].add(name)
+    return own, attributes, passed
+
+
+@functools.lru_cache(32768)
+def _instructions_of(code: types.CodeType) -> list[tuple[str, str]]:
+    """Return the operations of code and of its nested code, each with the name or string that it uses, or ""."""
+    found = []
+    for each in dis.get_instructions(code):
+        # Newer Pythons load two variables with one instruction.
+        name = each.argval[-1] if each.opcode in dis.haslocal and type(each.argval) is tuple else each.argval
+        # A COPY stands between the two names of `helpers.n += 1`.
+        if each.opname not in ("COPY", "EXTENDED_ARG"):
+            found.append((each.opname, name if type(name) is str else ""))
+    return found + [it for each in code.co_consts if type(each) is types.CodeType for it in _instructions_of(each)]
+
+
+def _origin_of(owner: Any, name: str, *importers: str) -> Any:
+    """Return the module from which `from … import *` has brought a variable, or else `owner`."""
+    if type(owner) is str and not _binds(nodes := _body_of(owner), name):
+        for node in reversed(nodes):
+            if isinstance(node, ast.ImportFrom) and node.names[0].name == "*":
+                source = resolve_name("." * node.level + (node.module or ""), globals_of(owner).get("__package__"))
+                if name in globals_of(source) and source not in (owner, *importers):
+                    return _origin_of(source, name, owner, *importers)
+    return owner
+
+
+def _body_of(owner: Any) -> list[ast.AST]:
+    """Return the syntax nodes of a class or of the module with this name, without the bodies of its definitions."""
+    space = globals_of(owner if type(owner) is str else owner.__module__)
+    tree = parse("".join(linecache.getlines(space.get("__file__") or "", space)))
+    classes = (each for each in ast.walk(tree) if isinstance(each, ast.ClassDef) and each.name == owner.__name__)
+    body = [each for scope in ([tree] if type(owner) is str else classes) for each in scope.body]
+    return [node for each in body for node in ([each] if hasattr(each, "decorator_list") else ast.walk(each))]
+
+
+def _binds(nodes: list[ast.AST], name: str) -> bool:
+    """Return whether one of these syntax nodes assigns, defines or imports a name."""
+    stored = (each.id for each in nodes if isinstance(each, ast.Name) and isinstance(each.ctx, ast.Store))
+    return name in chain(stored, (getattr(each, "asname", None) or getattr(each, "name", None) for each in nodes))
+
+
+def _unmangled(owner: Any, name: str) -> str:
+    """Return a variable's name as the source spells it, such as `__seen` for a class's `_Bank__seen`."""
+    return name if type(owner) is str else re.sub(f"^_{re.escape(owner.__name__.lstrip('_'))}__", "__", name)
+
+
+# -- reading values
 
 
 def _is_plain_method(value: Any) -> bool:
