@@ -33,7 +33,7 @@ class MachineExtras:
     :ivar class_versions: the versions of that class and of its parts, by path. They are activated together with its
         code.
     :ivar switching: the interface for migrations; None if the machine doesn't support them.
-    :ivar newest_level: the highest cluster level that affects the machine's behavior.
+    :ivar txraft_levels: the feature levels after that of release 0.3 that affect the machine's behavior, newest first.
     :ivar txraft_additions: tracks attributes added by new versions; None if the machine doesn't have such versions.
     :ivar txraft_files: the files that hold part of the state; None if the whole state is in memory.
     """
@@ -42,7 +42,7 @@ class MachineExtras:
     running_class: type | None = None
     class_versions: Mapping[str, int] = {}
     switching: Switching | None = None
-    newest_level: int = Level.V0_3
+    txraft_levels: Sequence[Level] = ()
     txraft_additions: NewAttributes | None = None
     txraft_files: StateFiles | None = None
 
@@ -89,6 +89,16 @@ class MachineExtras:
         Set the function that reports whether a local client is waiting for the entry at an index. Used only for
         logging.
         """
+
+    def use_present(self, present: Callable[[int, int], tuple[int, int]]) -> None:
+        """Set the clock of the machine's queries: `txraft.node.machine.present.present` for this server."""
+
+    def clock_error_ms(self, time_ms: int, elapsed_ms: int) -> int:
+        """Return how far from `time_ms` a query's time of day may be at the elapsed time `elapsed_ms`."""
+        return 0
+
+    def use_entropy(self, entropy: Callable[[int], bytes]) -> None:
+        """Set the source of unpredictable bytes, such as `os.urandom`. Call this before the machine gets its node."""
 
     def check_variables(self) -> None:
         """
@@ -139,7 +149,7 @@ class MachineExtras:
         only called if `class_versions` isn't empty.
 
         :param level: the level that all members support. It limits the revision of txraft's built-in parts that the
-            entry activates.
+            entry activates, and decides whether the entry may carry a secret.
         """
         raise NotImplementedError
 

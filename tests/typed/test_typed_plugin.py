@@ -356,7 +356,10 @@ def test_the_simulation_passes_a_machine_with_long_entries() -> None:
         ("method", "datetime.datetime.now, which differs between servers; use self.now"),
         ("environment", "os._Environ, which differs between servers; let the caller pass the value"),
         ("shard", "builtins.hash, which differs between servers; use zlib.crc32, for example"),
-        ("token", "secrets.token_hex, which differs between servers; let the caller make the secret"),
+        (
+            "token",
+            "secrets.token_hex, which differs between servers; use self.random, or let the caller make the secret",
+        ),
         ("helper", "uuid.uuid4, which differs between servers; use self.random"),
         ("default", "the default [], which differs between servers; use None, since all calls share it"),
     ],

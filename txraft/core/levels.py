@@ -23,6 +23,7 @@ class Level(IntEnum):
     V0_7 = 7
     V0_8 = 8
     V0_11 = 9
+    V0_14 = 10
 
     @property
     def release(self) -> str:
@@ -94,6 +95,9 @@ class Feature:
     """Plugins without digests are compared by hashes of their snapshots."""
 
     PARTS_REVISION_9 = Level.V0_11
+
+    RANDOM_SECRET = Level.V0_14
+    """A typed machine's `random` is seeded with a secret, which an upgrade entry carries."""
 
 
 def stated_level(number: int, knows_users: bool) -> Level:

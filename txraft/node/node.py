@@ -46,6 +46,7 @@ from txraft.node.links import Links
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.loop import Loop
 from txraft.node.machine.applier import Applier
+from txraft.node.machine.present import present
 from txraft.node.machine.state import State
 from txraft.node.members.cluster_identity import ClusterIdentity, PeerDisks
 from txraft.node.members.dry_run import ChangePlan, plan_change
@@ -232,6 +233,7 @@ class Node(Service):
         receiver = self.snapshots.receiver
         extension = self._extension
         self._state.extras.answer_for(self._proposals.is_awaited)
+        self._state.extras.use_present(lambda *base: present(self.raft, *base))
         self._reads.finish = self.slow_queries.finish
         self._forwarder.is_too_early = self.keyed.is_too_early
         receiver.is_wanted = extension.wants_snapshot

@@ -37,9 +37,9 @@ class Upgrades:
         self._machine: Any = IVersionedMachine(machine, None)
         self._extras = extras_of(machine)
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
-        # Use only the newest feature level that matters to the machine. Otherwise, a typed class would append an
-        # upgrade entry for each new level.
-        self._machine_levels = Level(self._extras.newest_level), Feature.EXACT_TYPED_STATE
+        # Use only the feature levels that matter to the machine. Otherwise, a typed class would append an upgrade entry
+        # for each new level.
+        self._machine_levels = *self._extras.txraft_levels, Feature.EXACT_TYPED_STATE
         self.switching = self._extras.switching
         self._transport = server.transport
         self._token_floor = TokenFloor(server, self._extras)
@@ -116,6 +116,8 @@ class Upgrades:
         """
         if raft.memberships.has_had_lease or raft.settings.read_lease_ms:
             self._keep_read_lease(raft)
+        if self._server.found_level < Feature.RANDOM_SECRET <= self._extras.txraft_level:
+            self.found(Feature.RANDOM_SECRET)
         needed = max(Feature.LOG_CHECKSUMS, self._server.found_level)
         self.is_settled = self._required >= needed and bool(raft.log.chain.last)
         if not self.is_settled:
@@ -176,6 +178,10 @@ class Upgrades:
         self._proposed = leader, upgrade
         if with_version:
             self._version_proposer = leader
+        if Feature.RANDOM_SECRET in self._machine_levels and self.all_know(Feature.RANDOM_SECRET):
+            # An earlier release would ignore the secret in this entry, so it must not join before the entry is applied.
+            self.found(Feature.RANDOM_SECRET)
+            self._raise_level(leader.raft)
 
     def _may_change_version(self, leader: Leader) -> bool:
         raft = leader.raft

@@ -614,6 +614,7 @@ def make_node(
     needs = StartNeeds(config.log_keep_entries, ends_timed_snapshot)
     guard = DirectoryGuard(paths_of(config))
     store = make_store(config, log_writer, snapshot_writer, machine_id, history=history, needs=needs, guard=guard)
+    extras_of(machine).use_entropy(os.urandom)
     node = RaftNode(
         settings=attrs.evolve(node_settings(config), max_replay_time=max_replay_time(config, machine)),
         log_store=store,

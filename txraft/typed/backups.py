@@ -11,7 +11,7 @@ from txraft.core.machine_id import is_other_machine
 from txraft.errors import WrongVersion
 from txraft.interfaces import IStateMachinePlugin
 from txraft.storage.backup_file import open_backup
-from txraft.typed.model.machine import Machine, is_machine
+from txraft.typed.model.machine import REPLICAS, Machine, is_machine
 from txraft.typed.replica.chunks import is_typed_snapshot
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration import require_no_stripped_migration
@@ -48,6 +48,8 @@ def load_backup(machine: Any, path: str | os.PathLike[str], options: dict[str, s
     replica = load_replica(machine, os.fspath(path), tempfile.gettempdir())
     if replica.transactions is not None:
         replica.transactions.serve(False)
+    # Otherwise, the object's random numbers would depend on when the replica is collected.
+    del REPLICAS[id(replica.machine)]
     return replica.machine
 
 

@@ -58,7 +58,10 @@ class Spelling:
             return ["raise the tokens and job ids, after a restore or a recovery"]
         if command.startswith(SWITCH):
             return [_migration(msgspec.msgpack.decode(command[len(SWITCH) :]))]
-        return [f"activate version {upgrades.decode(command[len(UPGRADE) :]).schema.version}"]
+        upgrade = upgrades.decode(command[len(UPGRADE) :])
+        if upgrade.secret and upgrade.after == upgrade.schema.version:
+            return [f"activate version {upgrade.after} again, with a secret for self.random"]
+        return [f"activate version {upgrade.schema.version}"]
 
     def _call(self, call: bytes) -> str:
         if (found := read_call(call.removeprefix(FROM_LEADER))) is None:

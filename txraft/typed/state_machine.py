@@ -48,8 +48,7 @@ from txraft.typed.counts import Count
 from txraft.typed.json.json_errors import attributes_as_json
 from txraft.typed.lint.new_fields import incomplete_calls
 from txraft.typed.lint.variables import Summaries, variables_of
-from txraft.typed.model.hooks import REPLICAS
-from txraft.typed.model.machine import ENTRY_ATTRIBUTES, IN_PACK, Machine, has_store, make
+from txraft.typed.model.machine import ENTRY_ATTRIBUTES, IN_PACK, REPLICAS, Machine, has_store, make
 from txraft.typed.model.parts import LEADER, full_name, layout_of, set_state
 from txraft.typed.model.revisions import REVISION, revision_at
 from txraft.typed.model.stores import (
@@ -63,6 +62,7 @@ from txraft.typed.replica.chunks import Restored, Restoring, chunks_of
 from txraft.typed.replica.places import place_of
 from txraft.typed.replica.running import RunningClass, RunningVersion, clear_entry_cache
 from txraft.typed.replica.scheduler import Scheduler
+from txraft.typed.replica.sources import SECRET_BYTES, Sources
 from txraft.typed.snapshots.digest import METHOD, Fields, digest_of
 from txraft.typed.values.encoding import MAX_DEPTH, Codec, is_deep
 from txraft.typed.versions.additions import Additions
@@ -96,6 +96,7 @@ class TypedStateMachine(MachineExtras):
         also set while only a revision of txraft's parts is pending, which lasts until the last member is upgraded.
     :ivar is_version_pending: whether the running class or one of its parts declares a `version` that isn't active yet.
     :ivar floor: the lower bound for tokens and ids after a restore; see `txraft.typed.versions.token_floor`.
+    :ivar sources: provides the machine's `now`, `elapsed` and `random`.
     :ivar variables: the user's variables outside the state, which commands must not change.
     :ivar transactions: None unless the active version has a `Database`.
     """
@@ -126,6 +127,8 @@ class TypedStateMachine(MachineExtras):
         self.counts: dict[str, Count] = {}
         self.bug_log = BugLog(machine.__module__)
         self._sums = OutcomeSums()
+        self.sources = Sources()
+        self._own_secret = b""  # What this server proposes as the cluster's secret.
         self._compares_tables, self._has_failed_script = True, False
         self._name = machine.__name__
         if not layout_of(machine).methods:
@@ -137,7 +140,7 @@ class TypedStateMachine(MachineExtras):
         classes = [machine, *(each.old for each in self._lineage.migrations)]
         methods = (it for kind in classes for part in layout_of(kind).parts.values() for it in part.methods.values())
         if any(about.unfit and about.is_command for about in map(signature_of, methods)):
-            self.newest_level = Feature.UNFIT_DEFAULTS
+            self.txraft_levels = (Feature.UNFIT_DEFAULTS,)
         self.variables = variables_of(*classes)
         self._summaries: Summaries = {}
         stored = [*filter(has_store, classes)]
@@ -235,7 +238,39 @@ class TypedStateMachine(MachineExtras):
         return {each.name: int(each.recent_s * 1e6) + 1 for each in commands}
 
     def query(self, request: bytes) -> bytes:
-        return self._run(request, False)
+        # `in_present`, inlined for speed.
+        sources = self.sources
+        sources.is_local = True
+        try:
+            return self._run(request, False)
+        finally:
+            sources.is_local = False
+            if sources.was_read:
+                sources.was_read = False
+                clear_entry_cache(self.machine)
+
+    @contextlib.contextmanager
+    def in_present(self) -> Iterator[None]:
+        """Let code that isn't replicated see a query's clocks and random numbers. The block must not yield or await."""
+        clear_entry_cache(self.machine)
+        self.sources.is_local = True
+        try:
+            yield
+        finally:
+            self.sources.is_local = False
+            clear_entry_cache(self.machine)
+
+    def use_present(self, present: Callable[[int, int], tuple[int, int]]) -> None:
+        self.sources.present = present
+
+    def clock_error_ms(self, time_ms: int, elapsed_ms: int) -> int:
+        # A server that restores a snapshot has only the position, and takes that as its base.
+        bases = self.sources.base, self.position
+        return max(abs(time_ms - base[1] - (elapsed_ms - base[2])) for base in bases)
+
+    def use_entropy(self, entropy: Callable[[int], bytes]) -> None:
+        self.sources.entropy, self._own_secret = entropy, entropy(SECRET_BYTES)
+        self.txraft_levels = Feature.RANDOM_SECRET, *self.txraft_levels
 
     def place_of(self, request: bytes) -> tuple[Front, str] | None:
         return place_of(self, self._version, request)
@@ -449,7 +484,8 @@ class TypedStateMachine(MachineExtras):
             method = getattr(type(part), "metrics", None)
             if inspect.isfunction(method) and not hasattr(method, "txraft_kind"):
                 prefix = full_name(path, "").replace(".", "_")
-                found |= {f"{prefix}{name}" if path else name: value for name, value in dict(method(part)).items()}
+                with self.in_present():
+                    found |= {f"{prefix}{name}" if path else name: value for name, value in dict(method(part)).items()}
         return found
 
     # -- timers and the leader's commands. Both are suspended during a migration, which works on a copy of the state.
@@ -471,7 +507,7 @@ class TypedStateMachine(MachineExtras):
     def advance(self, index: int, time_ms: int, elapsed_ms: int) -> None:
         """Move the machine's clocks to an entry's time, and fire the timers that are due. See `ITimedStateMachine`."""
         attributes = self.machine.__dict__
-        attributes["_position"] = index, time_ms, elapsed_ms
+        attributes["_position"] = self.sources.base = index, time_ms, elapsed_ms
         # `clear_entry_cache`, inlined for speed.
         for name in ENTRY_ATTRIBUTES:
             if name in attributes:
@@ -583,10 +619,16 @@ class TypedStateMachine(MachineExtras):
         is_due = with_version and self.upgrade is not None
         if not is_due and (self.active is None or level <= self.active.level):
             return None
-        return self._version.upgrade_to(level, is_due)
+        return self._version.upgrade_to(level, is_due, self._secret_at(level))
 
     def versions_entry(self, level: int) -> bytes:
-        return self._version.make_upgrade(Feature.EXACT_TYPED_STATE, True, revision_at(level))
+        secret = self._secret_at(level)
+        recorded = Feature.RANDOM_SECRET if secret else Feature.EXACT_TYPED_STATE
+        return self._version.make_upgrade(recorded, True, revision_at(level), secret)
+
+    def _secret_at(self, level: int) -> bytes:
+        """Return the secret for the next upgrade entry if all members support `level`; empty if it carries none."""
+        return self._own_secret if level >= Feature.RANDOM_SECRET and not self.sources.secret else b""
 
     def _start(self, kind: type[Machine], machine: Machine) -> RunningClass:
         """Prepare `machine` to apply the entries. `kind` is its class: the newest, or one from before a migration."""
@@ -599,7 +641,7 @@ class TypedStateMachine(MachineExtras):
         if running.machine is getattr(self, "machine", None):
             self._scheduler.version = version
         else:
-            self._scheduler = Scheduler(version, self.txraft_additions, self._sums, self._record_bug)
+            self._scheduler = Scheduler(version, self.txraft_additions, self._sums, self.sources, self._record_bug)
         self.txraft_additions.follow([*version.additions()], running.versions[""])
         self._run = self.txraft_additions.around(self._carry_out if version.transactions is None else self._transact)
         # These are copies and not properties, since the node and the ports read some of them for each request.
@@ -607,6 +649,7 @@ class TypedStateMachine(MachineExtras):
         self.class_versions, self.active, self.upgrade = running.versions, active, version.upgrade
         self.parts, self.counts, self.transactions = version.parts, version.counts, version.transactions
         self._calls, self.is_version_pending = version.calls, version.is_version_pending
+        self.sources.secret = active.secret if active else b""
 
     def _upgrade(self, entry: Upgrade) -> bytes:
         """Apply an upgrade entry, which activates the versions of the machine and its parts."""
@@ -624,7 +667,7 @@ class TypedStateMachine(MachineExtras):
         for path, each in entries.items():
             self.txraft_additions.activate(running.objects[path], running.initial_values(path, each, before.schemas))
         parts = {path: schemas[path] for path in entry.parts}
-        self._activate(running, follow(self.active, entry.schema, entry.level, parts))
+        self._activate(running, follow(self.active, entry.schema, entry.level, parts, entry.secret))
         self._version.make_tables(before)
         self.floor.raise_counters(self.parts.values())
         self._log_versions(before)
@@ -637,6 +680,8 @@ class TypedStateMachine(MachineExtras):
                 self._log.info("version {version} of {name} is active", version=version, name=name)
         if before.active and before.part_versions().get(REVISION) != (now := self.parts_in_force.get(REVISION)):
             self._log.info("revision {revision} of txraft's parts is active", revision=now)
+        if before.active and not before.active.secret and self.sources.secret:
+            self._log.info("from entry {index} on, self.random is seeded with a secret", index=self.position[0])
 
     def follow_from(self, active: ActiveVersion, position: tuple[int, int, int]) -> None:
         """Set the active versions and the last applied entry of a new replica that receives a migration's result."""
@@ -747,7 +792,7 @@ class TypedStateMachine(MachineExtras):
             store.install(restored.rows)
         set_state(running.machine, restored.state)
         self._activate(running, head.in_force)
-        self.machine._position = head.index, head.time_ms, head.elapsed_ms
+        self.machine._position = self.sources.base = head.index, head.time_ms, head.elapsed_ms
         if self.transactions is not None:
             self.transactions.store.repair_stale_indexes()
         self.switching.restore(head.switches)

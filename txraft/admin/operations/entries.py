@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import re
 from collections.abc import Callable
 
 import attrs
@@ -16,6 +17,9 @@ from txraft.sessions.users import LETTER, UserChange
 
 Spell = Callable[[bytes], list[str]]
 """A function that formats a state machine's command, returning one string for each call in it."""
+
+_UPGRADE_WITH_SECRET = re.compile(rb"(\xc0[\x80-\x8f].*\xa6secret\xc4)\x20.{32}", re.DOTALL)
+"""A typed machine's `Upgrade` that ends with a secret. Decoding it would load `txraft.typed` in a plugin's server."""
 
 
 def call_in(kind: EntryKind, data: bytes) -> str | None:
@@ -46,7 +50,9 @@ def call_in(kind: EntryKind, data: bytes) -> str | None:
 
 
 def without_secrets(kind: EntryKind, data: bytes) -> bytes:
-    """Return an entry's data, with the password hash replaced by the word `hidden` if the entry changes a user."""
+    """Return an entry's data, with the word `hidden` for a user's password hash or the secret of `Machine.random`."""
+    if kind is EntryKind.COMMAND and (upgrade := _UPGRADE_WITH_SECRET.fullmatch(data)):
+        return upgrade[1] + b"\x06hidden"
     if kind is not EntryKind.SESSION or not data.startswith(LETTER):
         return data
     try:
@@ -96,7 +102,7 @@ def describe(kind: EntryKind, data: bytes, spell: Spell, with_routine: bool = Tr
     """
     try:
         if kind is EntryKind.COMMAND:
-            return spell(data)
+            return spell(without_secrets(kind, data))
         if kind is EntryKind.SESSION:
             entry = decode_entry(data)
             if isinstance(entry, UserChange):

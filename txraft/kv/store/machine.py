@@ -31,6 +31,7 @@ from typing import Any
 import attrs
 from zope.interface import alsoProvides, implementer
 
+from txraft.core.levels import Level
 from txraft.interfaces import (
     IComparedMachine,
     ILeveledMachine,
@@ -190,7 +191,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     _chosen_way: SnapshotWay | None = None
     digest_method = METHOD
-    newest_level = LEVEL
+    txraft_levels = (Level(LEVEL),)
 
     def __init__(self) -> None:
         super().__init__()

@@ -11,6 +11,7 @@ from __future__ import annotations
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
+from txraft.node.machine.present import needs_new_base
 from txraft.node.machine.state import State
 
 RETRY_MS = 1000
@@ -34,7 +35,7 @@ def check_timer(raft: Raft, state: State) -> None:
         command = state.run(state.proposing.next_command, raft.elapsed_ms)
         if command is not None:
             leader.append_unreserved(EntryKind.COMMAND, command)
-    if _needs_entry(raft, state):
+    if _needs_entry(raft, state) or needs_new_base(raft, state.extras):
         leader.append_time()
 
 

@@ -62,7 +62,7 @@ def store_of(machine: Any) -> Store:
     return store
 
 
-def select(machine: object, sql: str, parameters: Any = (), max_rows: int = MAX_ROWS) -> Rows:
+def select(machine: Any, sql: str, parameters: Any = (), max_rows: int = MAX_ROWS) -> Rows:
     """
     Run a read-only statement or EXPLAIN QUERY PLAN, subject to the query time limit.
 
@@ -70,7 +70,7 @@ def select(machine: object, sql: str, parameters: Any = (), max_rows: int = MAX_
 
     :raises DatabaseError: with a message for the operator.
     """
-    with store_of(machine).reading() as connection:
+    with store_of(machine).reading() as connection, machine.in_present():
         statement = connection.check(sql, parameters, may_explain=True)
         if statement.changes_schema:
             raise InvalidStatement(f"`{shown(sql)}` changes the schema; use `raftctl sql --write` for that")
@@ -130,7 +130,7 @@ def script_of(machine: Any, text: str, rows: str = "", first_row: int = 1) -> Sc
     return Script(statements, values, first_row)
 
 
-def tried(machine: object, script: Script, limit_s: float, is_child: bool = False, counts: bool = False) -> Tried:
+def tried(machine: Any, script: Script, limit_s: float, is_child: bool = False, counts: bool = False) -> Tried:
     """
     Dry-run a SQL script for at most `limit_s` of CPU time.
 
@@ -142,7 +142,8 @@ def tried(machine: object, script: Script, limit_s: float, is_child: bool = Fals
 
     wall_s = query_timer.wall_limit_s(may_retry=original.directory is not None)
     limits = (limit_s,) if is_child else (min(limit_s, query_timer.QUERY_S), wall_s)
-    return (trial.CountingTrial if counts else trial.Trial)(original, *limits).run(script)
+    with machine.in_present():
+        return (trial.CountingTrial if counts else trial.Trial)(original, *limits).run(script)
 
 
 def scripted(outcome: bytes) -> tuple[int, int]:
@@ -155,7 +156,7 @@ def scripted(outcome: bytes) -> tuple[int, int]:
     return repaired(count), int(index)
 
 
-def repair_entry(machine: object, sql: str) -> bytes:
+def repair_entry(machine: Any, sql: str) -> bytes:
     """
     Return a log entry that runs one INSERT, UPDATE or DELETE, in a format that release 0.5 also understands.
 
@@ -164,7 +165,7 @@ def repair_entry(machine: object, sql: str) -> bytes:
 
     :raises DatabaseError: the statement is invalid, fails, or takes too long.
     """
-    with store_of(machine).reading(may_try=True) as connection:
+    with store_of(machine).reading(may_try=True) as connection, machine.in_present():
         statement = connection.check(sql, ())
         if statement.changes_schema:
             raise InvalidStatement(f"only a @migration can change the schema, in `{shown(sql)}`")

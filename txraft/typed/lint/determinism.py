@@ -28,8 +28,7 @@ ADVICE = {
     r"time\.(time|monotonic|perf_counter|process_time|localtime|gmtime)": "use self.now",
     r"datetime\.(datetime|date)\.(now|utcnow|today)": "use self.now",
     r"random\.(?!Random$)|uuid\.uuid[14]": "use self.random",
-    # `self.random` can be predicted from the log, so it is no substitute for these.
-    r"secrets\.|os\.urandom": "let the caller make the secret",
+    r"secrets\.|os\.urandom": "use self.random, or let the caller make the secret",
     r"os\.(environ|getenv|_Environ)": "let the caller pass the value",
     r"builtins\.hash$": "use zlib.crc32, for example",
     r"the default ": "use None, since all calls share it",

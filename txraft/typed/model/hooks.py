@@ -11,20 +11,16 @@ import functools
 import inspect
 from collections.abc import Callable
 from typing import Any, TypeVar, cast
-from weakref import WeakValueDictionary
 
 import attrs
 
 from txraft.errors import FatalError
 from txraft.typed.calls.methods import STOPPING, lines_of
-from txraft.typed.model.machine import _OWNER, Machine, part_types
+from txraft.typed.model.machine import _OWNER, Machine, part_types, replica_of
 from txraft.typed.model.parts import full_name, hooks_in
 from txraft.typed.values.generics import class_of
 
 F = TypeVar("F", bound=Callable[..., Any])
-
-REPLICAS: WeakValueDictionary[int, Any] = WeakValueDictionary()
-"""Maps a machine's `id` to the replica that runs it. It isn't an attribute, because users copy and pickle machines."""
 
 
 @attrs.frozen
@@ -112,7 +108,7 @@ def _report(error: BaseException, hook: str, root: Machine) -> None:
     # Import lazily, because clients also import this module and don't need Twisted.
     from twisted.logger import Logger
 
-    if (replica := REPLICAS.get(id(root))) is not None and replica.machine is root:
+    if (replica := replica_of(root)) is not None:
         replica.bug = error, lines_of(error)
         if not replica.bug_log.admit((hook, type(error).__name__, *lines_of(error))):
             return

@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 from types import FunctionType, MappingProxyType, NoneType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -54,6 +55,9 @@ NEW_STORE = "_txraft_new_store"
 """The name of the method that creates a `Store`. Only `Database` defines it. See `txraft.typed.model.stores`."""
 BUILTIN_PARTS = "txraft.parts."
 """The module name prefix of txraft's built-in parts."""
+
+REPLICAS: WeakValueDictionary[int, Any] = WeakValueDictionary()
+"""Maps a machine's `id` to the replica that runs it. It isn't an attribute, because users copy and pickle machines."""
 
 Due = dt.timedelta | dt.datetime | None
 
@@ -156,9 +160,9 @@ class Machine:
         The time of the command, in UTC. It is the same on every server, and never decreases.
 
         The leader records this time when it appends the command to the log, after any wait in a busy server's queue. In
-        a query, it is the time of the last command, or of a later log entry. In a test, you can set it.
+        a query, it is the present time, which can step back slightly between servers. In a test, you can set it.
         """
-        return EPOCH + MS * self._position[1]
+        return EPOCH + MS * _position_of(self)[1]
 
     @_of_entry
     def elapsed(self) -> dt.timedelta:
@@ -166,16 +170,20 @@ class Machine:
         The cluster's monotonic clock: the time that has elapsed so far. Use it for durations, such as leases.
 
         It is the same on every server, and never decreases. If the system clocks are adjusted, `now` jumps, but
-        `elapsed` doesn't. In a test, you can set it.
+        `elapsed` doesn't. Like `now`, it shows the present in a query. In a test, you can set it.
         """
-        return MS * self._position[2]
+        return MS * _position_of(self)[2]
 
     @_of_entry
     def random(self) -> Random:
-        """A random generator that is seeded anew for each command, identically on all servers. A test can set it."""
-        seed = "{} {}".format(*self._position)
-        number = self.__dict__.get(IN_PACK)
-        return Random(seed if number is None else f"{seed} {number}")
+        """
+        A random generator that is seeded anew for each command, identically on all servers. A test can set it.
+
+        The seed depends on a secret of the cluster, so clients can't predict the values. In a query, the operating
+        system provides the seed.
+        """
+        replica = replica_of(self)
+        return Random(seed_of(self)) if replica is None else cast(Random, replica.sources.random(seed_of(self)))
 
     def wake_at(self) -> Due | tuple[Due, ...]:
         """
@@ -201,6 +209,27 @@ class Machine:
 
         Only `raftctl simulate` calls it, after every batch of commands. Don't change the state.
         """
+
+
+def replica_of(machine: Machine) -> Any:
+    """Return the `TypedStateMachine` that runs a machine, or None for a part or a plain object."""
+    replica = REPLICAS.get(id(machine))
+    return replica if replica is not None and replica.machine is machine else None
+
+
+def _position_of(machine: Machine) -> tuple[int, int, int]:
+    """Return the position whose times the running code sees. See `txraft.typed.replica.sources`."""
+    replica = replica_of(machine)
+    if replica is None or not replica.sources.is_local:
+        return machine._position
+    return cast(tuple[int, int, int], replica.sources.local_position(machine._position))
+
+
+def seed_of(machine: Machine) -> str:
+    """Return the public part of the seed of `machine.random`, which is unique to the running command."""
+    seed = "{} {}".format(*machine._position)
+    number = machine.__dict__.get(IN_PACK)
+    return seed if number is None else f"{seed} {number}"
 
 
 def command(method: Callable[Concatenate[M, P], R]) -> Callable[Concatenate[Machine, P], R]:

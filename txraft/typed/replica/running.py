@@ -260,22 +260,22 @@ class RunningVersion:
             store.install(self.transactions.store.detach())
         return machine
 
-    def upgrade_to(self, level: int, with_version: bool) -> bytes:
+    def upgrade_to(self, level: int, with_version: bool, secret: bytes) -> bytes:
         """
         Return the log entry that activates a protocol level and, if `with_version` is true, the class's versions.
 
         The entry is cached, so repeated calls return identical bytes.
         """
         if (level, with_version) not in self._upgrades:
-            self._upgrades[level, with_version] = self.make_upgrade(level, with_version)
+            self._upgrades[level, with_version] = self.make_upgrade(level, with_version, secret=secret)
         return self._upgrades[level, with_version]
 
-    def make_upgrade(self, level: int, with_version: bool, revision: int | None = None) -> bytes:
+    def make_upgrade(self, level: int, with_version: bool, revision: int | None = None, secret: bytes = b"") -> bytes:
         """
         Build the log entry that activates a protocol level and, if `with_version` is true, the class's versions.
 
         Unlike the cached `upgrade_to`, this recomputes the initial values of added attributes. `revision` is the
-        highest revision of the built-in parts that all members support.
+        highest revision of the built-in parts that all members support. For `secret`, see `Upgrade`.
         """
         schemas = self.running.schemas if with_version or self.active is None else self.schemas
         if self.running.layout.is_new and schemas is self.running.schemas:
@@ -292,7 +292,7 @@ class RunningVersion:
                 before.get(path, 0), schema, encode({name: getattr(new[path], name) for name in added})
             )
         root = entries.pop("")
-        return UPGRADE + upgrades.encode(msgspec.structs.replace(root, level=int(level), parts=entries))
+        return UPGRADE + upgrades.encode(msgspec.structs.replace(root, level=int(level), parts=entries, secret=secret))
 
     def additions(self) -> Iterator[Added]:
         """

@@ -3,7 +3,6 @@
 from __future__ import annotations
 
 from collections.abc import Callable
-from random import Random
 from typing import Any
 
 from txraft.typed.calls.methods import (
@@ -15,6 +14,7 @@ from txraft.typed.calls.prefixes import FROM_LEADER
 from txraft.typed.model.parts import full_name
 from txraft.typed.model.timers import NEVER, Timer, TimerDeadlines, deadlines_of, earliest
 from txraft.typed.replica.running import RunningVersion, clear_entry_cache
+from txraft.typed.replica.sources import Sources
 from txraft.typed.snapshots.image import shown
 from txraft.typed.timer_faults import NO_RESULT, TimerFaults
 from txraft.typed.versions.additions import Additions
@@ -34,10 +34,15 @@ class Scheduler:
     """
 
     def __init__(
-        self, version: RunningVersion, additions: Additions, sums: OutcomeSums, on_bug: Callable[[BaseException], None]
+        self,
+        version: RunningVersion,
+        additions: Additions,
+        sums: OutcomeSums,
+        sources: Sources,
+        on_bug: Callable[[BaseException], None],
     ) -> None:
         self.version, self._machine, self._name = version, version.running.machine, version.running.name
-        self._additions, self._sums, self._on_bug = additions, sums, on_bug
+        self._additions, self._sums, self._sources, self._on_bug = additions, sums, sources, on_bug
         self._timers = TimerFaults()
         self._dues: tuple[object, TimerDeadlines] = None, NEVER  # Caches a log position and the deadlines at it.
         # `_asked` is the time and log position at which the `on_leader` methods were last called. `_proposed` has, for
@@ -81,7 +86,7 @@ class Scheduler:
             if dues is not NEVER and dues.any_reached(elapsed_ms, time_ms):
                 if not has_woken:
                     # `wake` must get different random numbers from the command at this index.
-                    self._machine.random, has_woken = Random(f"wake {index} {time_ms}"), True
+                    self._machine.random, has_woken = self._sources.random(f"wake {index} {time_ms}"), True
                 self._attempt(timer.wake, is_changing=True)
                 fault = self._timers.faults.get(timer.wake)
                 self._sums.add_wake(index, path, fault.kind if fault else None)

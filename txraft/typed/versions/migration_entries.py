@@ -26,7 +26,7 @@ from txraft.core.levels import Feature
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
 from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
-from txraft.typed.model.machine import Machine, has_store
+from txraft.typed.model.machine import Machine, has_store, seed_of
 from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import full_name, parts_in, set_state, state_of
 from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, store_path, transactions_of
@@ -311,9 +311,11 @@ class Attempt:
             for path, part in parts_in(old).items():
                 if path in self._replica.parts and part._txraft_revision > 1:
                     part._txraft_revision = self._replica.parts[path]._txraft_revision
-        for name in ("now", "elapsed", "random"):
+        for name in ("now", "elapsed"):
             vars(old).pop(name, None)
         old._position = self._position
+        # A copy has no replica from which it could get the secret.
+        old.random = self._replica.sources.random(seed_of(old))
         with contextlib.ExitStack() as closing:
             rows, store = self._old_rows(old, closing), store_in(successor.machine)
             # Use the logged schema: by now, this server's class may declare objects that a later script has created.

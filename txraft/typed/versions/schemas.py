@@ -101,6 +101,8 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar level: the `Level` that all members support. An entry that only raises the level repeats the active version.
     :ivar parts: an `Upgrade` for each part, by path, including nested parts. Their own `level` and `parts` are omitted.
         The entry has no effect if the `after` of any of them isn't active.
+    :ivar secret: becomes `ActiveVersion.secret`, unless the cluster has one. It is the last field, where
+        `txraft.admin.operations.entries.without_secrets` finds it.
     """
 
     after: int
@@ -108,6 +110,7 @@ class Upgrade(msgspec.Struct, frozen=True, omit_defaults=True):
     state: bytes
     level: int = Level.V0_2.value
     parts: dict[str, Upgrade] = {}
+    secret: bytes = b""
 
     def applies_to(self, active: Mapping[str, Schema]) -> bool:
         """
@@ -130,6 +133,8 @@ class ActiveVersion(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar parts: the schema of each part, by path. Their calls are in `calls`.
     :ivar marks: for each method with a renumbered enum, by full name, the version that renumbered it. See
         `txraft.typed.model.numbering`.
+    :ivar secret: the key with which the seeds of `Machine.random` are hashed. It never changes once it is set. It is
+        empty until all members have `Feature.RANDOM_SECRET`.
     """
 
     schema: Schema
@@ -137,6 +142,7 @@ class ActiveVersion(msgspec.Struct, frozen=True, omit_defaults=True):
     level: int = Level.V0_2.value
     parts: dict[str, Schema] = {}
     marks: dict[str, int] = {}
+    secret: bytes = b""
 
     @property
     def schemas(self) -> dict[str, Schema]:
@@ -218,18 +224,23 @@ def _outlines(part: Part) -> dict[str, bytes]:
 
 
 def follow(
-    before: ActiveVersion | None, schema: Schema, level: int = Level.V0_2, parts: Mapping[str, Schema] | None = None
+    before: ActiveVersion | None,
+    schema: Schema,
+    level: int = Level.V0_2,
+    parts: Mapping[str, Schema] | None = None,
+    secret: bytes = b"",
 ) -> ActiveVersion:
     """Return the `ActiveVersion` after `schema` and the schemas of these parts have replaced `before`."""
-    marks = before.marks if before else {}
+    before = before or ActiveVersion(schema, [], level)
+    marks = before.marks
     calls = {
         marked(tag.encode(), marks.get(full_name(path, name), 0)).decode()
         for path, each in {"": schema, **(parts or {})}.items()
         for name, method in each.methods.items()
         for tag in tags_of(full_name(path, name), method.parameters).values()
     }
-    level = int(max(level, before.level if before else 0))
-    return ActiveVersion(schema, sorted(calls | {*(before.calls if before else ())}), level, dict(parts or {}), marks)
+    level, secret = int(max(level, before.level)), before.secret or secret
+    return ActiveVersion(schema, sorted(calls | {*before.calls}), level, dict(parts or {}), marks, secret)
 
 
 def misfits(

@@ -1,0 +1,51 @@
+"""
+Where a replica's `now`, `elapsed` and `random` come from.
+
+| code                               | clocks             | random numbers                                     |
+|------------------------------------|--------------------|----------------------------------------------------|
+| commands, timers and migrations    | the log entry's    | the entry's position, hashed with the secret       |
+| queries, metrics, an operator's    | the present        | the operating system                               |
+| `SELECT` and dry run ("local")     |                    |                                                    |
+
+Only a node provides the present, and only a real server provides entropy. Without them, as in `InMemory` and `raftctl
+simulate`, local code sees the last entry's values, and the cluster has no secret. So those runs can be repeated.
+"""
+
+from __future__ import annotations
+
+import hmac
+from collections.abc import Callable
+from random import Random
+
+SECRET_BYTES = 32
+
+
+class Sources:
+    """
+    The clocks and the random generators of one replica.
+
+    :ivar base: the position of the last entry that advanced the clocks, as `(index, time_ms, elapsed_ms)`.
+    :ivar secret: the cluster's `ActiveVersion.secret`.
+    :ivar present: see `MachineExtras.use_present`. `entropy` is that of `MachineExtras.use_entropy`.
+    :ivar is_local: whether code that isn't replicated is running.
+    :ivar was_read: whether that code has read a value, which the machine has then cached.
+    """
+
+    def __init__(self) -> None:
+        self.base = 0, 0, 0
+        self.secret = b""
+        self.present: Callable[[int, int], tuple[int, int]] | None = None
+        self.entropy: Callable[[int], bytes] | None = None
+        self.is_local = self.was_read = False
+
+    def local_position(self, position: tuple[int, int, int]) -> tuple[int, int, int]:
+        """Return the last entry's `position`, with the times that local code sees."""
+        self.was_read = True
+        return position if self.present is None else (position[0], *self.present(*self.base[1:]))
+
+    def random(self, seed: str) -> Random:
+        """Return a generator for the running code. `seed` is public, and unique to a command or a timer's entry."""
+        if self.is_local and self.entropy is not None:
+            self.was_read = True
+            return Random(self.entropy(SECRET_BYTES))
+        return Random(hmac.digest(self.secret, seed.encode(), "sha256") if self.secret else seed)
