@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from functools import partial
+from math import inf
 from typing import Any, get_args
 
 import pytest
@@ -353,3 +355,109 @@ def test_a_command_that_may_be_in_a_snapshot_is_not_sent_again():
     assert follower.snapshots.receiver.received_count == 1
     assert [server.machine.commands for server in cluster.servers.values()] == [[b"a"]] * 3
     assert isinstance(written[0], OutcomeUnknown)
+
+
+def lose_answers(cluster: Cluster, leader: RaftNode, follower: RaftNode, count: int = 1) -> list[list[Any]]:
+    """Commit commands of a follower that hears nothing from the leader. Each is forwarded in a message of its own."""
+    machine = cluster.servers[leader.settings.server_id].machine
+    cluster.network.cut(leader.settings.server_id, follower.settings.server_id)
+    written = []
+    for number in range(count):
+        written.append(outcome(follower.propose(command := b"lost %d" % number)))
+        assert cluster.run_until(lambda command=command: command in machine.commands, 1)
+    return written
+
+
+def shake_hands(cluster: Cluster, leader: RaftNode, follower: RaftNode) -> None:
+    """Replace the connections, so that the messages in transit are lost."""
+    cluster.network.heal()
+    cluster.network.reset()
+    assert cluster.network.reached(cluster.servers[leader.settings.server_id].transport, follower.settings.server_id)
+
+
+def never_ask_again(follower: RaftNode) -> None:
+    """Otherwise, the answers to the follower's next question might overtake the entries by chance."""
+    follower._forwarder.outbox._ask_at = inf
+
+
+@pytest.mark.parametrize("handshakes", [1, 3])
+@pytest.mark.parametrize("count", [1, WINDOW])
+def test_answers_that_were_lost_with_a_link_arrive_before_their_entries(count, handshakes):
+    cluster, leader, follower = led()
+    for number in range(3 * WINDOW):
+        assert cluster.run_until(partial(bool, outcome(follower.propose(b"earlier %d" % number))), 1)
+    written = lose_answers(cluster, leader, follower, count)
+    never_ask_again(follower)
+    for _ in range(handshakes):
+        shake_hands(cluster, leader, follower)
+    assert cluster.run_until(lambda: all(written), 1)
+    assert written == [[3 * WINDOW + 1 + number] for number in range(count)]
+
+
+def test_an_answer_for_an_earlier_process_gives_no_command_a_result():
+    """C11. Each process counts its messages from 1."""
+    cluster, leader, follower = led()
+    follower_id = follower.settings.server_id
+    lose_answers(cluster, leader, follower)
+    cluster.crash(follower_id)
+    cluster.network.heal()
+    cluster.start(follower_id)
+    cluster.servers[follower_id].disk_seconds = lambda: 0.1  # So the earlier process's command isn't applied yet.
+    follower = cluster.node(follower_id)
+    assert cluster.run_until(lambda: follower.raft.leader_id is not None, 1)
+    written = outcome(follower.propose(b"new"))
+    assert cluster.run_until(lambda: follower._forwarder.outbox.awaits_answers, 1)
+    assert cluster.servers[follower_id].machine.commands == []
+    shake_hands(cluster, leader, follower)
+    assert cluster.run_until(lambda: bool(written), 2)
+    assert written == [2]
+
+
+@pytest.mark.parametrize("overtaken_by", ["entry", "snapshot"])
+def test_an_answer_after_its_entry_was_applied_gives_no_other_commands_result(overtaken_by):
+    """C11"""
+    cluster, leader, follower = led()
+    [written] = lose_answers(cluster, leader, follower)
+    never_ask_again(follower)
+    if overtaken_by == "snapshot":
+        leader.take_snapshot()
+        assert cluster.run_until(lambda: leader.raft.log.base_index > follower.raft.log.last_index, 1)
+    cluster.network.heal()
+    assert cluster.run_until(lambda: follower.raft.applied_index == leader.raft.applied_index, 1)
+    assert (written, follower.snapshots.receiver.received_count) == ([], overtaken_by == "snapshot")
+    shake_hands(cluster, leader, follower)
+    leader.propose(b"other")
+    assert cluster.run_until(lambda: bool(written), 1)
+    assert isinstance(written[0], OutcomeUnknown) and "came after the entry" in str(written[0])
+
+
+def test_a_deposed_leaders_answer_gives_no_result_of_the_entry_that_replaced_its_own():
+    """C11"""
+    cluster, leader, follower = led()
+    leader_id = leader.settings.server_id
+    others = [each for each in cluster.ids if each != leader_id]
+    for other in others:
+        cluster.network.cut(leader_id, other)
+    written = outcome(follower.propose(b"a"))
+    last_index = leader.raft.log.last_index
+    assert cluster.run_until(lambda: leader.raft.log.last_index > last_index, 1)
+    never_ask_again(follower)
+    assert cluster.run_until(lambda: any(cluster.node(each).raft.leader_id == each for each in others), 2)
+    [successor] = [cluster.node(each) for each in others if cluster.node(each).raft.leader_id == each]
+    successor.propose(b"other")
+    shake_hands(cluster, leader, follower)
+    assert cluster.run_until(lambda: bool(written), 2)
+    assert isinstance(written[0], OutcomeUnknown) and "another entry replaced it" in str(written[0])
+
+
+def test_a_handshake_repeats_only_the_last_answers_of_each_followers_newest_stream():
+    inbox = Inbox(3)
+    for sender, stream, count in [("s2", 7, 1), ("s3", 9, 1), ("s2", 5, 5 * WINDOW)]:
+        for id_ in range(1, count + 1):
+            assert inbox.accept(sender, Propose(3, stream, id_, RUNS))
+        for id_ in sorted(range(1, count + 1), key=lambda id_: id_ == count - 1):
+            inbox.answer(sender, Proposed(3, stream, id_))
+    assert [(sender, answer.stream, answer.id) for sender, answer in inbox.recent_answers()] == [
+        *(("s2", 5, id_) for id_ in range(4 * WINDOW + 1, 5 * WINDOW + 1)),
+        ("s3", 9, 1),
+    ]

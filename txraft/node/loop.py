@@ -171,7 +171,11 @@ class Loop:
         """Tell the core and the components that a handshake with another server is complete."""
         self._has_chores = True
         self._round_trips.met()
-        self.flush(self._links.introduce)
+        self.flush(self._on_handshake)
+
+    def _on_handshake(self, raft: Raft) -> None:
+        self._forwarder.repeat_answers()
+        self._links.introduce(raft)
 
     def arriving(self, sender: str) -> None:
         """Tell the core that a long message from `sender` is still arriving, so that the peer doesn't seem silent."""

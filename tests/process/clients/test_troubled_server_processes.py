@@ -5,8 +5,10 @@ from __future__ import annotations
 import http.client
 import itertools
 import json
+import signal
 import time
 from collections import Counter
+from pathlib import Path
 
 import pytest
 
@@ -19,6 +21,8 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 
 CALM = ("min_election_timeout=500", "max_election_timeout=1000", "forward_timeout=3000")
 """On a busy host, shorter timeouts would cause elections of their own."""
+
+JSON = {"Content-Type": "application/json"}
 
 PLUGIN = """\
 import os, time
@@ -79,8 +83,9 @@ class Shop(Machine):
     sold: list[int]
 
     @command
-    def sell(self, number: int) -> None:
+    def sell(self, number: int) -> int:
         self.sold.append(number)
+        return number
 
     @query
     def look(self) -> tuple[list[int], int]:
@@ -103,7 +108,7 @@ os.fdatasync = fdatasync
 
 class Shop(Machine):
     @command
-    def sell(self, number: int) -> None: ...
+    def sell(self, number: int) -> int: ...
 
     @query
     def look(self) -> tuple[list[int], int]:
@@ -187,7 +192,7 @@ def test_a_server_whose_disk_hangs_refuses_http_commands_without_running_them(sh
         connection = http.client.HTTPConnection("127.0.0.1", api_port, DEADLINE_S)
         stack.callback(connection.close)
         body = json.dumps({"number": (number := next(numbers))})
-        connection.request("POST", "/call/sell", body, {"Content-Type": "application/json"})
+        connection.request("POST", "/call/sell", body, JSON)
         return number, connection.getresponse().status
 
     assert sell() == (0, 200)
@@ -196,3 +201,34 @@ def test_a_server_whose_disk_hangs_refuses_http_commands_without_running_them(sh
     (follower.directory / "hung").unlink()
     assert sell() == (3, 200)
     assert stack.enter_context(connect(Shop, f"127.0.0.1:{leader.client_port}")).look()[0] == [0, 1, 3]
+
+
+def is_dialled(server):
+    """Return whether a connection to the server's `rpc_port` is waiting to be accepted."""
+    rows = [line.split() for line in Path("/proc/net/tcp").read_text().splitlines()]
+    listening = [row for row in rows if row[1].endswith(f":{server.rpc_port:04X}") and row[3] == "0A"]
+    return any(int(row[4].partition(":")[2], 16) for row in listening)
+
+
+def test_http_commands_at_a_paused_follower_get_their_results(shop, stack):
+    leader, follower, api_port = shop
+    connections = [http.client.HTTPConnection("127.0.0.1", api_port, DEADLINE_S) for _ in range(16)]
+
+    def sell(numbers):
+        for connection, number in zip(connections, numbers, strict=True):
+            connection.request("POST", "/call/sell", json.dumps({"number": number}), JSON)
+
+    def replies():
+        return [(each.status, json.load(each)) for each in (connection.getresponse() for connection in connections)]
+
+    for connection in connections:
+        stack.callback(connection.close)
+    sell(range(16))
+    assert replies() == [(200, number) for number in range(16)]
+    follower.process.send_signal(signal.SIGSTOP)
+    sell(range(16, 32))
+    output = leader.directory / "output"
+    wait_until(lambda: f"link to {follower.server_id}: no answer" in output.read_text(), "the link is cut")
+    wait_until(lambda: is_dialled(follower), "the leader waits for a handshake")
+    follower.process.send_signal(signal.SIGCONT)
+    assert replies() == [(200, number) for number in range(16, 32)]

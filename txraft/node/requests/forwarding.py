@@ -15,6 +15,10 @@ A command must not be appended twice, and a client's commands must stay in order
   follower waits until it has applied an entry of a later term. From then on, no more entries of the old leader can be
   committed. So the follower can send the commands that aren't in its log to the new leader, followed by later commands.
 
+A response is only useful if it arrives before its entries are applied, because results aren't kept. A lost connection
+may have taken any number of responses with it. So after a handshake, the leader repeats its recent responses before it
+sends entries. The follower ignores those that it isn't waiting for, such as the responses to its previous process.
+
 Reads need no such care. A follower asks the leader for its *read index*: the entry up to which the log must be applied
 before the reads are answered. The follower then answers from its own state machine. Thesis §6.4.
 
@@ -276,8 +280,20 @@ class Inbox:
         stream = self._streams[sender, message.stream]
         if message.id > stream.last_id and not message.runs:
             return [Proposed(message.term, message.stream, message.id, ProposeOutcome.NOT_RECEIVED)]
-        answers = [answer for answer in stream.answers if answer.id >= message.id]
-        return sorted(answers, key=lambda answer: answer.id)
+        return stream.answers_from(message.id)
+
+    def recent_answers(self) -> list[tuple[str, Proposed]]:
+        """
+        Return all responses that a follower may still be waiting for, in order, as (follower's id, response).
+
+        A follower only waits for the last `WINDOW` messages of its newest stream.
+        """
+        newest = {sender: stream for (sender, _), stream in self._streams.items()}
+        return [
+            (sender, answer)
+            for sender, stream in newest.items()
+            for answer in stream.answers_from(stream.last_id - WINDOW + 1)
+        ]
 
 
 @attrs.define
@@ -292,6 +308,10 @@ class _Stream:
     is_closed: bool = False
     # Responses aren't stored in id order. Up to 2 * WINDOW - 2 others may follow one that the sender is still missing.
     answers: deque[Proposed] = attrs.field(factory=lambda: deque(maxlen=2 * WINDOW))
+
+    def answers_from(self, first_id: int) -> list[Proposed]:
+        """Return the stored responses to the message `first_id` and to later ones, in the order of their ids."""
+        return sorted((answer for answer in self.answers if answer.id >= first_id), key=lambda answer: answer.id)
 
 
 class Forwarder:
@@ -550,6 +570,15 @@ class Forwarder:
         for sender, message, offset in accepted:
             answer = Proposed(message.term, message.stream, message.id, first_index=first_index + offset)
             self._inbox.answer(sender, answer)
+            self._send(sender, answer)
+
+    def repeat_answers(self) -> None:
+        """
+        Resend the responses that may have been lost with a connection. Call this after a handshake, before the flush.
+
+        The transport doesn't report which peer has connected, so all followers get their responses again.
+        """
+        for sender, answer in self._inbox.recent_answers():
             self._send(sender, answer)
 
     # -- reads
