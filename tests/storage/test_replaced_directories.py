@@ -233,6 +233,22 @@ def test_an_earlier_segment_that_is_no_outdated_copy_does_not_stop_the_server(ma
     assert not (site.data / BAR).exists()
 
 
+def test_the_regular_check_opens_no_segment_for_writing(make_site, monkeypatch):
+    """Closing such a file is an inotify event, which makes a backup tool read the whole segment again."""
+    site, modes, real_open = make_site(), set(), os.open
+    site.write(10, 1000)
+
+    def note_mode(path, flags, *more):
+        if ".log.0" in path:
+            modes.add(flags & os.O_ACCMODE)
+        return real_open(path, flags, *more)
+
+    monkeypatch.setattr(os, "open", note_mode)
+    site.check()
+    monkeypatch.undo()
+    assert modes == {os.O_RDONLY}
+
+
 def test_a_snapshot_replaces_an_earlier_segment_that_was_emptied(make_site):
     site = make_site()
     site.write(10, 1000)

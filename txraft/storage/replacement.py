@@ -45,7 +45,7 @@ from txraft.storage.segment import END_MARK, HEADER_BYTES, BadHeader, OtherForma
 from txraft.storage.snapshot_file import SnapshotFileReader, SnapshotFileWriter, verify
 from txraft.storage.snapshots import SNAPSHOT_NAME, last_entry_of
 from txraft.storage.state_file import StateFile
-from txraft.storage.stopped import Paths
+from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.util import directory_guards
 
 LOG_CHECK_S = 0.05
@@ -243,7 +243,8 @@ class DirectoryGuard:
         :param segments: those of the open log.
         """
         with suppress(OSError, StorageError):
-            self._has_outdated_segment = has_unsealed_segment(self._files, self._paths.log_file, segments)
+            # Opening a segment for writing would make a tool that watches it with inotify read it again.
+            self._has_outdated_segment = has_unsealed_segment(ReadOnlyFiles(), self._paths.log_file, segments)
 
     def remove_emptied(self, segments: Sequence[Segment]) -> None:
         """
