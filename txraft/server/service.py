@@ -111,9 +111,9 @@ class ServerService(MultiService):
         stop: Callable[[], Deferred[Any]] = super().stopService
         return self._node.leave().addCallback(lambda _: stop()).addBoth(self._stopped)
 
-    def client_ports(self) -> list[int]:
-        """Return the numbers of the ports that the state machine's service has open."""
-        return [port for part in self if isinstance(part, FrontEnd) for port in part.port_numbers()]
+    def client_ports(self) -> list[IListeningPort]:
+        """Return the ports that the state machine's service has open."""
+        return [port for part in self if isinstance(part, FrontEnd) for port in part.open_ports()]
 
     def _stopped(self, outcome: Any) -> Any:
         self._hangs.stop()
@@ -356,11 +356,10 @@ class FrontEnd(Part):
                 port.stopListening()
             raise
 
-    def port_numbers(self) -> list[int]:
+    def open_ports(self) -> list[IListeningPort]:
         """Return the ports that the service has open, even if it is still starting."""
         new = set() if self._other_ports is None else self._listening() - self._other_ports
-        addresses: list[Any] = [port.getHost() for port in {*self._ports, *new} if getattr(port, "connected", True)]
-        return [address.port for address in addresses if hasattr(address, "port")]
+        return [port for port in {*self._ports, *new} if getattr(port, "connected", True)]
 
     def _listening(self) -> set[Any]:
         return {reader for reader in self._reactor.getReaders() if IListeningPort.providedBy(reader)}

@@ -5,9 +5,10 @@ import os
 import signal
 import socket
 
+import psutil
 import pytest
 
-from tests.support.processes import TWISTD, ask, free_ports, is_gone, run, wait_until
+from tests.support.processes import DEADLINE_S, TWISTD, ask, free_ports, is_gone, run, wait_until
 
 pytestmark = pytest.mark.process
 
@@ -59,13 +60,25 @@ def work():
     os.rename("new.pid", "worker.pid")
     threading.Event().wait(300)
 
-def fork_pool():
+def fork_pool(workers=1):
     global pool
-    (pool := multiprocessing.get_context("fork").Pool(1)).apply_async(work)
+    (pool := multiprocessing.get_context("fork").Pool(workers)).apply_async(work)
 
 def fork_executor():
     global pool
     (pool := concurrent.futures.ProcessPoolExecutor(1, multiprocessing.get_context("fork"))).submit(work)
+
+class Echo(protocol.DatagramProtocol):
+    def datagramReceived(self, data, address):
+        pool.apply_async(reply, [address])
+
+def listen(how, *arguments, **options):
+    from twisted.internet import reactor
+    global extra
+    extra = getattr(reactor, how)(*arguments, **options)
+
+def reply(address):
+    extra.write(b"worker", address)
 
 def hand_over_port(door, data):
     (port := door.transport.server).stopReading()
@@ -123,6 +136,11 @@ class Daemon:
 
     def send(self, number):
         os.kill(int(self.pid_file.read_text()), number)
+
+    def kill(self):
+        server = int(self.pid_file.read_text())
+        os.kill(server, signal.SIGKILL)
+        wait_until(lambda: is_gone(server), "the end of the daemon")
 
     def count_and_stop(self, expected):
         started = self.start()
@@ -232,11 +250,47 @@ def forked_worker(daemon, line):
 def test_a_killed_server_restarts_beside_the_pool_that_its_plugin_has_forked(daemon, line):
     with forked_worker(daemon, line) as worker:
         assert ask(daemon.port, "next") == "1"
-        server = int(daemon.pid_file.read_text())
-        daemon.send(signal.SIGKILL)
-        wait_until(lambda: is_gone(server), "the end of the daemon")
+        daemon.kill()
         daemon.count_and_stop("2")
         assert not is_gone(worker)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "arguments",
+    [
+        pytest.param("'listenUDP', {port}, Echo(), '127.0.0.1'", id="UDP"),
+        pytest.param("'listenUDP', {port}, Echo(), '::1'", id="UDP over IPv6"),
+        pytest.param("'listenMulticast', {port}, Echo(), '127.0.0.1'", id="multicast"),
+        pytest.param("'listenUNIX', chr(0) + 'till{port}', protocol.Factory()", id="UNIX"),
+        pytest.param("'listenUNIXDatagram', chr(0) + 'till{port}', Echo()", id="UNIX datagrams"),
+    ],
+)
+def test_a_pool_releases_other_kinds_of_ports_when_its_server_is_killed(daemon, arguments):
+    try:
+        socket.create_server(("::1", 0), family=socket.AF_INET6).close()
+    except OSError:
+        if "::1" in arguments:
+            pytest.skip("this host has no IPv6")
+    listening = f"listen({arguments.format(port=free_ports(1)[0])})"
+    statsd = "listen('listenUDP', 0, Echo(), '127.0.0.1')"
+    with forked_worker(daemon, f"{listening}; {statsd}; fork_pool()") as worker:
+        assert ask(daemon.port, "next") == "1"
+        daemon.kill()
+        started = daemon.start(service="service = Wrapper(service)", started=listening)
+        assert (started.returncode, started.stderr) == (0, "")
+        assert ask(daemon.port, "next") == "2"
+        assert len(psutil.Process(worker).net_connections("udp")) == 1, "the worker can still send its metrics"
+
+
+@pytest.mark.long
+def test_a_worker_of_a_pool_can_reply_from_the_udp_port_of_its_server(daemon):
+    [port] = free_ports(1)
+    line = f"listen('listenUDP', {port}, Echo(), '127.0.0.1'); fork_pool(workers=2)"
+    with forked_worker(daemon, line), socket.socket(type=socket.SOCK_DGRAM) as client:
+        client.settimeout(DEADLINE_S)
+        client.sendto(b"ping", ("127.0.0.1", port))
+        assert client.recvfrom(99) == (b"worker", ("127.0.0.1", port))
 
 
 @pytest.mark.long
