@@ -5,9 +5,9 @@ from random import Random
 
 import pytest
 
-from tests.support.processes import wait_until
+from tests.support.processes import DEADLINE_S, wait_until
 from tests.support.releases import check_out
-from tests.support.rollouts import KEPT, Cluster, Release, shop
+from tests.support.rollouts import KEPT, Cluster, Host, Release, shop
 
 pytestmark = [pytest.mark.long, pytest.mark.cold]
 
@@ -16,10 +16,14 @@ SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
 SEEDED = "self.random is seeded with a secret"
 
 
+def checkout_in(directory):
+    (directory / "earlier").mkdir()
+    return check_out("0.13", directory / "earlier")
+
+
 class OfRelease013(Cluster):
     def __init__(self, directory, stack):
-        (directory / "earlier").mkdir()
-        self.checkout = check_out("0.13", directory / "earlier")
+        self.checkout = checkout_in(directory)
         super().__init__(directory, stack, RELEASE, 3, SETTINGS)
 
     def start(self, host, release):
@@ -34,7 +38,7 @@ class OfRelease013(Cluster):
         return price in {str(Random(seed).getrandbits(64)) for seed in seeds}
 
 
-def test_the_secret_begins_after_the_last_upgrade_and_keeps_release_0_13_out(tmp_path, stack):
+def test_the_secret_begins_after_the_last_upgrade_and_survives_a_crash(tmp_path, stack):
     cluster = OfRelease013(tmp_path, stack)
     stack.callback(lambda: print(cluster.logs()))
     for host in cluster.hosts:
@@ -52,7 +56,17 @@ def test_the_secret_begins_after_the_last_upgrade_and_keeps_release_0_13_out(tmp
     assert not cluster.can_be_guessed()
     assert cluster.logged_alarms() == []
 
-    cluster.hosts[0].stop()
-    cluster.start(cluster.hosts[0], RELEASE)
-    wait_until(lambda: "install txraft 0.14 or later" in cluster.hosts[0].output, "the old release is refused")
-    assert not cluster.can_be_guessed()
+
+@pytest.mark.parametrize("end", [Host.kill, Host.stop])
+def test_release_0_13_refuses_a_log_or_a_snapshot_with_a_secret(tmp_path, stack, end):
+    """It would replay the commands with different random values."""
+    cluster = Cluster(tmp_path, stack, RELEASE, 1)
+    [host] = cluster.hosts
+    cluster.order()
+    end(host)
+    host.checkout = checkout_in(tmp_path)
+    host.start()
+    assert host.process.wait(DEADLINE_S) == 1 and "Upgrade txraft here" in host.output
+    host.checkout = None
+    host.start()
+    assert cluster.outcome() == KEPT

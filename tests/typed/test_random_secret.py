@@ -6,12 +6,13 @@ from datetime import UTC, datetime
 from random import Random
 
 import attrs
+import msgspec
 import pytest
 
 from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import tokens
 from tests.support.tills.tokens import Till
-from tests.support.token_worlds import WithEntropy, call, peek, replica_at, token_world
+from tests.support.token_worlds import call, peek, replica_at, token_world
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration
 from txraft.admin.operations.entries import describe, spelling_of, without_secrets
@@ -127,6 +128,14 @@ def test_a_snapshot_keeps_the_secret():
     assert log.call(Dice.roll) == drawn("2 1000", SECRET)
 
 
+def test_the_stored_revision_keeps_earlier_releases_out_but_isnt_a_revision():
+    log = with_secret(NewDice, first=Dice)
+    log.migrate()
+    for schema in upgrades.decode(log.entries[1][1:]).schema, log.replica.active.schema:
+        assert (msgspec.msgpack.decode(schema.constants["txraft-parts"]), schema.revision) == (1001, 1)
+    assert (log.replica.upgrade, log.replica.parts_in_force) == (None, {})
+
+
 def test_a_copy_of_the_machine_doesnt_contain_the_secret():
     log = with_secret(Dice)
     assert repr(SECRET) not in repr(vars(copy.deepcopy(log.replica.machine)))
@@ -196,16 +205,6 @@ def test_each_server_refuses_an_earlier_release_once_there_is_a_secret(of_0_13):
     assert "install txraft 0.14 or later" in world.cluster.servers["s1"].transport._registry.refusal_of(hello)
     assert world.node("s3").raft.leader_id is None
     assert [world.node(name).upgrades.active_level for name in ("s1", "s2")] == [Level.V0_14] * 2
-
-
-def test_the_leader_refuses_an_earlier_release_as_soon_as_it_has_appended_the_secret(of_0_13):
-    of_0_13.add("s3")
-    world = World(kind=WithEntropy())
-    leader = world.cluster.servers[world.leader()]
-    of_0_13.clear()
-    world.start_again("s3")
-    world.wait(lambda: len(upgrades_in(world)) == 2)
-    assert (leader.machine.active.secret, leader.transport._registry.required_level) == (b"", Level.V0_14)
 
 
 def test_tokens_survive_a_crash_of_all_servers_and_a_change_of_leader():

@@ -178,10 +178,6 @@ class Upgrades:
         self._proposed = leader, upgrade
         if with_version:
             self._version_proposer = leader
-        if Feature.RANDOM_SECRET in self._machine_levels and self.all_know(Feature.RANDOM_SECRET):
-            # An earlier release would ignore the secret in this entry, so it must not join before the entry is applied.
-            self.found(Feature.RANDOM_SECRET)
-            self._raise_level(leader.raft)
 
     def _may_change_version(self, leader: Leader) -> bool:
         raft = leader.raft

@@ -292,7 +292,9 @@ class RunningVersion:
                 before.get(path, 0), schema, encode({name: getattr(new[path], name) for name in added})
             )
         root = entries.pop("")
-        return UPGRADE + upgrades.encode(msgspec.structs.replace(root, level=int(level), parts=entries, secret=secret))
+        return UPGRADE + upgrades.encode(
+            Upgrade(root.after, root.schema.beside(secret), root.state, int(level), entries, secret)
+        )
 
     def additions(self) -> Iterator[Added]:
         """

@@ -37,6 +37,14 @@ from txraft.typed.versions.scripts import has_had_tables, objects_in, scripted_i
 
 PART = "part"
 
+SECRET_MARK = 1000
+"""
+What the root's stored revision is raised by once the cluster has a secret. `Schema.revision` ignores it.
+
+Release 0.13 would skip the field `secret`, and replay commands with different random values. But it refuses an unknown
+revision, and says to upgrade txraft.
+"""
+
 Obstacles = Callable[[str, str, str], Sequence[str]]
 """A function that returns why an upgrade can't change one SQL schema into another. See `Store.obstacles`."""
 
@@ -78,7 +86,12 @@ class Schema(msgspec.Struct, frozen=True):
 
         See `txraft.typed.model.revisions`.
         """
-        return int(_any.decode(self.constants[REVISION])) if REVISION in self.constants else 1
+        return int(_any.decode(self.constants[REVISION])) % SECRET_MARK if REVISION in self.constants else 1
+
+    def beside(self, secret: bytes) -> Schema:
+        """Return this root schema as it is stored beside `secret`, which may be empty. See `SECRET_MARK`."""
+        marked_revision = {REVISION: _any.encode(SECRET_MARK + self.revision)}
+        return msgspec.structs.replace(self, constants=self.constants | marked_revision) if secret else self
 
     def has_newer_version(self, other: Schema) -> bool:
         """Return whether the user's `version` is higher than in `other`, which allows classes and tables to differ."""
@@ -240,7 +253,9 @@ def follow(
         for tag in tags_of(full_name(path, name), method.parameters).values()
     }
     level, secret = int(max(level, before.level)), before.secret or secret
-    return ActiveVersion(schema, sorted(calls | {*before.calls}), level, dict(parts or {}), marks, secret)
+    return ActiveVersion(
+        schema.beside(secret), sorted(calls | {*before.calls}), level, dict(parts or {}), marks, secret
+    )
 
 
 def misfits(
