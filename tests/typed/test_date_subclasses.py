@@ -55,6 +55,7 @@ class Diary(Machine):
         pass
 
 
+@pytest.mark.filterwarnings("ignore:.*its type isn't declared")
 @pytest.mark.parametrize("zone", [None, UTC, ZoneInfo("Europe/Berlin")], ids=str)
 @pytest.mark.parametrize("number", [1, 2**70])
 def test_a_subclass_is_sent_like_the_plain_value_at_any_depth(zone, number):

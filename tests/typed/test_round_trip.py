@@ -118,11 +118,16 @@ def test_the_caller_is_warned_of_an_argument_that_changes(kind, value, why):
         (Tidy, Tidy(math.nan, 0.1, tags=["b", "a"])),
         (Order, {"cents": 100}),
         (Pet, Cat("tom")),
-        (tuple[Pet, Any], (Pet("a"), Dog("rex", "pug"))),
     ],
 )
 def test_a_conversion_to_the_annotated_type_gets_no_warning(kind, value):
     client(kind).put(value)
+
+
+def test_a_subclass_keeps_its_fields_where_the_annotation_is_any():
+    with pytest.warns(RuntimeWarning, match="Dog in the argument item arrives as dict") as caught:
+        assert "pug" in client(tuple[Pet, Any]).put((Pet("a"), Dog("rex", "pug")))
+    assert len(caught) == 1
 
 
 def test_the_servers_still_run_post_init_as_for_old_entries():
@@ -248,10 +253,11 @@ def test_a_total_in_a_result_stays_as_the_server_had_it():
 
 def test_private_fields_that_no_annotation_covers_get_a_warning():
     shop, why = client(Any, value := {"a": [Booked(1, "ann")]}), "Booked arrives as a dict, without _guest"
-    shop.put(Seat(1))
+    with pytest.warns(RuntimeWarning, match="Seat in the argument item"):
+        shop.put(Seat(1))
     with pytest.warns(RuntimeWarning, match=why):
         shop.put(value)
-    with capturedLogs() as events:
+    with capturedLogs() as events, pytest.warns(RuntimeWarning, match="Booked in the result"):
         assert shop.get() == shop.get() == {"a": [{"row": 1}]}
     assert sum(why in formatEvent(each) for each in events) == 1
 

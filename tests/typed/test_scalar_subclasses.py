@@ -40,6 +40,7 @@ class Shop(Machine):
 
 
 @pytest.mark.parametrize("plain", ["<p>", 1.5, 5, 2**70, b"a"])
+@pytest.mark.filterwarnings("ignore:.*its type isn't declared")
 def test_a_subclass_is_sent_like_the_plain_value_at_any_depth(plain):
     def call(value):
         return encode_call(Shop.note, ([value, {value: (value,)}, {value}, Mail(value)], Colour.RED), {})

@@ -40,6 +40,7 @@ from txraft.frontend.tunnels import Tunnel
 from txraft.sessions.table import SessionCommand, SessionPack
 from txraft.typed.calls.packs import MAX_PACK_CALLS, calls_in
 from txraft.typed.calls.prefixes import UPGRADE
+from txraft.typed.calls.round_trip import report_results, unreported
 from txraft.typed.calls.wire import (
     JOINABLE,
     MAX_OVERHEAD_BYTES,
@@ -353,7 +354,7 @@ class ClientConnection(Connection):
                 self.answer(refusal, query, len(query.body))
             return
         size = sum([len(request.body) for request in requests])
-        self._answer_all(Failure(refusal), [request.id for request in requests], len(requests), size)
+        self._answer_all(Failure(refusal), requests, len(requests), size)
 
     def _refuse_queue(self, why: str) -> None:
         if (line := self._line) is not None:
@@ -492,7 +493,7 @@ class ClientConnection(Connection):
         calls = len(group) + sum([len(calls_in(each.body)) - 1 for each in group if type(each) is Pack])
         self.pending += calls
         self.pending_bytes += size
-        outcome.addBoth(self._answer_all, [request.id for request in group], calls, size).addErrback(self.abort)
+        outcome.addBoth(self._answer_all, group, calls, size).addErrback(self.abort)
 
     def _dispatch_single(self, request: Command | Query) -> None:
         """
@@ -540,12 +541,14 @@ class ClientConnection(Connection):
         else:
             outcome = self.host.watch(watch.request, is_news, unchanged)
         self._watches[watch.id] = outcome
-        outcome.addBoth(self._end_watch, watch.id).addErrback(self.abort)
+        outcome.addBoth(self._end_watch, watch).addErrback(self.abort)
 
-    def _end_watch(self, outcome: object, watch_id: int) -> None:
-        del self._watches[watch_id]
+    def _end_watch(self, outcome: object, watch: Watch) -> None:
+        del self._watches[watch.id]
+        if unreported:
+            report_results(watch.request)
         if self.is_connected:
-            self._send(self._reply(outcome, watch_id))
+            self._send(self._reply(outcome, watch.id))
 
     def _welcome(self, refusal: str = "") -> Welcome:
         cluster_id, servers, leader, term, address, was_busy, was_stalled, is_cut_off = self.host._about_servers()
@@ -584,18 +587,20 @@ class ClientConnection(Connection):
             return
         size = sum([len(query.body) for query in queries])
         try:
-            self._answer_all(outcomes, [query.id for query in queries], len(queries), size)
+            self._answer_all(outcomes, queries, len(queries), size)
         except Exception:
             self.abort(Failure())
 
-    def _answer_all(self, outcomes: Any, request_ids: list[int], calls: int, size: int) -> None:
+    def _answer_all(self, outcomes: Any, requests: Sequence[Any], calls: int, size: int) -> None:
         self.pending_bytes -= size
         self.pending -= calls
         if not self.is_connected:
             return
         if isinstance(outcomes, Failure):
-            outcomes = [outcomes] * len(request_ids)
-        replies = [self._reply(outcome, number) for outcome, number in zip(outcomes, request_ids, strict=True)]
+            outcomes = [outcomes] * len(requests)
+        for request in requests if unreported else ():
+            report_results(request.body)
+        replies = [self._reply(outcome, request.id) for outcome, request in zip(outcomes, requests, strict=True)]
         if self._client_joins:
             size = sum([len(reply.outcome) for reply in replies if isinstance(reply, Result)])
             self.send(encode_all(replies, size))
@@ -607,6 +612,8 @@ class ClientConnection(Connection):
         """Send the reply to one pending request. `size` is the length of its command or query, in bytes."""
         self.pending -= 1
         self.pending_bytes -= size
+        if unreported and size:
+            report_results(request.body)
         try:
             if outcome is POSTPONED or (self.unread_bytes >= DISCARD_BYTES and isinstance(request, Query | StaleQuery)):
                 self._postponed[request.id] = request

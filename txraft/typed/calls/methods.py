@@ -35,7 +35,15 @@ import attrs
 import msgspec
 
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
-from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, warn_of_changes, warn_of_private
+from txraft.typed.calls.round_trip import (
+    ResultCodec,
+    UntypedCheck,
+    has_untyped,
+    may_change,
+    require_equal,
+    warn_of_changes,
+    warn_of_private,
+)
 from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep, plain_scalar, why_unencodable
 from txraft.typed.values.refusals import why_refused
 from txraft.typed.values.stand_ins import Source, opened
@@ -141,6 +149,8 @@ def _encode_any_call(
         warn_of_changes(_name(method), codec, call, kind(*args), arrived)
     if about.check is not None:
         about.check(*passed, **kwargs)
+    if about.untyped is not None and (text := about.untyped.sample(args, call)):
+        about.untyped.warn(text)
     return wrap(method, call) if call[:2] == LONG else call
 
 
@@ -490,6 +500,7 @@ class Signature:
     :ivar unfit: the defaults that don't match their annotations, by parameter. Each is stored as the `repr` of the
         decoded plain value, because `==` can't tell 0 from False. See `decode_call`.
     :ivar has_records: whether the arguments may contain records, and so need the check in `warn_of_changes`.
+    :ivar untyped: the check of the arguments, if their annotations contain `Any`. Such calls never take the fast path.
     """
 
     is_command: bool
@@ -505,6 +516,7 @@ class Signature:
     plain_counts: frozenset[int] = frozenset()
     unfit: Mapping[str, str] = attrs.field(factory=dict)
     has_records: bool = False
+    untyped: UntypedCheck | None = None
 
 
 @functools.cache
@@ -528,6 +540,8 @@ def signature_of(method: Method) -> Signature:
         calls = {count: call_type(tag, names, kinds) for count, tag in tags.items()}
         equal = getattr(method, "txraft_equal", "")
         on_private = None if equal else functools.partial(warn_of_private, _name(method))
+        result = types.get("return", Any)
+        untyped, untyped_result = _untyped_checks(method, dict(zip(names, kinds, strict=True)), result, tags.values())
         about = Signature(
             as_command,
             signature.replace(parameters=parameters),
@@ -536,16 +550,26 @@ def signature_of(method: Method) -> Signature:
             kinds,
             described,
             {count: (call, Codec(call, Source.CALL, on_private)) for count, call in calls.items()},
-            ResultCodec(_name(method), types.get("return", Any)),
+            ResultCodec(_name(method), result, untyped_result),
             getattr(method, "txraft_check", None),
             equal,
             has_records=may_change(kinds),
+            untyped=untyped,
         )
         return attrs.evolve(about, plain_counts=_plain_counts(about), unfit=_unfit_defaults(about))
     except (TypeError, NameError) as error:
         if title_of(method) != _name(method) and not hasattr(method, "__wrapped__"):
             raise TypeError(f"{title_of(method)}: its decorator lacks @functools.wraps, so {error}") from None
         raise TypeError(why_refused(_name(method), error, types.values())) from None
+
+
+def _untyped_checks(method: Method, arguments: dict[str, Any], result: Any, tags: Iterable[str]) -> list[Any]:
+    """Return an `UntypedCheck` for the arguments and one for the result, or None where the types are complete."""
+    # Several methods of `Jobs` carry the same payloads, so the warning names the part.
+    title = _name(method).rpartition(".")[0] if str(method.__module__).startswith("txraft.parts.") else _name(method)
+    warned: set[str] = getattr(method, "txraft_warned", set())
+    both = {f"the argument {name}": kind for name, kind in arguments.items()}, {"the result": result}
+    return [UntypedCheck(title, each, warned, tags) if has_untyped(each.values()) else None for each in both]
 
 
 def _unfit_defaults(about: Signature) -> dict[str, str]:
