@@ -24,6 +24,7 @@ import signal
 import subprocess
 import sys
 import time
+from collections.abc import Sequence
 
 from tests.support.processes import DEADLINE_S, environment, free_base_port, started
 from tests.support.readme import make_shell
@@ -48,11 +49,12 @@ VARYING = {
 
 
 class Reader:
-    """Works in `directory`. `stack` ends what is still running."""
+    """Works in `directory`. `stack` ends what is still running. Each `raftctl dev` gets `settings` with `--set`."""
 
-    def __init__(self, directory: pathlib.Path, stack: contextlib.ExitStack) -> None:
+    def __init__(self, directory: pathlib.Path, stack: contextlib.ExitStack, settings: Sequence[str] = ()) -> None:
         self.directory = directory
         self._stack = stack
+        self._settings = "".join(f" --set {each}" for each in settings)
         self._terminals = directory.parent / "terminals"
         self._terminals.mkdir()
         self._shell = make_shell(self._terminals)
@@ -122,7 +124,7 @@ class Reader:
             assert self._agrees(re.sub(r"/n\d/", "/n1/", again) + "\n", line + "\n")
             return again
         if line.startswith("raftctl dev"):
-            return f"{line} --base-port {self._base_port}"
+            return f"{line} --base-port {self._base_port}{self._settings}"
         return self.with_real_ports(line)
 
     def _command(self, line: str) -> list[str]:

@@ -126,7 +126,9 @@ def test_one_server_answers_by_hand_and_to_redis_clients(shell: Shell, tmp_path:
 
 @pytest.mark.process
 def test_the_bank_goes_on_without_its_leader(tmp_path: pathlib.Path, stack: contextlib.ExitStack) -> None:
-    reader = Reader(shutil.copytree(ROOT / "examples" / "bank", tmp_path / "bank", ignore=LEFTOVERS), stack)
+    # With the default timeouts, a leader steps down if a busy host stalls its followers for 0.3 s. A pending `curl`
+    # then gets a 504, which it can't retry, because it has no idempotency key.
+    reader = Reader(shutil.copytree(ROOT / "examples" / "bank", tmp_path / "bank", ignore=LEFTOVERS), stack, TIMINGS)
     client = reader.directory / "deposit.py"
     client.write_text(reader.with_real_ports(client.read_text()))
     example = PAGES["README.md"].split("\n## A typed class\n")[1].split("\n## ")[0]
