@@ -7,6 +7,7 @@ Comprehensions don't count, since they are calls only before Python 3.12. Of gen
 from __future__ import annotations
 
 import contextlib
+import gc
 import sys
 from collections import Counter
 from collections.abc import Callable, Iterator, Sequence
@@ -33,12 +34,16 @@ def counted(account_of: Callable[[FrameType], object]) -> Iterator[Counter[objec
         if event == "call" and is_own and not code.co_name.endswith("comp>"):
             calls[account_of(frame)] += 1
 
-    before = sys.getprofile()
+    before, is_collecting = sys.getprofile(), gc.isenabled()
+    # A collection would add the calls of finalizers, and of the callback that Hypothesis installs.
+    gc.disable()
     sys.setprofile(note)
     try:
         yield calls
     finally:
         sys.setprofile(before)
+        if is_collecting:
+            gc.enable()
 
 
 def assert_within(found: Sequence[float], budgets: Sequence[float]) -> None:
