@@ -6,8 +6,6 @@ from collections.abc import Callable, Iterator, KeysView, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
-from txraft.core.levels import Level
-
 if TYPE_CHECKING:
     # The node imports this module, and must load nothing of a higher layer.
     from txraft.user_code.fingerprint import Code
@@ -42,7 +40,7 @@ class MachineExtras:
     running_class: type | None = None
     class_versions: Mapping[str, int] = {}
     switching: Switching | None = None
-    txraft_levels: Sequence[Level] = ()
+    txraft_levels: Sequence[int] = ()
     txraft_additions: NewAttributes | None = None
     txraft_files: StateFiles | None = None
 

@@ -9,6 +9,7 @@ from twisted.internet.defer import CancelledError, Deferred
 from twisted.internet.task import Clock
 
 from txraft.errors import NotLeader
+from txraft.machine_extras import MachineExtras
 from txraft.node.local_server import Phase
 from txraft.node.requests.watches import CONFIRM_S, REST, SLICE_S, Watches
 
@@ -24,7 +25,7 @@ class Server:
         self.asked: list[bytes] = []
         self.raft = self.live = SimpleNamespace(applied_index=0)
         self.confirmations: list[Deferred[Any]] = []
-        self.watches = Watches(self, self.query, self.read, None)  # type: ignore[arg-type]
+        self.watches = Watches(self, self.query, self.read, None, MachineExtras())  # type: ignore[arg-type]
 
     def read(self) -> Deferred[Any]:
         self.confirmations.append(Deferred())

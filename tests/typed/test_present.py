@@ -5,12 +5,14 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.simulated_deployments import visible_code  # noqa: F401
+from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import tokens
 from tests.support.tills.tokens import Till
 from tests.support.token_worlds import call, peek, read, replica_at, result_of, token_world, true_time
 from txraft.core.log import EntryKind, Log
-from txraft.node.machine.present import TOLERANCE_MS, present
+from txraft.frontend import Host
+from txraft.node.machine.present import present
+from txraft.node.requests.watches import SHARED_S
 from txraft.parts.database import operators
 from txraft.testing import InMemory
 from txraft.typed.calls.methods import decode_outcome, encode_call
@@ -107,33 +109,72 @@ def test_a_snapshot_of_an_entry_with_held_time_doesnt_count_the_pause_twice():
     world = token_world(check_percent=0)
     world.run(10)
     leader, name = world.node(world.leader()).raft.leader(), follower_of(world)
-    leader.raft.hold_time(True)
+    server = world.node(world.leader())._server
+    server.hold_time(leader.raft, "a switch", True)
     leader.append_unreserved(EntryKind.COMMAND, encode_call(Till.sell, (1, 1), {}))
-    leader.raft.hold_time(False)
+    world.run(0.2)
+    server.hold_time(leader.raft, "a switch", False)
     world.run(1)
     world.deploy(name, tokens)
     world.run(1)
     assert are_present(lags_ms(world))
 
 
-def test_queries_follow_a_step_of_the_leaders_clock_as_commands_do():
+def test_the_entry_after_an_outage_is_no_change_of_the_state_and_leaves_the_start_open():
+    world = token_world(check_percent=0)
+    call(world, Till.issue)
+    world.stop(*world.ids)
+    world.run(5)
+    world.start_again(*world.ids)
+    world.run(3)
+    assert are_present(lags_ms(world))
+    assert [
+        (node._state.changed_index, node._state.verification.replay.is_starting) for node in world.cluster.running()
+    ] == [(0, True)] * 3
+
+
+def test_a_cluster_without_the_level_gets_no_entry_after_an_outage():
+    world = World(code=tokens, size=1, check_percent=0)
+    world.stop("s1")
+    world.run(5)
+    world.start("s1")
+    world.run(3)
+    log = world.node("s1").raft.log
+    assert log.kind(log.last_index) is EntryKind.NOOP
+
+
+@pytest.mark.parametrize("shift_ms", [-HOUR_MS, HOUR_MS])
+def test_a_leaders_clock_that_is_briefly_wrong_doesnt_get_into_the_log(shift_ms):
+    world = token_world(check_percent=0)
+    world.run(1)
+    before, leader = last_index(world), world.cluster.servers[world.leader()]
+    leader.wall_shift_ms = shift_ms
+    world.run(3)
+    assert last_index(world) == before and are_present(lags_ms(world))
+
+
+def test_a_new_leader_whose_clock_is_behind_appends_no_useless_entries():
     world = token_world(check_percent=0)
     world.run(1)
     before = last_index(world)
-    world.cluster.servers[world.leader()].wall_shift_ms = HOUR_MS
+    world.kill(world.leader())
+    for server in world.cluster.servers.values():
+        server.wall_shift_ms = -HOUR_MS
     world.run(3)
-    assert are_present(each + HOUR_MS for each in lags_ms(world))
     assert last_index(world) == before + 1
 
 
-@pytest.mark.parametrize("shift_ms", [-HOUR_MS, TOLERANCE_MS - 50])
-def test_a_clock_that_is_set_back_or_slightly_off_causes_no_entries(shift_ms):
+def test_a_slow_watcher_of_the_clock_gets_no_answer_without_a_change():
     world = token_world(check_percent=0)
+    host, request = Host(world.node("s1"), world.cluster.servers["s1"].clock), encode_call(Till.clocks, (), {})
+    seen = []
+    host.watch(request, lambda answer: True).addCallback(seen.append)
+    world.run(SHARED_S + 1)
+    host.watch(request, seen[0].__ne__).addCallback(seen.append)
     world.run(1)
-    before = last_index(world)
-    world.cluster.servers[world.leader()].wall_shift_ms = shift_ms
-    world.run(3)
-    assert last_index(world) == before
+    assert len(seen) == 1
+    call(world, Till.issue)
+    world.wait(lambda: len(seen) == 2)
 
 
 def test_a_token_doesnt_look_expired_while_its_renewal_is_being_committed():

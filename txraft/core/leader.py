@@ -119,14 +119,14 @@ class Leader(Role):
         """
         return self.reconfiguration.transfer_to is None
 
-    def append_time(self) -> None:
+    def append_time(self, kind: EntryKind = EntryKind.NOOP) -> None:
         """
-        Append a no-op whose time stamp advances the state machine's clock, unless this leader refuses commands now.
+        Append an empty entry whose time stamp advances the state machine's clock, unless this leader refuses commands.
         """
         if self.raft.has_space and self.may_append:
             with suppress(UncommittedFull):
                 self.reserve(0, 1)
-                self.propose([b""], EntryKind.NOOP)
+                self.propose([b""], kind)
 
     def append_configuration(self, membership: Membership) -> None:
         """Append a configuration entry. Its membership is active at once (paper §6)."""

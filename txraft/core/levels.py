@@ -98,6 +98,8 @@ class Feature:
 
     RANDOM_SECRET = Level.V0_14
     """A typed machine's `random` is seeded with a secret, which an upgrade entry carries."""
+    TIME_ENTRIES = Level.V0_14
+    """An empty CHECK entry only advances a typed machine's clocks. See `txraft.node.machine.present`."""
 
 
 def stated_level(number: int, knows_users: bool) -> Level:

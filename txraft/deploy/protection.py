@@ -115,7 +115,7 @@ class Protection(Extension):
         if self._replay.is_starting and run.term == raft.term:
             if run.kind is EntryKind.NOOP:
                 self._gate.after_election(raft)
-            else:
+            elif run.kind is not _CHECK or any(run.commands):  # An empty one only has a time.
                 self._verification.start_ended()
         if self.verifier.is_enabled:
             self.verifier.applied(raft, run)

@@ -189,7 +189,7 @@ class Node(Service):
         """Create the components for slow queries, watches, stale reads, and the fast path of lease reads."""
         server = self._server
         self.slow_queries = slow = SlowQueries(server, forker, self._state.run, self.why_not_serving)
-        self.watches = Watches(server, self.query, partial(self.read_many, ()), slow, self._state.extras.place_of)
+        self.watches = Watches(server, self.query, partial(self.read_many, ()), slow, self._state.extras)
         self.isolation = Isolation()
         self._single_reads = SingleReads(server, self._reads, self.meters, self.snapshots.taker, self.query)
         self.stale_reads = StaleReads(

@@ -39,7 +39,7 @@ class Upgrades:
         self._is_leveled = ILeveledMachine.providedBy(self._machine)
         # Use only the feature levels that matter to the machine. Otherwise, a typed class would append an upgrade entry
         # for each new level.
-        self._machine_levels = *self._extras.txraft_levels, Feature.EXACT_TYPED_STATE
+        self._machine_levels = *map(Level, self._extras.txraft_levels), Feature.EXACT_TYPED_STATE
         self.switching = self._extras.switching
         self._transport = server.transport
         self._token_floor = TokenFloor(server, self._extras)

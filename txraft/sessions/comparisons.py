@@ -430,7 +430,7 @@ _codes = msgspec.msgpack.Decoder(Activate | NoActiveCode)
 
 def decode(data: bytes) -> Entry | None:
     """
-    Decode a log entry of the kind CHECK. Return None if it is damaged; all servers then ignore it in the same way.
+    Decode a log entry of the kind CHECK. Return None if it is empty or damaged; all servers then ignore it alike.
     """
     try:
         entry: Entry = _entries.decode(data)

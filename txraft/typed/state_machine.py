@@ -48,7 +48,7 @@ from txraft.typed.counts import Count
 from txraft.typed.json.json_errors import attributes_as_json
 from txraft.typed.lint.new_fields import incomplete_calls
 from txraft.typed.lint.variables import Summaries, variables_of
-from txraft.typed.model.machine import ENTRY_ATTRIBUTES, IN_PACK, REPLICAS, Machine, has_store, make
+from txraft.typed.model.machine import ENTRY_ATTRIBUTES, IN_PACK, IN_PRESENT, REPLICAS, Machine, has_store, make
 from txraft.typed.model.parts import LEADER, full_name, layout_of, set_state
 from txraft.typed.model.revisions import REVISION, revision_at
 from txraft.typed.model.stores import (
@@ -239,12 +239,12 @@ class TypedStateMachine(MachineExtras):
 
     def query(self, request: bytes) -> bytes:
         # `in_present`, inlined for speed.
-        sources = self.sources
-        sources.is_local = True
+        key = self._machine_key
+        sources = IN_PRESENT[key] = self.sources
         try:
             return self._run(request, False)
         finally:
-            sources.is_local = False
+            del IN_PRESENT[key]
             if sources.was_read:
                 sources.was_read = False
                 clear_entry_cache(self.machine)
@@ -253,11 +253,11 @@ class TypedStateMachine(MachineExtras):
     def in_present(self) -> Iterator[None]:
         """Let code that isn't replicated see a query's clocks and random numbers. The block must not yield or await."""
         clear_entry_cache(self.machine)
-        self.sources.is_local = True
+        IN_PRESENT[self._machine_key] = self.sources
         try:
             yield
         finally:
-            self.sources.is_local = False
+            del IN_PRESENT[self._machine_key]
             clear_entry_cache(self.machine)
 
     def use_present(self, present: Callable[[int, int], tuple[int, int]]) -> None:
@@ -649,7 +649,7 @@ class TypedStateMachine(MachineExtras):
         self.class_versions, self.active, self.upgrade = running.versions, active, version.upgrade
         self.parts, self.counts, self.transactions = version.parts, version.counts, version.transactions
         self._calls, self.is_version_pending = version.calls, version.is_version_pending
-        self.sources.secret = active.secret if active else b""
+        self._machine_key, self.sources.secret = id(running.machine), active.secret if active else b""
 
     def _upgrade(self, entry: Upgrade) -> bytes:
         """Apply an upgrade entry, which activates the versions of the machine and its parts."""

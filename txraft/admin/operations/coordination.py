@@ -73,6 +73,8 @@ class Coordination:
         )
 
     def _queues(self, path: str, jobs: Any, limit: int) -> list[answers.Queue]:
+        with self._machine.in_present():
+            queues = jobs.overview(limit)
         return [
             answers.Queue(
                 part=path,
@@ -82,15 +84,10 @@ class Coordination:
                 running=queue.running,
                 failed=queue.failed,
                 is_ready_capped=queue.waiting > queue.ready >= MAX_ROWS,
-                due_s=self._from_now(queue.due),
+                due_s=_due_s(queue.due),
             )
-            for queue in jobs.overview(limit)
+            for queue in queues
         ]
-
-    def _from_now(self, due: timedelta | None) -> float | None:
-        # An idle cluster appends no entries, so the machine's clock lags behind. Correct for that.
-        behind_s = max(0, self._host.elapsed_ms() / 1000 - self._machine.machine.elapsed.total_seconds())
-        return None if due is None else round(due.total_seconds() - behind_s, 3)
 
     async def listing(
         self,
@@ -114,7 +111,8 @@ class Coordination:
             found, is_cut = _first_jobs(await self._failing(part, queue), state, after, count)
             return answers.FailedJobs(jobs=[_failed_job(path, job, payloads) for path, job in found], is_cut=is_cut)
         places = [(path, queue, jobs) for path, jobs in (await self._current_jobs(part)).items()]
-        found, is_cut = _first_jobs(places, state, after, count)
+        with self._machine.in_present():
+            found, is_cut = _first_jobs(places, state, after, count)
         return answers.ListedJobs(jobs=[self._job(path, job, payloads) for path, job in found], is_cut=is_cut)
 
     def _job(self, path: str, job: Any, payloads: bool) -> answers.ListedJob:
@@ -125,7 +123,7 @@ class Coordination:
             attempt=job.attempt,
             attempts=job.attempts,
             worker=job.worker,
-            due_s=self._from_now(job.due),
+            due_s=_due_s(job.due),
         )
         if payloads:
             row["payload"], row["key"] = job.payload, job.key
@@ -328,6 +326,10 @@ def _rows_to_ask_for(count: int, rows: Sequence[object]) -> int:
 def _is_cut(count: int, rows: Sequence[object]) -> bool:
     # A part returns at most MAX_ROWS, so it may have more.
     return len(rows) > count or len(rows) == MAX_ROWS
+
+
+def _due_s(due: timedelta | None) -> float | None:
+    return None if due is None else round(due.total_seconds(), 3)
 
 
 def _first_jobs(

@@ -113,12 +113,12 @@ def describe(kind: EntryKind, data: bytes, spell: Spell, with_routine: bool = Tr
             roles = zip(_ROLES, membership.roles, strict=True)
             lease = f"; read lease {membership.read_lease_ms} ms" if membership.read_lease_ms else ""
             return ["members: " + "; ".join(f"{name} {', '.join(ids)}" for name, ids in roles if ids) + lease]
-        if kind is EntryKind.CHECK:
+        if kind is EntryKind.CHECK and data:
             return _of_replicas(data, with_routine)
     except Exception:
         # A client may have sent any bytes, and one entry must not hide the others.
         return [f"an entry of {len(data):,} bytes that can't be read"]
-    return ["no command: a new leader, or a clock tick for timers"] * with_routine
+    return ["no command: a new leader, or a clock tick for timers or queries"] * with_routine
 
 
 _ROLES = ("voters", "old voters", "learners", "next voters", "next learners")

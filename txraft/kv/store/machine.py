@@ -31,7 +31,6 @@ from typing import Any
 import attrs
 from zope.interface import alsoProvides, implementer
 
-from txraft.core.levels import Level
 from txraft.interfaces import (
     IComparedMachine,
     ILeveledMachine,
@@ -191,7 +190,7 @@ class KeyValueMachine(Keyspace, MachineExtras):
 
     _chosen_way: SnapshotWay | None = None
     digest_method = METHOD
-    txraft_levels = (Level(LEVEL),)
+    txraft_levels = (LEVEL,)
 
     def __init__(self) -> None:
         super().__init__()

@@ -7,17 +7,20 @@ entry that advanced the machine's clocks, plus the cluster's elapsed time since 
 The newest entry can't serve as that base. While `Holds.time` is set, as at each election, an entry gets the present
 time of day, but repeats the elapsed time of its predecessor. The pause before it would then count twice.
 
-The elapsed time doesn't include an outage of all servers, or a step of the leader's system clock. After such an event,
-the leader appends a no-op, which gives all servers a new base.
+The elapsed time doesn't include an outage of all servers. After one, the leader therefore appends an empty entry, which
+gives all servers a new base.
 """
 
 from __future__ import annotations
 
+from txraft.core.leader import Leader
+from txraft.core.levels import Feature
+from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.machine_extras import MachineExtras
 
 TOLERANCE_MS = 250
-"""How far the queries' time of day may differ from the leader's clock before the leader appends a no-op."""
+"""How far the queries' time of day may differ from the leader's clock before the leader appends that entry."""
 
 
 def present(raft: Raft | None, time_ms: int, elapsed_ms: int) -> tuple[int, int]:
@@ -40,11 +43,24 @@ def present(raft: Raft | None, time_ms: int, elapsed_ms: int) -> tuple[int, int]
     return max(min(time_ms + since_ms, next_ms), log.time_ms(index)), elapsed_ms + since_ms
 
 
-def needs_new_base(raft: Raft, extras: MachineExtras) -> bool:
-    """Return whether an idle leader must append a no-op, because `present` would give a wrong time of day."""
+def correct_base(leader: Leader, extras: MachineExtras) -> bool:
+    """
+    Append an entry if `present` gives a wrong time of day. Return whether nothing is left to do.
+
+    Call this at each tick after the time was held, until it returns true, but no longer. Otherwise, a system clock that
+    is briefly ahead would get into an idle cluster's log, whose time never goes back.
+    """
+    raft = leader.raft
     log = raft.log
-    # An entry can't set the time back, so a no-op is useless until a clock that was set back has caught up.
-    is_idle = raft.elapsed_ms > log.last_elapsed_ms + TOLERANCE_MS and raft.time_ms > log.last_time_ms
-    if not is_idle or raft.applied_index < log.last_index:
+    if raft.applied_index < log.last_index:
         return False
-    return extras.clock_error_ms(raft.time_ms, raft.elapsed_ms) > TOLERANCE_MS
+    if (
+        extras.txraft_level < Feature.TIME_ENTRIES
+        or extras.clock_error_ms(raft.time_ms, raft.elapsed_ms) <= TOLERANCE_MS
+    ):
+        return True
+    # An entry can't set the time back, so it is useless until a clock that is behind has caught up.
+    if raft.elapsed_ms > log.last_elapsed_ms + TOLERANCE_MS and raft.time_ms > log.last_time_ms:
+        # A no-op would count as a change of the state, which a deployment must verify, and a stop must save.
+        leader.append_time(EntryKind.CHECK)
+    return False

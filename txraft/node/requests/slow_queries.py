@@ -3,7 +3,7 @@ Slow queries: a query that the machine has interrupted runs again in a forked ch
 
 The child sees the state at the time of its fork. That is the state of the first attempt, or a later one if the query
 had to wait for a child. Either was this server's state between the call and its answer, so a linearizable read stays
-linearizable, and a stale read keeps its age bound.
+linearizable, and a stale read keeps its age bound. Callers that share a child also share its clocks and random values.
 
 If the server stops serving, `end` kills the children and fails all waiting queries. So no such query gets a result,
 even if the server is serving again by then. Snapshots and digests have their own children, and never wait for these.

@@ -33,7 +33,7 @@ from twisted.internet.interfaces import IDelayedCall
 from twisted.python.failure import Failure
 
 from txraft.errors import Refusal
-from txraft.machine_extras import Front, Unfinished
+from txraft.machine_extras import MachineExtras, Unfinished
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.requests.reads import answer_of
 from txraft.node.requests.slow_queries import SlowQueries
@@ -56,7 +56,7 @@ SHARED_S = 2.0
 """
 The size and age limits of the cache of query answers.
 
-The age limit matters for a plugin whose query also reads something besides its state.
+The age limit matters for a query that also reads something besides the state, such as a clock.
 """
 
 _IMMUTABLE = frozenset([bytes, str, int, float, bool, type(None)])
@@ -112,7 +112,7 @@ class Watches:
         query: Callable[[bytes], object],
         read: Callable[[], Deferred[Any]],
         slow_queries: SlowQueries,
-        place_of: Callable[[bytes], tuple[Front, str] | None] = lambda request: None,
+        extras: MachineExtras,
     ) -> None:
         """:param read: fires when this server's state is current, and fails like `RaftNode.read`."""
         self._server = server
@@ -123,7 +123,8 @@ class Watches:
         self.waiting: OrderedDict[Hashable, Any] = OrderedDict()
         self._asleep: dict[Hashable, _Watch] = {}
         self._slow_queries = slow_queries
-        self._place_of = place_of
+        self._place_of = extras.place_of
+        self._is_typed = extras.running_class is not None
         self._slow: dict[bytes, _Slow] = {}
         self._evaluation: IDelayedCall | None = None
         self._rest_until = 0.0
@@ -159,10 +160,15 @@ class Watches:
 
     def index_of_known(self, request: bytes, is_news: Callable[[object], bool]) -> int | None:
         """
-        Return the applied index of a slow query's cached answer if the caller already has that answer; else None.
+        Return the applied index of a query's cached answer if the caller already has that answer; else None.
 
-        The caller can then pass the index to `wait`, and skip the watch's first read, which would cost a fork.
+        The caller can then pass the index to `wait`, and skip the watch's first read. For a slow query, that would cost
+        a fork. A typed query that reads a clock would have a new answer each time, although nothing has changed.
         """
+        raft, shared = self._server.raft, self._shared.get(request)
+        is_unchanged = self._is_typed and raft is not None and raft.applied_index == self._shared_index
+        if is_unchanged and shared is not None and not is_news(shared):
+            return self._shared_index
         slow = self._slow.get(request)
         if slow is None or not slow.index or isinstance(slow.answer, Exception) or is_news(slow.answer):
             return None

@@ -58,6 +58,8 @@ BUILTIN_PARTS = "txraft.parts."
 
 REPLICAS: WeakValueDictionary[int, Any] = WeakValueDictionary()
 """Maps a machine's `id` to the replica that runs it. It isn't an attribute, because users copy and pickle machines."""
+IN_PRESENT: dict[int, Any] = {}
+"""Maps a machine's `id` to its replica's `Sources`, while it runs code that isn't replicated, such as a query."""
 
 Due = dt.timedelta | dt.datetime | None
 
@@ -162,7 +164,7 @@ class Machine:
         The leader records this time when it appends the command to the log, after any wait in a busy server's queue. In
         a query, it is the present time, which can step back slightly between servers. In a test, you can set it.
         """
-        return EPOCH + MS * _position_of(self)[1]
+        return EPOCH + MS * (IN_PRESENT[id(self)].position(self) if id(self) in IN_PRESENT else self._position)[1]
 
     @_of_entry
     def elapsed(self) -> dt.timedelta:
@@ -172,7 +174,7 @@ class Machine:
         It is the same on every server, and never decreases. If the system clocks are adjusted, `now` jumps, but
         `elapsed` doesn't. Like `now`, it shows the present in a query. In a test, you can set it.
         """
-        return MS * _position_of(self)[2]
+        return MS * (IN_PRESENT[id(self)].position(self) if id(self) in IN_PRESENT else self._position)[2]
 
     @_of_entry
     def random(self) -> Random:
@@ -182,8 +184,10 @@ class Machine:
         The seed depends on a secret of the cluster, so clients can't predict the values. In a query, the operating
         system provides the seed.
         """
-        replica = replica_of(self)
-        return Random(seed_of(self)) if replica is None else cast(Random, replica.sources.random(seed_of(self)))
+        if (replica := replica_of(self)) is None:
+            return Random(seed_of(self))
+        generator: Random = replica.sources.random(seed_of(self), id(self) in IN_PRESENT)
+        return generator
 
     def wake_at(self) -> Due | tuple[Due, ...]:
         """
@@ -215,14 +219,6 @@ def replica_of(machine: Machine) -> Any:
     """Return the `TypedStateMachine` that runs a machine, or None for a part or a plain object."""
     replica = REPLICAS.get(id(machine))
     return replica if replica is not None and replica.machine is machine else None
-
-
-def _position_of(machine: Machine) -> tuple[int, int, int]:
-    """Return the position whose times the running code sees. See `txraft.typed.replica.sources`."""
-    replica = replica_of(machine)
-    if replica is None or not replica.sources.is_local:
-        return machine._position
-    return cast(tuple[int, int, int], replica.sources.local_position(machine._position))
 
 
 def seed_of(machine: Machine) -> str:

@@ -17,6 +17,8 @@ import hmac
 from collections.abc import Callable
 from random import Random
 
+from txraft.typed.model.machine import Machine
+
 SECRET_BYTES = 32
 
 
@@ -27,8 +29,7 @@ class Sources:
     :ivar base: the position of the last entry that advanced the clocks, as `(index, time_ms, elapsed_ms)`.
     :ivar secret: the cluster's `ActiveVersion.secret`.
     :ivar present: see `MachineExtras.use_present`. `entropy` is that of `MachineExtras.use_entropy`.
-    :ivar is_local: whether code that isn't replicated is running.
-    :ivar was_read: whether that code has read a value, which the machine has then cached.
+    :ivar was_read: whether local code has read a value, which the machine has then cached.
     """
 
     def __init__(self) -> None:
@@ -36,16 +37,16 @@ class Sources:
         self.secret = b""
         self.present: Callable[[int, int], tuple[int, int]] | None = None
         self.entropy: Callable[[int], bytes] | None = None
-        self.is_local = self.was_read = False
+        self.was_read = False
 
-    def local_position(self, position: tuple[int, int, int]) -> tuple[int, int, int]:
-        """Return the last entry's `position`, with the times that local code sees."""
-        self.was_read = True
+    def position(self, machine: Machine) -> tuple[int, int, int]:
+        """Return the position of the machine's last entry, with the times that local code sees."""
+        self.was_read, position = True, machine._position
         return position if self.present is None else (position[0], *self.present(*self.base[1:]))
 
-    def random(self, seed: str) -> Random:
+    def random(self, seed: str, is_local: bool = False) -> Random:
         """Return a generator for the running code. `seed` is public, and unique to a command or a timer's entry."""
-        if self.is_local and self.entropy is not None:
+        if is_local and self.entropy is not None:
             self.was_read = True
             return Random(self.entropy(SECRET_BYTES))
         return Random(hmac.digest(self.secret, seed.encode(), "sha256") if self.secret else seed)
