@@ -244,7 +244,7 @@ class TypedStateMachine(MachineExtras):
         try:
             return self._run(request, False)
         finally:
-            del IN_PRESENT[key]
+            IN_PRESENT.pop(key, None)
             if sources.was_read:
                 sources.was_read = False
                 clear_entry_cache(self.machine)
@@ -257,7 +257,7 @@ class TypedStateMachine(MachineExtras):
         try:
             yield
         finally:
-            del IN_PRESENT[self._machine_key]
+            IN_PRESENT.pop(self._machine_key, None)
             clear_entry_cache(self.machine)
 
     def use_present(self, present: Callable[[int, int], tuple[int, int]]) -> None:
