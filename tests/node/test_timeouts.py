@@ -5,6 +5,7 @@ from __future__ import annotations
 import itertools
 import math
 import pickle
+import random
 from datetime import timedelta
 from fractions import Fraction
 
@@ -173,6 +174,84 @@ def test_during_a_replay_a_request_waits_for_its_result_or_is_refused_without_ru
     assert [each for each in done if each.isdigit() and int(each) >= 300] == [each.value for each in patient]
     assert read.value >= 300
     assert is_at_rest(node) and not node.admission.given_up
+
+
+def lasting(seconds, each_s):
+    return [each_s] * round(seconds / each_s)
+
+
+def shuffled(costs, seed):
+    return random.Random(seed).sample(costs, len(costs))
+
+
+def restart_under_load(costs, load):
+    """Restart a follower that has missed commands with these run times. Return the site and the follower's node."""
+    site = Site(seconds=0)
+    name = site.follower.raft.server_id
+    site.cluster.crash(name, "all")
+    site.leader.propose_many([b"missed"] * len(costs))
+    site.run(0.3)
+    site.cluster.start(name)
+    server = site.cluster.servers[name]
+    remaining = itertools.chain([0], costs, itertools.repeat(COMMAND_S))
+    server.machine._be_busy = lambda count: server.be_busy(sum(itertools.islice(remaining, count)))
+
+    def write():
+        site.leader.propose(b"load")
+        site.cluster.clock.callLater(COMMAND_S / load, write)
+
+    write()
+    return site, server.node
+
+
+def assert_definite(site, outcomes):
+    """Check that each command has a result, or was refused and hasn't run."""
+    assert site.cluster.run_until(lambda: all(each.fired for each in outcomes), 60)
+    assert errors(outcomes) == errors(outcomes, Overloaded)
+    assert sorted(filter(bytes.isdigit, site.done())) == [each.value for each in outcomes if not errors([each])]
+
+
+@pytest.mark.parametrize(
+    ("load", "replay_s"),
+    [(0.1, 4), (0.3, 4), (0.5, 3.5), (0.7, 1), (0.7, 2), (0.7, 2.45), (0.7, 3), (0.9, 2), (0.9, 3)],
+)
+def test_a_short_replay_under_load_answers_all_requests(load, replay_s):
+    site, node = restart_under_load(lasting(replay_s, COMMAND_S), load)
+    assert_definite(site, outcomes := site.burst(32, node=node))
+    assert not errors(outcomes)
+
+
+def test_a_patient_request_does_not_hold_the_others_during_a_short_replay():
+    site, node = restart_under_load(lasting(3, COMMAND_S), load=0.7)
+    assert_definite(site, outcomes := site.burst(1, timeout=60, node=node) + site.burst(31, node=node))
+    assert not errors(outcomes)
+
+
+SLOWER_LATER = lasting(1.5, 0.005) + lasting(5, 0.015)
+"""While its first part is replayed, this looks like a replay of 3 s."""
+
+LONG_REPLAYS = {
+    "equal, near the timeout": lasting(4, COMMAND_S),
+    "equal": lasting(6, COMMAND_S),
+    "cheap, then a few expensive": lasting(1.5, 0.001) + lasting(1.5, 0.02),
+    "briefly cheap, then expensive": lasting(0.3, 0.0005) + lasting(8, 0.02),
+    "cheap, then expensive": lasting(3, 0.001) + lasting(5, 0.02),
+    "expensive, then cheap": lasting(5, 0.02) + lasting(2, 0.001),
+    **{f"mixed {seed}": shuffled(lasting(0.5, 0.001) + lasting(4.5, 0.05), seed) for seed in range(3)},
+    **{f"rarely expensive {seed}": shuffled(lasting(2, 0.002) + lasting(4, 0.25), seed) for seed in range(3)},
+}
+
+
+@pytest.mark.parametrize("replay", LONG_REPLAYS)
+def test_a_long_replay_under_load_gives_results_or_definite_refusals(replay):
+    site, node = restart_under_load(LONG_REPLAYS[replay], load=0.7)
+    assert_definite(site, site.burst(32, node=node))
+
+
+@pytest.mark.parametrize(("load", "timeout"), [(0.1, 5), (0.7, 60)])
+def test_requests_that_can_wait_do_not_depend_on_the_estimate_of_a_replay(load, timeout):
+    site, node = restart_under_load(SLOWER_LATER, load)
+    assert_definite(site, site.burst(32, timeout=timeout, node=node))
 
 
 def test_a_follower_that_lags_admits_only_the_requests_that_it_can_answer_in_time():

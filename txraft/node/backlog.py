@@ -5,12 +5,13 @@ from __future__ import annotations
 import math
 from collections import deque
 from collections.abc import Iterator
+from itertools import pairwise
 
 from txraft import reason_codes
 from txraft.core.follower import Follower
 from txraft.core.raft import Raft
 from txraft.node.lag import Lag, Target
-from txraft.node.local_server import LocalServer
+from txraft.node.local_server import NO_RANGE, LocalServer
 from txraft.node.machine.applier import Applier
 from txraft.node.machine.state import State
 from txraft.node.reason import USUAL_WAIT_S, Reason
@@ -25,10 +26,29 @@ The limit is three election timeouts instead, if that is longer.
 FORECAST_S = 10
 """The length of the window, in seconds, over which progress is measured to estimate the remaining replay time."""
 
+SPAN_S, MIN_SPANS, MAX_SPANS = 0.1, 3, 10
+"""A replay's speed is measured every `SPAN_S`. An estimate uses this many of the latest measurements."""
+
+SPREAD_FACTOR = 0.8
+"""
+Scales the safety margin on a replay's mean speed: the range of the measurements, over the square root of their count.
+
+So commands of equal cost get almost no margin, and a mix of cheap and expensive commands gets a wide one.
+"""
+
+LOAD_FACTOR = 2
+"""
+Multiplies the new entries that are expected to get ahead of a request that waits for the end of a replay.
+
+The factor is more than 1, because waiting requests are then admitted only gradually, and further entries overtake them.
+"""
+
 
 class Backlog:
     """
-    Tracks whether this server keeps up with the log. Sets `LocalServer.is_replaying`, `is_catching_up` and `lag_s`.
+    Tracks whether this server keeps up with the log.
+
+    It sets `LocalServer.is_replaying`, `is_catching_up`, `lag_s` and `urgent_range_s`.
 
     Progress is measured in rounds, as a leader does for a new server (thesis §4.2.1). A round ends when the server has
     applied all entries that were committed when the round began.
@@ -50,6 +70,8 @@ class Backlog:
         there is no leader.
         """
         self._began_at = 0.0
+        self._began_index = 0
+        """The applied index when this server last found a leader."""
         self._last_round_s = math.inf
         self._lags: deque[tuple[float, int]] = deque(maxlen=FORECAST_S + 1)
         """Samples of (time, number of unapplied entries), taken once per second during a replay."""
@@ -59,6 +81,8 @@ class Backlog:
         """The longest such wait that has ended since this server fell behind."""
         self._work: deque[tuple[int, float]] = deque(maxlen=5)
         """Samples of (applied index, `Applier.total_s`), one per second of commands while this server is behind."""
+        self._spans: deque[tuple[int, float]] = deque(maxlen=MAX_SPANS + 1)
+        """Samples of (applied index, time) during a replay. Unlike `_work`, they include the time between commands."""
 
     def start(self, raft: Raft) -> None:
         self._began_at = self._server.clock.seconds()
@@ -74,6 +98,7 @@ class Backlog:
             server.is_replaying = True
             self._lags.clear()
             self._work.clear()
+            self._spans.clear()
         if server.is_replaying:
             self._measure_lag(raft, now)
         if raft.role.leader_id is None or not raft.is_restored:
@@ -82,6 +107,7 @@ class Backlog:
                 self._began_at = now
         elif not self._round:
             self._round.append(Target(known_commit_index(raft), self._began_at))
+            self._began_index = raft.applied_index
         if server.pauses_to_compare:
             self._began_at = now
         round_s = now - self._began_at
@@ -99,12 +125,16 @@ class Backlog:
             self._last_round_s = round_s
             self._round.append(Target(known_commit_index(raft), now))
         server.is_catching_up = self._last_round_s == math.inf
+        server.urgent_range_s = NO_RANGE
         # Unlike `is_behind`, this doesn't depend on the election timeout, because requests' deadlines don't.
         if (round_s >= BEHIND_S or self._last_round_s >= BEHIND_S) and server.may_answer and not raft.is_outside:
             server.lag_s = self._estimate_lag_s(raft, now)
+            if server.is_replaying or server.is_catching_up:
+                self._estimate_replay(raft, now)
         else:
             server.lag_s = self._longest_pause_s = 0.0
             self._work.clear()
+            self._spans.clear()
             if raft.applied_index != self._applied_index or self._began_at == now:
                 self._applied_index, self._progress_at = raft.applied_index, now
 
@@ -122,6 +152,27 @@ class Backlog:
             return math.inf
         first_index, first_s = self._work[0]
         return count * (total_s - first_s) / max(1, applied_index - first_index)
+
+    def _estimate_replay(self, raft: Raft, now: float) -> None:
+        """Refine `LocalServer.lag_s` with the latest speed of a replay, and set `urgent_range_s`."""
+        server, spans = self._server, self._spans
+        if not self._round or raft.applied_index == self._began_index:
+            spans.clear()  # Waiting for a leader or for its first entries says nothing about the speed.
+        elif not spans or now >= spans[-1][1] + SPAN_S:
+            spans.append((raft.applied_index, now))
+        speeds = [(last - first) / (ended - began) for (first, began), (last, ended) in pairwise(spans)]
+        if len(speeds) < MIN_SPANS:
+            return
+        commit_index = known_commit_index(raft)
+        count = commit_index - raft.applied_index
+        speed = max(1, spans[-1][0] - spans[0][0]) / (spans[-1][1] - spans[0][1])
+        # A longer average would hide for seconds that the replay has passed from cheap commands to expensive ones.
+        server.lag_s = max(server.lag_s, count / speed)
+        least_speed = speed - SPREAD_FACTOR * (max(speeds) - min(speeds)) / math.sqrt(len(speeds))
+        # The number of new entries for each one that this server has applied.
+        load = min(1.0, (commit_index - self._round[0].index) / max(1, raft.applied_index - self._began_index))
+        if least_speed > 0:
+            server.urgent_range_s = count / least_speed, count / speed * (1 + LOAD_FACTOR * load)
 
     def _measure_lag(self, raft: Raft, now: float) -> None:
         if raft.leader_id is None or not raft.is_restored:

@@ -24,6 +24,9 @@ from txraft.util.clock import unstoppable_clock
 STALL_S = 2.0
 """A command that runs this long counts as a stall: it can silence the server until its clients switch to another."""
 
+NO_RANGE = (inf, 0.0)
+"""The empty value of `LocalServer.urgent_range_s`."""
+
 _NOT_A_MEMBER = "this server is not a member of a cluster; run `raftctl add` on a member to make it one"
 
 
@@ -133,6 +136,9 @@ class LocalServer:
         leader, after its start or after a new snapshot. Unlike `is_replaying`, this also holds with an empty log.
     :ivar lag_s: the estimated time that this server needs to apply the committed entries, before it can answer a new
         request. It is infinite during a stall, and 0 unless the server is behind and answers from its own state.
+    :ivar urgent_range_s: while `is_catching_up`, a request whose remaining time is in this range would be answered in
+        time if it were submitted now, but not if it were held until this server has caught up. The range is empty
+        without a reliable estimate.
     :ivar was_busy_at: when the last slow command ended on this server. With a read lease, slow queries count, too.
     :ivar stalled_at: when the last command that took at least `STALL_S` ended on this server.
     :ivar peers_busy_until: until this time, other servers may be busy with a command that was slow on this server.
@@ -174,6 +180,7 @@ class LocalServer:
         self.is_replaying = False
         self.is_catching_up = True
         self.lag_s = 0.0
+        self.urgent_range_s = NO_RANGE
         self.is_recovering = False
         self.planned_transfer: PlannedTransfer | None = None
         self.found_level = Level.V0_1

@@ -6,8 +6,8 @@ Handles a plugin's requests that have a `timeout`. In the admission queue, they 
        │                       └─ at the deadline: `OutcomeUnknown` for a command, `Overloaded` for a read
        └─ shortly before the deadline: `Overloaded`; without a leader, `NotLeader` at the deadline
 
-Requests stay queued until this server has applied what it missed before its start, and whenever it is so far behind
-that it wouldn't answer them in time.
+Requests stay queued whenever this server is so far behind that it wouldn't answer them in time. They also wait until it
+has applied what it missed before its start, unless that wait itself would make them late.
 
 A submitted request keeps its share of the budget until the node answers, even if its caller has timed out or cancelled,
 because the state machine still has to run it.
@@ -199,7 +199,8 @@ class Timeouts:
             estimate_us=self._times.estimate_us,
             is_blocked=self._is_blocked,
         )
-        self._last_deadline = -inf  # The latest deadline of any request since the line was last empty.
+        # The earliest and the latest deadline of any request since the line was last empty.
+        self._first_deadline, self._last_deadline = inf, -inf
         self._settled_at = -inf  # See `SETTLING_SHARE`.
         self._queued = [0, 0]  # The sum of `_Request.size`, by kind.
         self._is_stopping = False
@@ -215,7 +216,11 @@ class Timeouts:
         admission = self._admission
         admission.is_used = True
         request = _Request(self, kind, items, is_many, forward, timeout_s, self._clock.seconds() + timeout_s)
-        self._last_deadline = max(request.deadline, self._last_deadline if self._line.tickets else -inf)
+        if self._line.tickets:
+            self._first_deadline = min(self._first_deadline, request.deadline)
+            self._last_deadline = max(self._last_deadline, request.deadline)
+        else:
+            self._first_deadline = self._last_deadline = request.deadline
         if not items:
             request.charge = admission.free
         elif not (self._pace.is_leaderless() or self._is_blocked()):
@@ -264,12 +269,22 @@ class Timeouts:
         now = self._clock.seconds()
         if server.is_catching_up or self._pace.lags_beyond():
             self._settled_at = now + self._pace.leader_wait_s
-        if server.is_catching_up:
-            # No estimate is reliable yet, since the replayed commands may differ greatly in cost. A standby relays its
-            # requests instead, and a server that isn't a member refuses them.
+        if server.is_catching_up and not self._is_worth_admitting_early(now):
+            # A standby relays its requests instead, and a server that isn't a member refuses them.
             return server.may_answer and server.live is not None and not server.live.is_outside
         may_settle = now < self._settled_at < self._last_deadline - self._pace.leader_wait_s
         return self._pace.lags_beyond(self._last_deadline - now, SETTLING_SHARE if may_settle else 1.0)
+
+    def _is_worth_admitting_early(self, now: float) -> bool:
+        """
+        Return whether requests would be answered in time if admitted now, but not if held until the replay's end.
+
+        An estimate is unreliable during a replay, because the remaining commands may be far slower than the earlier
+        ones. So requests don't depend on it as long as they can afford to wait.
+        """
+        shortest_s, longest_s = self._server.urgent_range_s
+        limit_s = min(self._last_deadline - now, self._pace.leader_wait_s)
+        return shortest_s <= limit_s <= longest_s and self._first_deadline - now <= longest_s
 
     def _enqueue(self, request: _Request) -> None:
         """
