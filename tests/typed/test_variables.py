@@ -178,6 +178,7 @@ PRIVATE = {
     "mentioned in a string": ("getattr(log, '_cache')[1] = True", LOG, ["bank.py:4: log"]),
     "mentioned in the class body": ("Schema.load()", HOOKS.format("_hooks: dict = {}"), ["bank.py:5: Schema._hooks"]),
     "mentioned in a method": ("bag.add()", BAG.format("_all"), ["bank.py:5: bag"]),
+    "computed, without a library": ("setattr(bag, '_' + str(self.version), 1)", BAG.format("all"), ["bank.py:5: bag"]),
     "mangled": ("bag.add()", BAG.format("__all"), ["bank.py:5: bag"]),
     "mangled in the class body": (
         "Bag.add()",

@@ -140,7 +140,7 @@ class Variables:
         """Mark a changed variable as reported. Return its warning, unless it is silenced or belongs to a library."""
         value: Any = self._variables_of(owner).get(name)
         self._latest = {}
-        if type(owner) is not str and self._is_unmentioned(name) and not _binds(_body_of(owner), name):
+        if type(owner) is not str and self._is_of_library(owner, name) and not _binds(_body_of(owner), name):
             self._ignored.add((owner, name))
             return []
         # An imported variable is reported under the name that its own module declares.
@@ -196,9 +196,10 @@ class Variables:
             yield from map(globals_of(module).get, sorted(names - known))
             known |= names
 
-    def _is_unmentioned(self, name: str) -> bool:
-        """Return whether an attribute is private and unknown to the user's code, so that a library must maintain it."""
-        return name.startswith("_") and name not in self._mentioned and not _HOLDS(name)
+    def _is_of_library(self, kind: Any, name: str) -> bool:
+        """Return whether an attribute is private and unknown to the user's code, and a library's class may own it."""
+        is_unmentioned = name.startswith("_") and name not in self._mentioned and not _HOLDS(name)
+        return is_unmentioned and any(each.__module__ not in self._modules for each in kind.__mro__[:-1])
 
     def _is_users_function(self, value: Any) -> bool:
         return type(value) is types.FunctionType and value.__globals__.get("__name__") in self._modules
@@ -243,7 +244,7 @@ class Variables:
         if is_of_python or kind.__module__ in self._modules or self._is_users_function(value):
             attributes = _attributes_of(value, kind)
             if probe:
-                attributes = {name: each for name, each in attributes.items() if not self._is_unmentioned(name)}
+                attributes = {name: each for name, each in attributes.items() if not self._is_of_library(kind, name)}
                 probe.add_attributes(value, kind, attributes)
                 probe.add_items(value, share)
             return chain(chain.from_iterable(attributes.items()), _items_of(value))
