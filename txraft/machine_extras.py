@@ -32,6 +32,7 @@ class MachineExtras:
         code.
     :ivar switching: the interface for migrations; None if the machine doesn't support them.
     :ivar txraft_levels: the feature levels after that of release 0.3 that affect the machine's behavior, newest first.
+    :ivar txraft_volatile_queries: how many queries have read a clock or random values.
     :ivar txraft_additions: tracks attributes added by new versions; None if the machine doesn't have such versions.
     :ivar txraft_files: the files that hold part of the state; None if the whole state is in memory.
     """
@@ -41,6 +42,7 @@ class MachineExtras:
     class_versions: Mapping[str, int] = {}
     switching: Switching | None = None
     txraft_levels: Sequence[int] = ()
+    txraft_volatile_queries = 0
     txraft_additions: NewAttributes | None = None
     txraft_files: StateFiles | None = None
 

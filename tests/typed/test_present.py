@@ -177,6 +177,16 @@ def test_a_slow_watcher_of_the_clock_gets_no_answer_without_a_change():
     world.wait(lambda: len(seen) == 2)
 
 
+def test_starting_watches_share_an_answer_unless_it_depends_on_the_clock():
+    world = token_world(check_percent=0)
+    watches, counts = world.node("s1").watches, replica_at(world, "s1").counts
+    for _ in range(3):
+        watches.shared_query(encode_call(Till.clocks, (), {}), is_first=True)
+        watches.shared_query(encode_call(Till.select, ("SELECT 1",), {}), is_first=True)
+    watches.shared_query(encode_call(Till.clocks, (), {}))
+    assert (counts["clocks"].calls, counts["select"].calls) == (3, 1)
+
+
 def test_a_token_doesnt_look_expired_while_its_renewal_is_being_committed():
     world = token_world(min_election_timeout=3000, max_election_timeout=4000)
     token, name = call(world, Till.issue), world.leader()

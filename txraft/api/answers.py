@@ -127,7 +127,7 @@ class Watch(Answer):
 
     def _ask(self) -> None:
         is_news = partial(ne, self._seen)
-        vars(is_news)["txraft_seen"] = self._seen
+        vars(is_news).update(txraft_seen=self._seen, txraft_is_first=not self._seen)
         self._waiting = self._exchange.server.watch(self._call, is_news)
         with_presence(self._waiting, self._exchange.presence).addBoth(self._deliver)
 

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import sys
 from collections.abc import Callable
+from functools import partial
 from typing import Any, Literal
 
 from twisted.application.service import MultiService
@@ -170,7 +171,7 @@ class Host(MultiService):
             if (index := watches.index_of_known(request, is_news)) is not None:
                 await self.read_many(())
             else:
-                reading = SharedRead(watches.shared_query)
+                reading = SharedRead(partial(watches.shared_query, is_first=getattr(is_news, "txraft_is_first", False)))
                 self.submit_read(request, reading)
                 answer = await with_presence(reading, lambda: presence_of(watching))
                 index = watches.record_answer(request, answer)

@@ -534,7 +534,7 @@ class ClientConnection(Connection):
         def is_news(outcome: object) -> bool:
             return not isinstance(outcome, bytes) or digest(outcome) != watch.seen
 
-        vars(is_news)["txraft_seen"] = digest, watch.seen
+        vars(is_news).update(txraft_seen=(digest, watch.seen), txraft_is_first=not watch.seen)
         unchanged = partial(self._send, Unchanged(watch.id))
         if not self._serves and (upstream := self._upstream()):
             outcome = upstream.ask(self._user_name, watch, unchanged)

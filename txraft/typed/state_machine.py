@@ -247,6 +247,7 @@ class TypedStateMachine(MachineExtras):
             IN_PRESENT.pop(key, None)
             if sources.was_read:
                 sources.was_read = False
+                self.txraft_volatile_queries += 1
                 clear_entry_cache(self.machine)
 
     @contextlib.contextmanager
@@ -258,6 +259,7 @@ class TypedStateMachine(MachineExtras):
             yield
         finally:
             IN_PRESENT.pop(self._machine_key, None)
+            self.sources.was_read = False
             clear_entry_cache(self.machine)
 
     def use_present(self, present: Callable[[int, int], tuple[int, int]]) -> None:

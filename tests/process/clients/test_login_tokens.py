@@ -94,6 +94,14 @@ def test_a_watch_of_the_clock_waits_for_a_change(tmp_path, stack):
     assert not thread.is_alive() and len(stamps) <= 3
 
 
+def test_a_new_watch_doesnt_get_the_time_of_an_earlier_one(tmp_path, stack):
+    [server] = deploy(tmp_path, stack, 1, SOURCE, SETTINGS)
+    client = stack.enter_context(client_of(server))
+    first = next(iter(watch(client.stamp)))
+    wait_until(lambda: client.stamp() > first, "the clock has advanced")
+    assert next(iter(watch(client.stamp))) > first
+
+
 def test_a_restart_doesnt_stop_the_time_of_day(tmp_path, stack):
     [server] = deploy(tmp_path, stack, 1, SOURCE, SETTINGS)
     with client_of(server) as client:

@@ -123,7 +123,7 @@ class Watches:
         self.waiting: OrderedDict[Hashable, Any] = OrderedDict()
         self._asleep: dict[Hashable, _Watch] = {}
         self._slow_queries = slow_queries
-        self._place_of = extras.place_of
+        self._extras = extras
         self._is_typed = extras.running_class is not None
         self._slow: dict[bytes, _Slow] = {}
         self._evaluation: IDelayedCall | None = None
@@ -131,6 +131,7 @@ class Watches:
         self._confirmation: IDelayedCall | None = None
         self._is_confirming = False
         self._shared: dict[bytes, object] = {}
+        self._volatile: set[bytes] = set()  # The cached requests whose queries have read a clock or random values.
         self._shared_index = 0
         self._shared_bytes = 0
         self._shared_until = 0.0
@@ -139,21 +140,29 @@ class Watches:
         places = self.waiting, self._asleep, *(each.watches for each in self._slow.values())
         return sum(len(watch.waiters) for place in places for watch in place.values() if type(watch) is _Watch)
 
-    def shared_query(self, request: bytes) -> object:
-        """Query the state machine, or return the cached answer if this request just ran on the same state."""
+    def shared_query(self, request: bytes, is_first: bool = False) -> object:
+        """
+        Query the state machine, or return the cached answer if this request just ran on the same state.
+
+        :param is_first: whether a watch is starting, so that an answer which depends on a clock is too old.
+        """
         raft = self._server.raft
         now = self._clock.seconds()
         assert raft is not None
         is_current = self._shared_index == raft.applied_index and now < self._shared_until
-        if is_current and request in self._shared:
+        if is_current and request in self._shared and not (is_first and request in self._volatile):
             return self._shared[request]
         if not is_current or self._shared_bytes > SHARED_BYTES:
             self._shared.clear()
+            self._volatile.clear()
             self._shared_index = raft.applied_index
             self._shared_bytes = 0
             self._shared_until = now + SHARED_S
+        count = self._extras.txraft_volatile_queries
         answer = self._query(request)
         if type(answer) in _IMMUTABLE:
+            if self._extras.txraft_volatile_queries != count:
+                self._volatile.add(request)
             self._shared[request] = answer
             self._shared_bytes += getsizeof(request) + getsizeof(answer)
         return answer
@@ -310,7 +319,7 @@ class Watches:
 
         Call this only if the watch's clients already have the current answer.
         """
-        if watch.key in self._asleep or (place := self._place_of(watch.request)) is None:
+        if watch.key in self._asleep or (place := self._extras.place_of(watch.request)) is None:
             return False
         front, name = place
         queue = self.waiting.get(front) or WaitQueue(front, self._clock, self._wake_sleeper, watch.index)
