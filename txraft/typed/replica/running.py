@@ -260,7 +260,7 @@ class RunningVersion:
             store.install(self.transactions.store.detach())
         return machine
 
-    def upgrade_to(self, level: int, with_version: bool, secret: bytes) -> bytes:
+    def upgrade_to(self, level: int, with_version: bool, secret: bytes = b"") -> bytes:
         """
         Return the log entry that activates a protocol level and, if `with_version` is true, the class's versions.
 
