@@ -213,7 +213,7 @@ def assert_definite(site, outcomes):
 
 @pytest.mark.parametrize(
     ("load", "replay_s"),
-    [(0.1, 4), (0.3, 4), (0.5, 3.5), (0.7, 1), (0.7, 2), (0.7, 2.45), (0.7, 3), (0.9, 2), (0.9, 3)],
+    [(0.1, 4), (0.3, 4), (0.5, 3.5), (0.7, 1), (0.7, 2), (0.7, 2.45), (0.7, 3), (0.7, 4), (0.9, 2), (0.9, 4)],
 )
 def test_a_short_replay_under_load_answers_all_requests(load, replay_s):
     site, node = restart_under_load(lasting(replay_s, COMMAND_S), load)
@@ -221,10 +221,22 @@ def test_a_short_replay_under_load_answers_all_requests(load, replay_s):
     assert not errors(outcomes)
 
 
-def test_a_patient_request_does_not_hold_the_others_during_a_short_replay():
+def test_a_short_replay_admits_only_as_much_of_a_large_queue_as_it_can_answer():
+    site, node = restart_under_load(lasting(4, COMMAND_S), load=0.7)
+    assert_definite(site, outcomes := site.burst(500, node=node))
+    assert 32 <= len(outcomes) - len(errors(outcomes)) < 100
+
+
+def test_a_patient_request_does_not_hold_earlier_ones_during_a_short_replay():
+    site, node = restart_under_load(lasting(1.5, COMMAND_S), load=0.7)
+    assert_definite(site, outcomes := site.burst(31, timeout=2.5, node=node) + site.burst(1, timeout=60, node=node))
+    assert not errors(outcomes)
+
+
+def test_a_patient_request_is_not_overtaken_during_a_short_replay():
     site, node = restart_under_load(lasting(3, COMMAND_S), load=0.7)
     assert_definite(site, outcomes := site.burst(1, timeout=60, node=node) + site.burst(31, node=node))
-    assert not errors(outcomes)
+    assert next(filter(bytes.isdigit, site.done())) == outcomes[0].value
 
 
 SLOWER_LATER = lasting(1.5, 0.005) + lasting(5, 0.015)
@@ -236,6 +248,7 @@ LONG_REPLAYS = {
     "cheap, then a few expensive": lasting(1.5, 0.001) + lasting(1.5, 0.02),
     "briefly cheap, then expensive": lasting(0.3, 0.0005) + lasting(8, 0.02),
     "cheap, then expensive": lasting(3, 0.001) + lasting(5, 0.02),
+    "three times slower near the end": lasting(1.5, 0.005) + lasting(2.5, 0.015),
     "expensive, then cheap": lasting(5, 0.02) + lasting(2, 0.001),
     **{f"mixed {seed}": shuffled(lasting(0.5, 0.001) + lasting(4.5, 0.05), seed) for seed in range(3)},
     **{f"rarely expensive {seed}": shuffled(lasting(2, 0.002) + lasting(4, 0.25), seed) for seed in range(3)},
@@ -252,6 +265,41 @@ def test_a_long_replay_under_load_gives_results_or_definite_refusals(replay):
 def test_requests_that_can_wait_do_not_depend_on_the_estimate_of_a_replay(load, timeout):
     site, node = restart_under_load(SLOWER_LATER, load)
     assert_definite(site, site.burst(32, timeout=timeout, node=node))
+
+
+@pytest.mark.parametrize("is_first", [True, False])
+@pytest.mark.parametrize("timeout", [0.3, 5])
+def test_a_patient_request_is_not_admitted_early_for_an_impatient_one(timeout, is_first):
+    site, node = restart_under_load(SLOWER_LATER, load=0.7)
+    patient = site.burst(16 * (not is_first), timeout=60, node=node)
+    Outcome(node.read(b"", timeout=timeout))
+    patient += site.burst(16, timeout=60, node=node)
+    assert_definite(site, patient)
+    assert not errors(patient)
+
+
+def test_a_patient_request_does_not_share_the_turn_of_a_cheap_impatient_one():
+    site, node = restart_under_load(lasting(2, 0.0005), load=10)
+    site.burst(1, timeout=3, node=node)
+    site.burst(1, timeout=60, node=node)
+    site.run(1.5)
+    assert node.status().queued == 1
+
+
+def test_a_cancelled_request_does_not_cause_the_refusal_of_one_that_waits_for_a_lagging_follower():
+    site = Site()
+    server = site.cluster.servers[site.follower.raft.server_id]
+    server.machine._be_busy = lambda count: server.be_busy(4 * COMMAND_S * count)
+    site.leader.propose_many([site.command() for _ in range(100)])
+    site.run(1.2)
+    [hasty] = site.burst(1, timeout=2, node=site.follower)
+    Outcome(patient := site.follower.propose(b"patient", timeout=10))
+    patient.cancel()
+    site.run(0.1)
+    assert not hasty.fired
+    server.machine._be_busy = lambda count: None
+    site.run(2)
+    assert isinstance(hasty.value, bytes)
 
 
 def test_a_follower_that_lags_admits_only_the_requests_that_it_can_answer_in_time():

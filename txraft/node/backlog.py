@@ -168,7 +168,7 @@ class Backlog:
         speed = max(1, spans[-1][0] - spans[0][0]) / (spans[-1][1] - spans[0][1])
         # A longer average would hide for seconds that the replay has passed from cheap commands to expensive ones.
         server.lag_s = max(server.lag_s, count / speed)
-        least_speed = speed - SPREAD_FACTOR * (max(speeds) - min(speeds)) / math.sqrt(len(speeds))
+        least_speed = min(speeds[-1], speed - SPREAD_FACTOR * (max(speeds) - min(speeds)) / math.sqrt(len(speeds)))
         # The number of new entries for each one that this server has applied.
         load = min(1.0, (commit_index - self._round[0].index) / max(1, raft.applied_index - self._began_index))
         if least_speed > 0:

@@ -180,7 +180,7 @@ class Line:
     :param refuse: called to fail requests that were dropped.
     :param is_ordered: whether the requests' order matters. False if they don't all come from one program.
     :param estimate_us: returns the estimated run time of a ticket's `call`. With None, `Admission.times` is used.
-    :param is_blocked: returns whether the requests must wait for this server to catch up, regardless of the budget.
+    :param is_blocked: returns whether the next request must wait for this server to catch up, regardless of the budget.
     :ivar used_us: the virtual time at which this line's next turn begins.
     :ivar turn: this line's entry in the heap of turns; None if it has none.
     :ivar claim: how many of the `EXTRA_SHARES` this line asks for.
@@ -325,6 +325,10 @@ class Admission:
             line.used_us = max(line.used_us, self._virtual_us)
             self._reschedule(line)
         self.schedule_fill()
+
+    def next_key(self, line: Line) -> Any:
+        """Return the key of the request that a non-empty line will admit next."""
+        return line.next_key(self._is_held) or line.next_key(False)
 
     def give_up(self, line: Line, keys: Iterable[Hashable]) -> None:
         """
@@ -480,7 +484,7 @@ class Admission:
     def _take_turn(self, line: Line, admitted: list[tuple[Ticket, int]]) -> None:
         left_us = TURN_US
         shares = self._shares(line)
-        while left_us > 0 and (key := line.next_key(self._is_held)) is not None:
+        while left_us > 0 and (key := line.next_key(self._is_held)) is not None and not line.is_blocked():
             line.newest_turns -= line.is_newest_next
             line.turns += 1
             ticket = line.tickets.pop(key)

@@ -112,8 +112,12 @@ class Pace:
 
         The shares of all members add up to less than the backlog, so it shrinks even if each uses its share.
         """
-        raft = self._server.live
-        return self.backlog_s() / (len(raft.membership.members) + 1) if raft else 0.0
+        server, backlog_s = self._server, self.backlog_s()
+        if server.is_catching_up and server.urgent_range_s[0] <= self.leader_wait_s:
+            # A short replay is a backlog too. Waiting for a request to age would use up the others' remaining time.
+            backlog_s = max(backlog_s, server.urgent_range_s[0])
+        raft = server.live
+        return backlog_s / (len(raft.membership.members) + 1) if raft else 0.0
 
     def are_commands_held(self) -> bool:
         """

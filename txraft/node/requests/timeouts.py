@@ -199,8 +199,8 @@ class Timeouts:
             estimate_us=self._times.estimate_us,
             is_blocked=self._is_blocked,
         )
-        # The earliest and the latest deadline of any request since the line was last empty.
-        self._first_deadline, self._last_deadline = inf, -inf
+        # A heap of the queued requests, with the latest deadline first. Some entries are stale.
+        self._latest: list[tuple[float, int, _Request]] = []
         self._settled_at = -inf  # See `SETTLING_SHARE`.
         self._queued = [0, 0]  # The sum of `_Request.size`, by kind.
         self._is_stopping = False
@@ -216,14 +216,9 @@ class Timeouts:
         admission = self._admission
         admission.is_used = True
         request = _Request(self, kind, items, is_many, forward, timeout_s, self._clock.seconds() + timeout_s)
-        if self._line.tickets:
-            self._first_deadline = min(self._first_deadline, request.deadline)
-            self._last_deadline = max(self._last_deadline, request.deadline)
-        else:
-            self._first_deadline = self._last_deadline = request.deadline
         if not items:
             request.charge = admission.free
-        elif not (self._pace.is_leaderless() or self._is_blocked()):
+        elif not (self._pace.is_leaderless() or self._is_blocked(request)):
             request.charge = admission.enter(kind, self._times.estimate_us(request))
         try:
             if request.charge is None:
@@ -261,30 +256,37 @@ class Timeouts:
 
     # -- the queue
 
-    def _is_blocked(self) -> bool:
-        """Return whether this server must catch up before it can answer even the request with the most time left."""
-        server = self._server
-        if not (server.is_catching_up or server.lag_s):
+    def _is_blocked(self, new: _Request | None = None) -> bool:
+        """Return whether a new request, or by default the next queued one, must wait for this server to catch up."""
+        if not (self._server.is_catching_up or self._server.lag_s):
             return False
-        now = self._clock.seconds()
-        if server.is_catching_up or self._pace.lags_beyond():
-            self._settled_at = now + self._pace.leader_wait_s
-        if server.is_catching_up and not self._is_worth_admitting_early(now):
-            # A standby relays its requests instead, and a server that isn't a member refuses them.
-            return server.may_answer and server.live is not None and not server.live.is_outside
-        may_settle = now < self._settled_at < self._last_deadline - self._pace.leader_wait_s
-        return self._pace.lags_beyond(self._last_deadline - now, SETTLING_SHARE if may_settle else 1.0)
+        if new is not None:
+            return self._must_wait(new.deadline, new.deadline)
+        if not self._line.tickets:
+            return True  # The last request was abandoned while this server is behind, which is no sign of overload.
+        while (latest := self._latest[0][2]) not in self._line.tickets:
+            heappop(self._latest)
+        return self._must_wait(self._admission.next_key(self._line).deadline, latest.deadline)
 
-    def _is_worth_admitting_early(self, now: float) -> bool:
+    def _must_wait(self, deadline: float, last_deadline: float) -> bool:
         """
-        Return whether requests would be answered in time if admitted now, but not if held until the replay's end.
+        Return whether the request with this `deadline` must wait for this server to catch up.
 
-        An estimate is unreliable during a replay, because the remaining commands may be far slower than the earlier
-        ones. So requests don't depend on it as long as they can afford to wait.
+        During a replay, it waits if it can afford to, because the remaining commands may be far slower than estimated.
+        A request that would be late waits only if `last_deadline`, the latest in the queue, would be missed too.
+        Otherwise `_admit` refuses it, so that it doesn't block the others.
         """
-        shortest_s, longest_s = self._server.urgent_range_s
-        limit_s = min(self._last_deadline - now, self._pace.leader_wait_s)
-        return shortest_s <= limit_s <= longest_s and self._first_deadline - now <= longest_s
+        server, pace, now = self._server, self._pace, self._clock.seconds()
+        if server.is_catching_up or pace.lags_beyond():
+            self._settled_at = now + pace.leader_wait_s
+        if server.is_catching_up:
+            shortest_s, longest_s = server.urgent_range_s
+            shortest_s += sum(self._admission.load_us) / 1e6  # The range omits work that isn't committed yet.
+            if deadline - now > longest_s or shortest_s > min(last_deadline - now, pace.leader_wait_s):
+                # A standby relays its requests instead, and a server that isn't a member refuses them.
+                return server.may_answer and server.live is not None and not server.live.is_outside
+        may_settle = now < self._settled_at < deadline - pace.leader_wait_s
+        return pace.lags_beyond(last_deadline - now, SETTLING_SHARE if may_settle else 1.0)
 
     def _enqueue(self, request: _Request) -> None:
         """
@@ -306,6 +308,9 @@ class Timeouts:
             raise Overloaded(key, limit)
         self._queued[request.kind] += size
         request.admit_by = request.deadline - self._margin_s(request)
+        if len(self._latest) > 2 * len(self._line.tickets):
+            self._latest = sorted(each for each in self._latest if each[2] in self._line.tickets)
+        heappush(self._latest, (-request.deadline, next(self._numbers), request))
         self._admission.add(self._line, request.kind, [(request, request, request)])
 
     def _margin_s(self, request: _Request) -> float:
