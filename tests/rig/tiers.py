@@ -32,13 +32,14 @@ SHORT_LIST = (
     "tests/releases/test_surface.py",
     "tests/releases/test_moved.py",
     "tests/releases/test_own_classes.py",
-    # With real processes: the README, kill -9, membership, a deployment, a backup, TLS, and the last release.
+    # With real processes: the README, kill -9, membership, a deployment, a token, a backup, TLS, and the last release.
     "tests/process/manual/test_readme.py",
     "tests/process/cluster/test_kill.py",
     "tests/process/manual/test_readme_grow.py::test_a_cluster_grows_and_shrinks",
     "tests/process/deploy/test_deployments.py::test_a_change_of_a_busy_command_and_its_rollback",
     "tests/process/deploy/test_plugin_deployments.py::test_a_crash_keeps_the_results",
     "tests/process/deploy/test_copying_switch.py::test_queries_go_on_during_the_copy",
+    "tests/process/clients/test_login_tokens.py::test_a_token_expires",
     "tests/process/storage/test_backup_processes.py::test_a_restored_cluster_has_all_writes",
     "tests/process/security/test_encrypted_links.py::test_a_running_cluster_changes_to_tls",
     "tests/process/security/test_encrypted_links.py::test_only_the_owner_of_a_certificate_gets_in",
