@@ -92,7 +92,7 @@ class Node:
         self.inspector = SimpleNamespace(client_addresses=lambda: ("c.0.1", ("s1:1", "s2:1"), "s1:1"))
         self.inspector.for_new_clients = lambda stall_s: (7, "s2:1", False, False)
         self.watches = SimpleNamespace(wait=lambda request, is_news, index: self._ask(is_news))
-        self.watches.shared_query = None
+        self.watches.shared_query = lambda request, is_first: None
         self.watches.index_of_known = self.watches.record_answer = lambda request, answer: None
 
     def _ask(self, request: object) -> Deferred[Any]:
