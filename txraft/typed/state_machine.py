@@ -244,7 +244,7 @@ class TypedStateMachine(MachineExtras):
         try:
             return self._run(request, False)
         finally:
-            IN_PRESENT.pop(key, None)
+            IN_PRESENT[key] = None
             if sources.was_read:
                 sources.was_read = False
                 self.txraft_volatile_queries += 1
@@ -258,7 +258,7 @@ class TypedStateMachine(MachineExtras):
         try:
             yield
         finally:
-            IN_PRESENT.pop(self._machine_key, None)
+            IN_PRESENT[self._machine_key] = None
             self.sources.was_read = False
             clear_entry_cache(self.machine)
 

@@ -59,7 +59,11 @@ BUILTIN_PARTS = "txraft.parts."
 REPLICAS: WeakValueDictionary[int, Any] = WeakValueDictionary()
 """Maps a machine's `id` to the replica that runs it. It isn't an attribute, because users copy and pickle machines."""
 IN_PRESENT: dict[int, Any] = {}
-"""Maps a machine's `id` to its replica's `Sources`, while it runs code that isn't replicated, such as a query."""
+"""
+Maps a machine's `id` to its replica's `Sources` while it runs code that isn't replicated, such as a query.
+
+Afterwards the value is None, because removing and adding the key would slow down each query.
+"""
 
 Due = dt.timedelta | dt.datetime | None
 
@@ -164,7 +168,7 @@ class Machine:
         The leader records this time when it appends the command to the log, after any wait in a busy server's queue. In
         a query, it is the present time, which can step back slightly between servers. In a test, you can set it.
         """
-        return EPOCH + MS * (IN_PRESENT[id(self)].position(self) if id(self) in IN_PRESENT else self._position)[1]
+        return EPOCH + MS * (sources.position(self) if (sources := IN_PRESENT.get(id(self))) else self._position)[1]
 
     @_of_entry
     def elapsed(self) -> dt.timedelta:
@@ -174,7 +178,7 @@ class Machine:
         It is the same on every server, and never decreases. If the system clocks are adjusted, `now` jumps, but
         `elapsed` doesn't. Like `now`, it shows the present in a query. In a test, you can set it.
         """
-        return MS * (IN_PRESENT[id(self)].position(self) if id(self) in IN_PRESENT else self._position)[2]
+        return MS * (sources.position(self) if (sources := IN_PRESENT.get(id(self))) else self._position)[2]
 
     @_of_entry
     def random(self) -> Random:
@@ -186,7 +190,7 @@ class Machine:
         """
         if (replica := replica_of(self)) is None:
             return Random(seed_of(self))
-        generator: Random = replica.sources.random(seed_of(self), id(self) in IN_PRESENT)
+        generator: Random = replica.sources.random(seed_of(self), IN_PRESENT.get(id(self)) is not None)
         return generator
 
     def wake_at(self) -> Due | tuple[Due, ...]:
