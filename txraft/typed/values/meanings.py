@@ -1,0 +1,81 @@
+"""
+Detects an edit after which an encoded value means something else.
+
+An enum member is encoded as its value, and a named tuple as its items. So if a developer inserts a member into an
+`auto()` enum, or reorders a tuple's fields, old data still decodes, but to the wrong member or field. The *meanings* of
+a class record which name holds each value or position, so that two releases can be compared.
+"""
+
+from __future__ import annotations
+
+import enum
+import zlib
+from collections import Counter
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any
+
+from txraft.typed.values.records import ENUM, ROW, family_of
+
+Meaning = dict[str, int] | list[str]
+"""For an enum, the checksum of each member's value, by the member's name. For a named tuple, its fields in order."""
+
+Meanings = dict[str, Meaning]
+"""The `Meaning` of each class, by qualified name. Logs store this, so its format and the checksum must never change."""
+
+
+def meanings_of(classes: Iterable[Any]) -> Meanings:
+    """
+    Return the meanings of the enums, named tuples and `array_like` structs among `classes`, sorted by name.
+
+    Classes that share a name are skipped. The module can't distinguish them, since a deployment may rename it.
+    """
+    found = {kind: meaning for kind in classes if (meaning := _meaning_of(kind))}
+    counts = Counter(kind.__qualname__ for kind in found)
+    return dict(sorted((kind.__qualname__, each) for kind, each in found.items() if counts[kind.__qualname__] == 1))
+
+
+def _meaning_of(kind: Any) -> Meaning:
+    if family_of(kind) == ROW:
+        return [*kind._fields]
+    if family_of(kind) != ENUM:
+        return [*kind.__struct_fields__] if getattr(getattr(kind, "__struct_config__", None), "array_like", 0) else []
+    values = {name: each._value_ for name, each in kind.__members__.items() if isinstance(each._value_, int | str)}
+    if issubclass(kind, enum.Flag):
+        # A combination such as ALL changes whenever a flag is appended, and stored combinations keep their meaning.
+        values = {name: value for name, value in values.items() if int(value).bit_count() == 1}
+    return {name: zlib.crc32(ascii(value).encode()) for name, value in values.items()}
+
+
+def paired(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[tuple[str, Meaning, Meaning]]:
+    """
+    Yield the new name, the old meaning and the new meaning of each class that both sides have.
+
+    A class counts as renamed if exactly one class with a new name has all its members or fields.
+    """
+    for name, before in old.items():
+        heirs = [name] if name in new else [it for it in new if it not in old and {*before} <= {*new[it]}]
+        if len(heirs) == 1 and type(new[heirs[0]]) is type(before):
+            yield heirs[0], before, new[heirs[0]]
+
+
+def moves(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[str]:
+    """
+    Describe each value that has passed to a different member, and each position that has passed to a different field.
+
+    A new holder is only a rename, and isn't reported, if the old name is gone and the new name didn't exist before.
+    Swapping `old` and `new` changes the texts, but not whether there are any, unless the class itself was renamed.
+    """
+    for name, before, after in paired(old, new):
+        noun, now = "value" if isinstance(before, dict) else "position", holders(after)
+        for key, names in holders(before).items():
+            heirs = now.get(key, [])
+            if heirs and not {*names} & {*heirs} and ({*names} & {*after} or {*heirs} & {*before}):
+                yield f"the {noun} of `{name}.{names[0]}` now belongs to `{name}.{heirs[0]}`"
+
+
+def holders(meaning: Meaning) -> dict[int, list[str]]:
+    """Map each checksum or position to the names that hold it. An enum's aliases share a value."""
+    found: dict[int, list[str]] = {}
+    for position, name in enumerate(meaning):
+        found.setdefault(meaning[name] if isinstance(meaning, dict) else position, []).append(name)
+    return found
