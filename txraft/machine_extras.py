@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterator, KeysView, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, KeysView, Mapping, Sequence
 from contextlib import AbstractContextManager
 from typing import TYPE_CHECKING, Any, NamedTuple, Protocol
 
@@ -119,21 +119,25 @@ class MachineExtras:
         """
         Tolerate a snapshot or log whose SQL tables don't match the class, since a later script may fix the tables.
 
-        The caller must check `table_refusal` before the class becomes active.
+        The caller must check `class_refusal` before the class becomes active.
         """
 
     @property
-    def table_refusal(self) -> str:
-        """Why the class can't run with the SQL tables as they are now; empty if it can."""
+    def class_refusal(self) -> str:
+        """Why the class can't serve the data as it is now, such as its SQL tables; empty if it can."""
         return ""
+
+    def class_warnings(self) -> Iterable[str]:
+        """Describe the edits of the class that may be intended, but could damage the data as it is now."""
+        return ()
 
     @property
     def has_failed_script(self) -> bool:
-        """Whether a schema-changing script (see `changes_tables`) has failed since the last restore."""
+        """Whether a schema-changing script has failed since the last restore."""
         return False
 
-    def changes_tables(self, entry: bytes) -> bool:
-        """Return whether an entry is a script that changes the SQL schema."""
+    def may_change_fit(self, entry: bytes) -> bool:
+        """Return whether applying an entry may change `class_refusal`, as a script that changes the SQL schema does."""
         return False
 
     @property

@@ -55,7 +55,7 @@ def deploy(log, machine):
     before, log.replica = digest(log), TypedStateMachine(machine)
     log.replica.defer_table_check()
     log.replica.apply(1, log.entries, 1000)
-    assert (digest(log), log.replica.table_refusal) == (before, "")
+    assert (digest(log), log.replica.class_refusal) == (before, "")
     if log.replica.upgrade:
         log.append(log.replica.upgrade)
 
@@ -204,7 +204,7 @@ def test_a_higher_version_may_not_bring_back_what_a_script_has_dropped(made, scr
     for data in [(None, enumerate(log.entries)), (log.replica.snapshot()[0], [])]:
         with pytest.raises(WrongVersion, match=f"still declares .*{name}"):
             require_fit(stale, *data)
-    assert name in log.replayed(stale).table_refusal
+    assert name in log.replayed(stale).class_refusal
     deploy(log, hotel(OLD + MORE, 2))
 
 

@@ -48,7 +48,7 @@ def test_a_log_in_which_a_revision_has_changed_the_database_still_replays(change
     replica.apply(1, entries, 1000)
     entries.append(replica.upgrade)
     replica.apply(2, entries[1:], 1000)
-    assert (replica.upgrade, replica.table_refusal, replica.table_differences) == (None, "", [])
+    assert (replica.upgrade, replica.class_refusal, replica.table_differences) == (None, "", [])
     require_fit(changed, None, enumerate(entries, 1))
 
 

@@ -103,7 +103,7 @@ RULES = {
     "server.history": "admin.operations.entries compat.sentences config.keys core errors interfaces machine_extras "
     "node deploy server.plan sessions storage user_code util",
     "server.collector": "core.leader core.raft deploy.raft_node node util",
-    "server.new_version": "config core.log errors server.plan storage typed",
+    "server.new_version": "config core.log errors server.check_class server.plan storage typed",
     "server.tap": "__version__ compat.abbreviations config config_values errors net.open_files server "
     "storage.writer util",
     "server.assembly": "admin api config config_values deploy errors user_code frontend interfaces "

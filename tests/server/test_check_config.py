@@ -11,6 +11,7 @@ from txraft.admin.cli.raftctl import main
 from txraft.config.embedded import as_overrides
 from txraft.errors import ConfigError
 from txraft.server.check_config import check_fit
+from txraft.server.new_version import check_new_version
 from txraft.server.plan import make_plan
 from txraft.typed.plugin import TypedPlugin
 
@@ -92,16 +93,22 @@ class Shop(Machine):
 
 def warnings_about(project, files):
     plugin = TypedPlugin(project.load("shop:Shop", files))
-    lines = check_fit(make_plan(None, as_overrides({"data_dir": project.data_dir}), plugin), plugin.build({}))
+    plan = make_plan(None, as_overrides({"data_dir": project.data_dir}), plugin)
+    lines = [*check_fit(plan, plugin.build({})), *(f"warning: {each}" for each in check_new_version(plan))]
     return [line.removeprefix("warning: ").partition(". ")[0] for line in lines if line.startswith("warning: ")]
 
 
 @in_asyncio
-async def test_changed_values_of_an_enum_that_only_rows_store_are_named(project):
+@pytest.mark.parametrize("why", ["an earlier release wrote the data", "two enums have the name"])
+async def test_changed_values_of_an_enum_without_a_record_are_named(project, monkeypatch, why):
     pytest.importorskip("apsw")
-    machine = project.load("shop:Shop", {"shop.py": SHOP, "models.py": ENUM})
-    async with project.serving(machine) as server:
-        await server.call(machine.ship)
+    namesake = "\nimport enum\nclass Status(enum.Enum):\n    OPEN = 7\n" if "two" in why else ""
+    machine = project.load("shop:Shop", {"shop.py": SHOP + namesake, "models.py": ENUM})
+    with monkeypatch.context() as patch:
+        if not namesake:
+            patch.setattr("txraft.typed.replica.running.with_constants", lambda root, *_: root)
+        async with project.serving(machine) as server:
+            await server.call(machine.ship)
 
     def after(old, new):
         return warnings_about(project, {"models.py": ENUM.replace(old, new)})

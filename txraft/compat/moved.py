@@ -20,8 +20,10 @@ _MOVES = {
     ("txraft.node.snapshots", "txraft.node"): "forking",
     ("txraft.node.deployments", "txraft.deploy"): (
         "deployments rollout>deployments evidence>replay.verifier kept_code>replay.replay_job reporter rules texts "
-        "migrations>switch.migrations replays>replay.replays standings>statuses stopping>switch.stopping table_check"
+        "migrations>switch.migrations replays>replay.replays standings>statuses stopping>switch.stopping "
+        "table_check>fit_check"
     ),
+    ("txraft.deploy", "txraft.deploy"): "table_check>fit_check",
     ("txraft.deploy", "txraft.deploy.replay"): (
         "checksum_file checksums control_run replay_job replays same_state verifier"
     ),

@@ -14,6 +14,7 @@ from txraft.core.levels import Feature, Level
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.deploy import texts
+from txraft.deploy.fit_check import FitCheck
 from txraft.deploy.override import Override
 from txraft.deploy.replay.checksums import verifiable_index
 from txraft.deploy.replay.replays import Replays
@@ -28,7 +29,6 @@ from txraft.deploy.rules.switch import MAY, Step
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.switch.hand_over import HandOver
 from txraft.deploy.switch.standby import HostFiles, SnapshotRequests
-from txraft.deploy.table_check import TableCheck
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verification import Effect, LogMismatch, TakeSnapshot, WarnOperator, WithholdDigest
 from txraft.errors import ChangeRefused
@@ -114,7 +114,7 @@ class Deployments:
         self._served_index = 0
         self._due_at = 0.0
         self._served_under: Activate | None = None
-        self._table_check = TableCheck(state)
+        self._fit_check = FitCheck(state)
         self._appended: tuple[Leader | None, int] = None, 0
         """The `Leader` role in which this server last appended a deployment entry, and that entry's index."""
         self._needs_snapshot = False
@@ -451,7 +451,7 @@ class Deployments:
         leader = raft.role if isinstance(raft.role, Leader) else None
         self.needs_evaluation = False
         self._evaluated_trust = self._verification.trust_key
-        self._table_check.require_fit(raft, facts)
+        self._fit_check.require_fit(raft, facts)
         if not state.provenance.unconfirmed:
             self.replays.forget()
         if self._verification.is_trusted:
@@ -621,7 +621,7 @@ class Deployments:
             return None
         state = self._state
         active = self._table.code
-        self._table_check.tick(raft, self._server.settings.tick_s)
+        self._fit_check.tick(raft, self._server.settings.tick_s)
         self._verification.standby_ticked(self._server.is_replaying, self._can_compare)
         self.replays.tick(raft, _is_current(raft) and not self._server.is_replaying)
         if state.is_confirmed_by(self._snapshots.newest_index):

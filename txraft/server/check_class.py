@@ -1,4 +1,4 @@
-"""The `--check-config` check that only a typed class needs: whether it is compatible with the stored data."""
+"""Checks whether a typed class is compatible with the stored data, mostly for `--check-config`."""
 
 from __future__ import annotations
 
@@ -13,17 +13,18 @@ from txraft.core.log import EntryKind
 from txraft.deploy.source_archive import archives
 from txraft.errors import ConfigError, WrongVersion
 from txraft.sessions.active_code import Activate
+from txraft.sessions.table import comparisons_after
 from txraft.storage.files import Syncs
 from txraft.storage.peeking import Peeked
 from txraft.storage.stopped import ReadOnlyFiles
 from txraft.typed.model.machine import has_store
 from txraft.typed.model.stores import fingerprinted
-from txraft.typed.replica.offline_checks import active_version, require_fit
+from txraft.typed.replica.offline_checks import active_schemas, active_version, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
+from txraft.typed.versions.schemas import Schema
+from txraft.typed.versions.stored_values import MAX_PROBLEMS, recorded_in, warnings_on_stored_values
 from txraft.user_code.fingerprint import Code, prune, tree_of
-
-_MAX_PROBLEMS = 5
 
 
 class Fit(NamedTuple):
@@ -66,35 +67,49 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
             f"note: version {version} is active, and {wrong_copy}. Move the copy away, and run {command}; "
             "see docs/migrations.md#the-copy"
         )
-    notes = [*_warnings_on_edits(machine, config, active, version), *_notes_on_version(machine, version)]
+    schemas = active_schemas(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
+    warnings = _warnings_on_values(machine, config, active, schemas) if schemas else ()
+    notes = [*(f"warning: {each}" for each in warnings), *_notes_on_version(machine, version)]
     return Fit(fingerprinted(machine if old is None else old), wrong_copy, notes)
 
 
-def _warnings_on_edits(machine: Any, config: Config, active: Activate | None, version: int) -> Iterator[str]:
-    """Compare the source with the active code's archives, and warn about edits that no stored schema reveals."""
-    if active is None or (code := fingerprinted(machine)) is None:
-        return
-    found, _ = archives.ArchiveFolder(config.data_dir, Syncs(ReadOnlyFiles(), enabled=False)).load()
-    read = [archives.read(each.path) for each in found if each.has(active)]
-    sources = [{name: contents[name] for name in manifest.files} for manifest, contents in read if manifest.files]
+def _warnings_on_values(
+    machine: Any, config: Config, active: Activate | None, schemas: Mapping[str, Schema]
+) -> Iterator[str]:
+    """Warn about edited classes whose instances may be stored where no annotation names them."""
+    yield from warnings_on_stored_values(lineage_of(machine), schemas)
+    sources, code = _sources_of(active, config) if has_store(machine) else [], fingerprinted(machine)
     # Use the oldest archive, because a newer one may have the active code only as the copy for a migration.
-    if sources and has_store(machine) and (changes := [*_changed_enum_values(sources[-1], code)]):
+    if sources and code and (found := [*_changed_enum_values(sources[-1], code, recorded_in(schemas[""]).meanings)]):
         yield (
-            f"warning: {'; '.join(changes[:_MAX_PROBLEMS])}. SQL rows keep the old values. If a column stores such an "
+            f"{'; '.join(found[:MAX_PROBLEMS])}. SQL rows keep the old values. If a column stores such an "
             "enum, undo this change, or make sure that a migration converts the rows; "
-            "see docs/database.md#how-values-are-stored"
+            "see docs/deploy.md#change-an-enum-or-a-named-tuple"
         )
-    if sources and version == version_of(machine):
+
+
+def edited_migrations(machine: Any, config: Config, data: Peeked) -> Iterator[str]:
+    """Yield a warning for each migration to the active version that differs from the active code's archives."""
+    version, code = active_version(data.first_chunk, data.entries(EntryKind.COMMAND)), fingerprinted(machine)
+    active = comparisons_after(data.sessions, data.entries(EntryKind.CHECK)).code
+    if code and version == version_of(machine) and (sources := _sources_of(active, config)):
         # Use all archives, because a failed method may have been corrected without changing the fingerprint.
         known = _migrations_in(data for each in sources for data in each.values())
         edited = {name for text, name in _migrations_in(each.data for each in code.files).items() if text not in known}
         for each in lineage_of(machine).migrations:
             if each.new == machine and each.method.__name__ in edited:
                 yield (
-                    f"warning: {each.name} is new or has changed, but won't be applied to the data, because version "
+                    f"{each.name} is new or has changed, but won't be applied to the data, because version "
                     f"{version} is already active. Unless the method is only for old backups, undo this, and write a "
                     f"migration to version {version + 1}; see docs/migrations.md#if-it-fails"
                 )
+
+
+def _sources_of(active: Activate | None, config: Config) -> list[dict[str, bytes]]:
+    """Return the modules of each archive that has the `active` code, by name, starting with the newest archive."""
+    found, _ = archives.ArchiveFolder(config.data_dir, Syncs(ReadOnlyFiles(), enabled=False)).load()
+    read = [archives.read(each.path) for each in found if active is not None and each.has(active)]
+    return [{name: contents[name] for name in manifest.files} for manifest, contents in read if manifest.files]
 
 
 def _migrations_in(sources: Iterable[bytes]) -> dict[str, str]:
@@ -103,11 +118,16 @@ def _migrations_in(sources: Iterable[bytes]) -> dict[str, str]:
     return {ast.dump(each): each.name for tree in trees for each in prune(tree) if isinstance(each, ast.FunctionDef)}
 
 
-def _changed_enum_values(archived: Mapping[str, bytes], code: Code) -> Iterator[str]:
-    """Describe each enum member of the `archived` modules whose value no longer identifies that member in `code`."""
+def _changed_enum_values(archived: Mapping[str, bytes], code: Code, recorded: Iterable[str]) -> Iterator[str]:
+    """
+    Describe each enum member of the `archived` modules whose value no longer identifies that member in `code`.
+
+    Skip the `recorded` enums. The others are those of a cluster that has no record yet, those that share a name, and
+    those in a module that only a function imports.
+    """
     for module in code.files:
         before, after = _enums_in(archived.get(module.name, b"")), _enums_in(module.data)
-        for title in sorted(before.keys() & after):
+        for title in sorted(before.keys() & after.keys() - recorded):
             for name, value in before[title].items():
                 if name in after[title] and after[title][name] != value:
                     yield f"`{title}.{name} = {value!r}` is now {after[title][name]!r}"
@@ -182,4 +202,4 @@ def _describe_copy_mismatch(old: Any, new: Any, active: Activate | None) -> str:
         copied = {name.rpartition(".")[2] for name in own}
         lacking = [name for name, digest in theirs.items() if digest not in own.values()]
         problems[:0] = [f"the copy of {name} is missing" for name in lacking if name.rpartition(".")[2] not in copied]
-    return f"{title_of(old)} doesn't match its code: {'; '.join(problems[:_MAX_PROBLEMS])}" if problems else ""
+    return f"{title_of(old)} doesn't match its code: {'; '.join(problems[:MAX_PROBLEMS])}" if problems else ""

@@ -1,5 +1,5 @@
 """
-Startup checks for a class whose version isn't active yet.
+Startup checks for a class whose version isn't active yet, or whose migration is too late for the active version.
 
 A replay can't tell whether a version is new, since it passes through versions that the cluster left long ago. So this
 module first reads which versions are active at the end of the log.
@@ -13,8 +13,9 @@ from typing import Any
 from txraft.config.keys import Config
 from txraft.core.log import EntryKind
 from txraft.errors import ConfigError, StorageError, WrongVersion
+from txraft.server.check_class import edited_migrations
 from txraft.server.plan import Plan
-from txraft.storage.peeking import peek
+from txraft.storage.peeking import Peeked, peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.typed.lint.new_fields import require_equal_defaults
 from txraft.typed.plugin import TypedPlugin
@@ -31,7 +32,13 @@ def check_new_version(plan: Plan) -> list[str]:
     :raises ConfigError: the servers would give a new field different values, or the data needs a missing migration.
     """
     config, plugin = plan.config, plan.plugin
-    if not isinstance(plugin, TypedPlugin) or not (active := _outdated_schemas(plugin.machine, config)):
+    if not isinstance(plugin, TypedPlugin):
+        return []
+    if not (active := _outdated_schemas(plugin.machine, config)):
+        # The server reports these errors itself when it starts.
+        with contextlib.suppress(StorageError, OSError, ValueError):
+            if lineage_of(plugin.machine).migrations:
+                return [*edited_migrations(plugin.machine, config, _peek(config))]
         return []
     running = lineage_of(plugin.machine).running(active, with_tables=False)
     try:
@@ -53,7 +60,7 @@ def update_advice(error: WrongVersion, plan: Plan) -> None:
     if not (isinstance(error, UnfitClass) and isinstance(plugin, TypedPlugin)):
         return
     with contextlib.suppress(StorageError, OSError, ValueError, WrongVersion):
-        data = peek(ReadOnlyFiles(), Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir))
+        data = _peek(config)
         try:
             require_fit(plugin.machine, data.first_chunk, data.entries(EntryKind.COMMAND))
         except UnfitClass as last:
@@ -66,7 +73,6 @@ def _outdated_schemas(machine: Any, config: Config) -> dict[str, Schema]:
     Return the active schemas by path if the class or one of its parts has a version above the active one; else {}.
     """
     own, active = lineage_of(machine).schemas(machine), dict[str, Schema]()
-    paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
 
     def is_ahead(of: dict[str, Schema]) -> bool:
         return any(each.version > (of[path].version if path in of else 1) for path, each in own.items())
@@ -77,9 +83,14 @@ def _outdated_schemas(machine: Any, config: Config) -> dict[str, Schema]:
         if not is_ahead(active):
             return {}
         try:
-            data = peek(ReadOnlyFiles(), paths, with_log)
+            data = _peek(config, with_log)
             active = active_schemas(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
         except (StorageError, OSError, ValueError, WrongVersion):
             # The server reports these errors itself when it starts.
             return {}
     return active if is_ahead(active) else {}
+
+
+def _peek(config: Config, with_log: bool = True) -> Peeked:
+    paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
+    return peek(ReadOnlyFiles(), paths, with_log)

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import inspect
-from collections.abc import Callable, Iterator, Mapping, Sequence
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence
 from dataclasses import FrozenInstanceError
 from time import perf_counter
 from typing import Any
@@ -42,7 +42,7 @@ from txraft.typed.calls.methods import (
 )
 from txraft.typed.calls.outcome_sums import OutcomeSums
 from txraft.typed.calls.packs import calls_in, encode_outcomes
-from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SCRIPT, SWITCH, UPGRADE
+from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, PACK, REPAIR, SCRIPT, SWITCH, UPGRADE, is_upgrade
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
 from txraft.typed.counts import Count
 from txraft.typed.json.json_errors import attributes_as_json
@@ -70,6 +70,7 @@ from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Switching
 from txraft.typed.versions.schemas import ActiveVersion, Upgrade, follow, upgrades
 from txraft.typed.versions.scripts import SCRIPTED, Script, after_script, after_upgrade, digest_of_tables, script_in
+from txraft.typed.versions.stored_values import warnings_on_stored_values
 from txraft.typed.versions.token_floor import Floor, has_counters
 from txraft.util.tracebacks import one_line
 
@@ -446,7 +447,7 @@ class TypedStateMachine(MachineExtras):
 
     def _log_bug(self, error: BaseException, outcome: bytes, count: Count) -> None:
         # This isn't a bug: a new version's SQL fails until its tables are active, as on a standby or during a replay.
-        if isinstance(error, InvalidStatement) and (self.is_version_pending or self.table_refusal):
+        if isinstance(error, InvalidStatement) and (self.is_version_pending or self.class_refusal):
             return
         name, has_caller = f"{self._name}.{count.name}", self._calls is self._version.calls
         if count.kind == "command":
@@ -587,15 +588,20 @@ class TypedStateMachine(MachineExtras):
         self._compares_tables = self.code is None
 
     @property
-    def table_refusal(self) -> str:
-        return self._version.table_refusal
+    def class_refusal(self) -> str:
+        return self._version.class_refusal
+
+    def class_warnings(self) -> Iterable[str]:
+        return warnings_on_stored_values(self._lineage, self.active.schemas) if self.active else ()
 
     @property
     def has_failed_script(self) -> bool:
         return self._has_failed_script
 
-    def changes_tables(self, entry: bytes) -> bool:
-        return entry.startswith(SCRIPT) and bool(script_in(entry).before)
+    def may_change_fit(self, entry: bytes) -> bool:
+        if entry.startswith(SCRIPT):
+            return bool(script_in(entry).before)
+        return entry.startswith(SWITCH) or is_upgrade(entry)
 
     @property
     def table_differences(self) -> Sequence[str]:
@@ -619,7 +625,7 @@ class TypedStateMachine(MachineExtras):
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
         is_due = with_version and self.upgrade is not None
-        if not is_due and (self.active is None or level <= self.active.level):
+        if not is_due and (self.active is None or (level <= self.active.level and self._version.is_recorded)):
             return None
         return self._version.upgrade_to(level, is_due, self._secret_at(level))
 

@@ -87,6 +87,16 @@ def test_an_edit_needs_no_version_and_drops_data_only_after_a_yes(tmp_path, stac
     assert dev.stop() == 0
 
 
+def test_a_renumbered_enum_is_taken_with_a_note(tmp_path, stack):
+    source = tally(imports="import enum\nStatus = enum.Enum('Status', 'OPEN PAID')", more="notes: dict")
+    dev = running(tmp_path, stack, source)
+    dev.save("tally.py", source.replace("OPEN", "DRAFT OPEN"))
+    assert "in production, this edit needs the old values" in dev.sees(TAKEN)
+    dev.save("tally.py", source.replace("OPEN", "DRAFT OPEN").replace("+= 1", "+= 5"))
+    assert "in production" not in dev.sees(TAKEN)
+    assert dev.call("add") == 6
+
+
 def test_a_secret_stays_private_in_the_old_code_beside_a_backup(tmp_path, stack):
     for name, mode in ("key", 0o600), ("menu", 0o644):
         (tmp_path / name).write_text(f"text of {name}")

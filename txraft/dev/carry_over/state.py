@@ -23,6 +23,7 @@ from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Begin, Switches, after_switch
 from txraft.typed.versions.schemas import PART, Schema
 from txraft.typed.versions.scripts import after_upgrade, sql_in
+from txraft.typed.versions.stored_values import with_constants
 from txraft.util.text import counted
 
 _CONTENTS: dict[type, dict[str, str]] = {
@@ -65,6 +66,7 @@ class CarriedState:
             for path, schema in head.in_force.schemas.items():
                 self._carry_part(path, schema, _constants(schema, schemas.get(path, schema)))
         complete_all(self._incomplete)
+        schemas = schemas | {"": with_constants(schemas[""], None, lineage_of(machine), machine)}
         # Each mark refers to a class version. Drop those above the new class's version, which may be lower.
         marks = {name: mark for name, mark in head.in_force.marks.items() if mark <= schemas[""].version}
         before = msgspec.structs.replace(head.in_force, marks=marks)

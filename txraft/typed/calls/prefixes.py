@@ -25,3 +25,8 @@ PACK = UPGRADE + b"\xc5"
 
 SCRIPT = UPGRADE + b"\xc6"
 """Prefix of an entry with an operator's SQL script. See `txraft.typed.versions.scripts`."""
+
+
+def is_upgrade(entry: bytes) -> bool:
+    """Return whether a log entry activates versions, and isn't one of the other entries that start with `UPGRADE`."""
+    return entry.startswith(UPGRADE) and not entry.startswith((FROM_LEADER, SWITCH, FLOOR, REPAIR, PACK, SCRIPT))

@@ -47,6 +47,7 @@ from txraft.typed.versions.migration import Lineage
 from txraft.typed.versions.run_migration import copy_as
 from txraft.typed.versions.schemas import PART, ActiveVersion, Schema, Upgrade, follow, upgrades, without_new_revision
 from txraft.typed.versions.scripts import differences
+from txraft.typed.versions.stored_values import record_for, recorded_in, require_same_meaning, with_constants
 
 
 class RunningClass:
@@ -216,12 +217,14 @@ class RunningVersion:
         return msgspec.msgpack.decode(self.schemas[transactions.path].constants[key])
 
     @functools.cached_property
-    def table_refusal(self) -> str:
-        """The reason why this server's class can't run with the current SQL tables, or "" if it can."""
+    def class_refusal(self) -> str:
+        """Why this server's class can't serve the current SQL tables or stored values, or "" if it can."""
         try:
             if self.transactions is not None:
                 self.running.lineage.require_nothing_revived(self.schemas)
                 self.running.lineage.running(self.schemas)
+            if self.active is not None:
+                require_same_meaning(self.running.lineage, self.schemas)
         except WrongVersion as error:
             return str(error)
         return ""
@@ -233,7 +236,7 @@ class RunningVersion:
 
         Objects that a pending higher version adds aren't reported, because activating that version will create them.
         """
-        if self.transactions is None or (self.is_version_pending and not self.table_refusal):
+        if self.transactions is None or (self.is_version_pending and not self.class_refusal):
             return []
         return differences(self.schemas[self.transactions.path], self.running.schemas[self.transactions.path])
 
@@ -248,6 +251,11 @@ class RunningVersion:
             store.extend(before._constant(before.transactions, SQL), sql)
 
     # -- the next version
+
+    @functools.cached_property
+    def is_recorded(self) -> bool:
+        """Whether the active version's record of stored values describes this server's class. See `stored_values`."""
+        return recorded_in(self.schemas[""]) == record_for(self.running.kind)
 
     def move_to(self, kind: type[Machine]) -> Machine:
         """
@@ -292,8 +300,9 @@ class RunningVersion:
                 before.get(path, 0), schema, encode({name: getattr(new[path], name) for name in added})
             )
         root = entries.pop("")
+        schema = with_constants(root.schema, self.schemas.get(""), self.running.lineage, self.running.kind)
         return UPGRADE + upgrades.encode(
-            Upgrade(root.after, root.schema.beside(secret), root.state, int(level), entries, secret)
+            Upgrade(root.after, schema.beside(secret), root.state, int(level), entries, secret)
         )
 
     def additions(self) -> Iterator[Added]:

@@ -47,6 +47,7 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect
 
+from txraft.errors import WrongVersion
 from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.snapshots.conversion import OldMember, reencoded, replace_enums
 from txraft.typed.snapshots.digest import Fields, Progress
@@ -457,7 +458,15 @@ def _members(kind: Any, column: list[Any]) -> list[Any]:
         # `kind(plain)` looks here first, too, but takes ten times as long.
         return [*map(kind._value2member_map_.__getitem__, column)]
     except (KeyError, TypeError):
-        return [kind[plain[0]] if type(plain) is list else kind(plain) for plain in column]
+        return [_member(kind, plain) for plain in column]
+
+
+def _member(kind: Any, plain: Any) -> object:
+    try:
+        return kind[plain[0]] if type(plain) is list else kind(plain)
+    except (KeyError, ValueError):
+        lost = f"the stored {kind.__name__} {plain[0] if type(plain) is list else plain!r} has no member any more"
+        raise WrongVersion(f"{lost}. Undo this edit, or write a migration; see docs/migrations.md") from None
 
 
 # -- reading

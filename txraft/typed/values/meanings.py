@@ -24,14 +24,19 @@ Meanings = dict[str, Meaning]
 
 
 def meanings_of(classes: Iterable[Any]) -> Meanings:
+    """Return the meanings of the enums, named tuples and `array_like` structs among `classes`. See `by_name`."""
+    return {name: _meaning_of(kind) for name, kind in by_name(filter(_meaning_of, classes)).items()}
+
+
+def by_name(classes: Iterable[type]) -> dict[str, type]:
     """
-    Return the meanings of the enums, named tuples and `array_like` structs among `classes`, sorted by name.
+    Map qualified names to their classes, in the order of the names.
 
     Classes that share a name are skipped. The module can't distinguish them, since a deployment may rename it.
     """
-    found = {kind: meaning for kind in classes if (meaning := _meaning_of(kind))}
-    counts = Counter(kind.__qualname__ for kind in found)
-    return dict(sorted((kind.__qualname__, each) for kind, each in found.items() if counts[kind.__qualname__] == 1))
+    unique = {*classes}
+    counts = Counter(kind.__qualname__ for kind in unique)
+    return dict(sorted((kind.__qualname__, kind) for kind in unique if counts[kind.__qualname__] == 1))
 
 
 def _meaning_of(kind: Any) -> Meaning:
@@ -50,12 +55,16 @@ def paired(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[t
     """
     Yield the new name, the old meaning and the new meaning of each class that both sides have.
 
-    A class counts as renamed if exactly one class with a new name has all its members or fields.
+    A class counts as renamed if exactly one class with a new name has all its members, or exactly its fields.
     """
     for name, before in old.items():
-        heirs = [name] if name in new else [it for it in new if it not in old and {*before} <= {*new[it]}]
+        heirs = [name] if name in new else [it for it in new if it not in old and _resembles(new[it], before)]
         if len(heirs) == 1 and type(new[heirs[0]]) is type(before):
             yield heirs[0], before, new[heirs[0]]
+
+
+def _resembles(new: Meaning, old: Meaning) -> bool:
+    return {*old} <= {*new} if isinstance(old, dict) else {*old} == {*new}
 
 
 def moves(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[str]:

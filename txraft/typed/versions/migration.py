@@ -118,6 +118,7 @@ class Lineage:
     A machine class, and all earlier classes that it migrates from, directly or in several steps.
 
     :ivar migrations: the migrations of all these classes, starting with those of the newest class.
+    :ivar old_versions: the versions that the classes migrate from, including any whose old class was deleted.
     """
 
     def __init__(self, newest: Any) -> None:
@@ -139,6 +140,7 @@ class Lineage:
                     self._schemas[each.old] = _schemas_of(each.old)
         self._classes = sorted(classes, key=version_of)
         self._orphans = {method: old for each in classes for method, old in _orphans_in(each).items()}
+        self.old_versions = [*(version_of(each.old) for each in self.migrations), *self._orphans.values()]
 
     def _require_single(self, each: Migration, classes: list[Any]) -> None:
         for other in classes:

@@ -25,7 +25,7 @@ from twisted.logger import Logger
 from txraft.core.levels import Feature
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
-from txraft.typed.calls.prefixes import FLOOR, FROM_LEADER, REPAIR, SCRIPT, SWITCH, UPGRADE
+from txraft.typed.calls.prefixes import SCRIPT, SWITCH, UPGRADE, is_upgrade
 from txraft.typed.model.machine import Machine, has_store, seed_of
 from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import full_name, parts_in, set_state, state_of
@@ -589,7 +589,7 @@ def changes_of_version(
         if data.startswith(SCRIPT):
             if (script := script_in(data)).before:
                 yield schemas, script
-        elif data.startswith(UPGRADE) and not data.startswith((FROM_LEADER, FLOOR, REPAIR)):
+        elif is_upgrade(data):
             upgrade = upgrades.decode(data[len(UPGRADE) :])
             if upgrade.applies_to(schemas):
                 schemas = {path: each.schema for path, each in {"": upgrade, **upgrade.parts}.items()}

@@ -1,11 +1,14 @@
 """
-Stops a server whose class declares different SQL tables than the database has.
+Stops a server whose class doesn't fit the data at the end of the log: it declares different SQL tables than the
+database has, or it would misread stored values.
 
-This can't be checked at startup, since the log may contain an operator's script that changes the tables. So the server
-catches up first.
+This can't be checked at startup, since the log may contain an operator's script that changes the tables, or a later
+deployment. So the server catches up first.
 """
 
 from __future__ import annotations
+
+from twisted.logger import Logger
 
 from txraft.core.follower import Follower
 from txraft.core.log import EntryKind
@@ -22,45 +25,51 @@ other servers may have stopped for the same reason.
 """
 
 
-class TableCheck:
-    """
-    Stops this server with `WrongVersion` if its class declares a different SQL schema than the replicated database.
-    """
+class FitCheck:
+    """Stops this server with `WrongVersion` if its class doesn't fit the replicated data, and logs lesser problems."""
+
+    _log = Logger()
 
     def __init__(self, state: TrackedState) -> None:
         self._state = state
         self._extras = state.extras
         self._leaderless_s = 0.0
+        self._has_warned = False
 
     def require_fit(self, raft: Raft, facts: Facts) -> None:
         """
-        Raise `WrongVersion` if the class's SQL schema differs from the database's, although this server has caught up.
+        Raise `WrongVersion` if the class doesn't fit the data, although this server has caught up.
 
         Call this before the server answers clients or activates its code.
         """
-        if not (self._extras.table_refusal and facts.is_current and _has_caught_up(raft)):
+        if not (facts.is_current and _has_caught_up(raft)):
+            return
+        if not self._extras.class_refusal:
+            # Warn only once. After a switch, the class would be compared with its successor.
+            for warning in () if self._has_warned else self._extras.class_warnings():
+                self._log.warn("{warning}", warning=warning)
+            self._has_warned = True
             return
         # New code may produce different rows from old commands, and an SQL script may fail on those. So wait for a
         # confirmed state.
         is_unsure = self._state.provenance.unconfirmed and self._extras.has_failed_script
         if not is_unsure or next_step(facts) is not Step.NOTHING:
-            raise WrongVersion(self._extras.table_refusal)
+            raise WrongVersion(self._extras.class_refusal)
 
     def tick(self, raft: Raft, tick_s: float) -> None:
         """
-        Raise `WrongVersion` if the class's SQL schema differs from the database's, and no leader appears for a while.
+        Raise `WrongVersion` if the class doesn't fit the data, and no leader appears for a while.
 
-        Keep waiting if this server's own log has an SQL script that may yet change the schema.
+        Keep waiting if this server's own log has an entry that may yet make the class fit.
         """
-        is_waiting = self._extras.table_refusal and raft.leader_id is None and raft.is_restored
+        is_waiting = self._extras.class_refusal and raft.leader_id is None and raft.is_restored
         self._leaderless_s = self._leaderless_s + tick_s if is_waiting else 0.0
         if self._leaderless_s > max(LEADERLESS_S, 4 * raft.liveness.longest_timeout_s()):
             self._leaderless_s = 0.0
             entries = (entry for _, entry in raft.log.entries_of(EntryKind.COMMAND, raft.applied_index + 1))
-            if not any(map(self._extras.changes_tables, entries)):
-                raise WrongVersion(
-                    f"{self._extras.table_refusal}. If this server has missed that script, start the others first"
-                )
+            if not any(map(self._extras.may_change_fit, entries)):
+                advice = "If this server has missed a script or a deployment, start the others first"
+                raise WrongVersion(f"{self._extras.class_refusal}. {advice}")
 
 
 def _has_caught_up(raft: Raft) -> bool:

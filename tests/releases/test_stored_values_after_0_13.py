@@ -1,0 +1,84 @@
+"""A cluster or a backup of release 0.13 has no record of its stored values, and gets one from the first new leader."""
+
+import shutil
+
+import pytest
+
+from tests.support.processes import RAFTCTL, run, wait_until
+from tests.support.releases import check_out
+from tests.support.rollouts import KEPT, Cluster
+from tests.support.stored_statuses import FIRST, INSERTED, MOVED, require_refusal, with_statuses
+
+pytestmark = [pytest.mark.long, pytest.mark.cold]
+
+SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
+
+
+class OfRelease013(Cluster):
+    def __init__(self, directory, stack, size):
+        pytest.importorskip("apsw")
+        (directory / "earlier").mkdir()
+        self.checkout = check_out("0.13", directory / "earlier")
+        super().__init__(directory, stack, FIRST, size, [*SETTINGS, "state_machine=shop:Shop"])
+        stack.callback(lambda: print(self.logs()))
+
+    def start(self, host, release):
+        host.checkout = self.checkout
+        host.start(release)
+
+    def upgrade(self, host):
+        host.stop()
+        host.checkout = None
+        host.start()
+        wait_until(host.serves, "the upgraded server serves")
+
+
+def test_a_mixed_cluster_keeps_the_record_and_deploys_a_version(tmp_path, stack):
+    cluster = OfRelease013(tmp_path, stack, 3)
+    first, second, third = cluster.hosts
+    cluster.order()
+    cluster.upgrade(first)
+    cluster.make_leader(first)
+    cluster.order()
+    cluster.make_leader(second)
+    first.stop()
+    require_refusal(first, INSERTED, MOVED)
+    first.start(FIRST)
+    assert cluster.outcome() == KEPT
+
+    cluster.rolling_restart(with_statuses("OPEN PAID LOST", version=2))
+    assert cluster.outcome() == KEPT
+    cluster.upgrade(second)
+    cluster.upgrade(third)
+    cluster.order()
+    third.stop()
+    require_refusal(third, with_statuses("OPEN LOST PAID", version=2), "`Status.LOST` now belongs to `Status.PAID`")
+    third.start(first.release)
+    assert cluster.outcome() == KEPT
+    assert all("could change their meaning" in line for line in cluster.logged_alarms())
+
+
+def test_a_restored_backup_of_0_13_gets_a_record_that_its_own_backups_keep(tmp_path, stack):
+    cluster = OfRelease013(tmp_path, stack, 1)
+    [host] = cluster.hosts
+    cluster.order()
+
+    def restore():
+        backup = f"{host.starts}.backup"
+        assert host.raftctl("backup", backup).returncode == 0
+        host.stop()
+        host.checkout = None
+        shutil.rmtree(next(host.directory.rglob("kept-source")).parent)
+        command = [*RAFTCTL, "restore", f"../{backup}", "--config", "../raft.conf"]
+        restored = run(command, host.directory / "app")
+        assert restored.returncode == 0, restored.stderr
+
+    restore()
+    host.start()
+    assert cluster.outcome() == KEPT
+    cluster.order()
+
+    restore()
+    require_refusal(host, INSERTED, MOVED)
+    host.start(FIRST)
+    assert cluster.outcome() == KEPT

@@ -1,0 +1,281 @@
+"""After each edit of a type, a stored value keeps its meaning, or the deployment is refused or warned of by name."""
+
+import pytest
+
+from tests.support.edits import EDITS
+from tests.support.typed_log import Log
+from txraft.core.levels import Feature
+from txraft.errors import WrongVersion
+from txraft.typed.replica.chunks import heads
+from txraft.typed.replica.offline_checks import require_fit
+from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.migration import lineage_of
+from txraft.typed.versions.stored_values import MEANINGS, UNMIGRATED, recorded_in, warnings_on_stored_values
+
+SHOP = """\
+from dataclasses import dataclass
+from typing import Any
+import models
+from models import *
+from txraft import Machine, command, migration, query
+from txraft.parts import Database, Jobs
+{top}
+
+class Shop(Machine):
+    version = {version}
+    {attribute}
+
+    @command
+    def store(self) -> None:
+        value = models.shared()
+        {store}
+
+    @query
+    def has_it(self) -> bool:
+        value = models.shared()
+        return {compare}
+{members}
+"""
+ROW = "@dataclass\nclass Row:\n    value: models.Edited"
+SUBCLASS = "@dataclass\nclass Base:\n    pass\n\n@dataclass\nclass Sub(Base):\n    value: models.Edited"
+TABLE = 'db: Database = Database("CREATE TABLE t (value)")', 'self.db.execute("INSERT INTO t VALUES (?)", (value,))'
+PLACES = {
+    "a row read with into": (ROW, *TABLE, 'self.db.execute("SELECT value FROM t", into=Row) == [Row(value)]'),
+    "a row found by its value": ("", *TABLE, 'bool(self.db.execute("SELECT 1 FROM t WHERE value = ?", (value,)))'),
+    "dict[str, Any]": ("", "kept: dict[str, Any]", "self.kept['it'] = value", "same(self.kept['it'], value)"),
+    "a bare list": ("", "kept: list", "self.kept.append(value)", "same(self.kept[0], value)"),
+    "a subclass": (SUBCLASS, "kept: list[Base]", "self.kept.append(Sub(value))", "same(self.kept[0].value, value)"),
+    "Jobs[Any]": ("", "jobs: Jobs[Any]", "self.jobs.put(value)", "same(self.jobs._jobs[1].payload, value)"),
+    "an annotated attribute": ("", "kept: list[models.Edited]", "self.kept.append(value)", "self.kept == [value]"),
+}
+SAME = "def same(stored, value):\n    return stored == value and repr(stored).count('=') == repr(value).count('=')\n"
+IN_COLUMNS = {"enum", "flag", "literal", "union"}
+
+
+def shop(place="dict[str, Any]", version=1, top="", members=""):
+    classes, attribute, store, compare = PLACES[place]
+    top = f"{top}\n{classes}\n{SAME}"
+    return SHOP.format(top=top, version=version, attribute=attribute, store=store, compare=compare, members=members)
+
+
+def stored_by(machine):
+    log = Log(machine)
+    log.call(machine.store)
+    return log
+
+
+def restored(machine, log):
+    """Return a `Log` of this class that starts from a snapshot of `log`."""
+    other = Log(machine)
+    other.replica, other.entries = TypedStateMachine(machine), [*log.entries]
+    other.replica.restore(log.replica.snapshot())
+    return other
+
+
+def deployed(machine, log):
+    """Like `restored`, and then append what a leader with this class would."""
+    log = restored(machine, log)
+    assert log.replica.class_refusal == ""
+    if (upgrade := next_upgrade(log)) is not None:
+        log.append(upgrade)
+    assert next_upgrade(log) is None
+    return log
+
+
+def next_upgrade(log):
+    return log.replica.next_upgrade(Feature.EXACT_TYPED_STATE, True)
+
+
+@pytest.fixture(autouse=True)
+def with_sqlite():
+    pytest.importorskip("apsw")
+
+
+CASES = [(edit, place) for edit in EDITS for place in PLACES if "row" not in place or edit.family in IN_COLUMNS]
+
+
+@pytest.mark.parametrize(("edit", "place"), CASES, ids=str)
+def test_a_stored_value_keeps_its_meaning_unless_the_edit_is_named(project, edit, place):
+    old = project.load("shop:Shop", {"shop.py": shop(place), "models.py": edit.old.source})
+    log = stored_by(old)
+    assert log.ask(old.has_it)
+    snapshot, is_annotated = log.replica.snapshot(), place == "an annotated attribute"
+
+    new = project.load("shop:Shop", {"shop.py": shop(place, 1 + is_annotated), "models.py": edit.new.source})
+    log.replica = TypedStateMachine(new)
+    try:
+        # As `--check-config` does, judge the class before loading a value that it may be unable to read.
+        require_fit(new, snapshot[0], [])
+        complaint = " ".join(warnings_for(new, snapshot))
+    except WrongVersion as error:
+        complaint = str(error)
+
+    if complaint:
+        assert "Edited" in complaint and (is_annotated or not edit.is_harmless)
+    else:
+        log.replica.restore(snapshot)
+        assert log.ask(new.has_it)
+
+
+def warnings_for(machine, snapshot):
+    return warnings_on_stored_values(lineage_of(machine), heads.decode(snapshot[0]).in_force.schemas)
+
+
+def enum(members, name="Edited", base="Enum"):
+    lines = "".join(f"    {each if '=' in each else each + ' = auto()'}\n" for each in members.split())
+    return f"from enum import *\nclass {name}({base}):\n{lines}def shared():\n    return {name}.PAID\n"
+
+
+@pytest.fixture
+def release(project):
+    def load(models, *arguments, **named):
+        return project.load("shop:Shop", {"shop.py": shop(*arguments, **named), "models.py": models})
+
+    return load
+
+
+def test_the_refusal_names_the_members_and_the_easy_remedy_first(release):
+    log = stored_by(release(enum("OPEN PAID")))
+    assert restored(release(enum("DRAFT OPEN PAID")), log).replica.class_refusal == (
+        "stored values could change their meaning: the value of `Edited.OPEN` now belongs to `Edited.DRAFT`; the value "
+        "of `Edited.PAID` now belongs to `Edited.OPEN`. It is enough to add new members at the end, or to keep the old "
+        "values explicitly, and to keep a tuple's fields in their order. Otherwise write a migration, which must "
+        "convert the stored values itself; see docs/deploy.md#change-an-enum-or-a-named-tuple"
+    )
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "is_refused"),
+    [
+        ("OPEN PAID LOST", "OPEN LOST PAID", True),
+        ("OPEN=1 PAID=2", "PAID=1", True),
+        ("OPEN=1 PAID=2", "NEW=1 PAID=2 OPEN=3", True),
+        ("LIMIT=10 PAID=2", "LIMIT=20 PAID=2", False),
+        ("OPEN=1 PAID=2", "NEW=1 PAID=2 OPEN=1", False),
+        ("OPEN=1 NEW=1 PAID=2", "OPEN=1 NEW=3 PAID=2", False),
+        ("OPEN=(1,2) PAID=(3,4)", "OPEN=(3,4) PAID=(1,2)", False),
+    ],
+)
+def test_only_a_value_that_passes_to_a_different_member_is_refused(release, old, new, is_refused):
+    log = Log(release(enum(old)))
+    assert bool(restored(release(enum(new)), log).replica.class_refusal) == is_refused
+
+
+def test_a_snapshot_with_a_vanished_value_is_refused_by_name(release):
+    log = stored_by(release(enum("OPEN PAID", base="StrEnum")))
+    with pytest.raises(WrongVersion, match="the stored Edited 'paid' has no member any more"):
+        restored(release(enum("OPEN PAID='settled'", base="StrEnum")), log)
+
+
+def test_an_appended_flag_may_change_a_combination(release):
+    log = stored_by(release(enum("OPEN PAID ALL=OPEN|PAID", base="Flag")))
+    replica = restored(release(enum("OPEN PAID LOST ALL=OPEN|PAID|LOST", base="Flag")), log).replica
+    assert (replica.class_refusal, [*replica.class_warnings()]) == ("", [])
+
+
+def test_an_enum_that_is_renamed_and_renumbered_is_refused(release):
+    log = stored_by(release(enum("OPEN PAID"), "a row found by its value"))
+    new = release(enum("DRAFT OPEN PAID", "Status"), "a row found by its value")
+    assert "`Status.PAID` now belongs to `Status.OPEN`" in restored(new, log).replica.class_refusal
+
+
+def test_a_nested_enum_is_recorded_and_namesakes_are_skipped(release):
+    namesake = "class Edited(Enum):\n    A = 1\nclass Order:\n    class Kind(Enum):\n        B = 1"
+    log = Log(release(enum("OPEN PAID"), top=namesake))
+    assert [*recorded_in(log.replica.active.schema).meanings] == ["Order.Kind"]
+
+
+def test_a_class_whose_annotations_show_everything_has_no_record(release):
+    log = Log(release(enum("OPEN PAID") + enum("PAID", "Unstored"), "an annotated attribute"))
+    assert MEANINGS not in log.replica.active.schema.constants
+
+
+def test_an_enum_that_arrives_without_a_version_is_recorded_by_the_leader(release):
+    log = Log(release("def shared():\n    return 1\n"))
+    log = deployed(release(enum("OPEN PAID")), log)
+    assert log.replica.version_in_force == 1
+    assert "Edited.PAID" in restored(release(enum("PAID OPEN")), log).replica.class_refusal
+
+
+def test_an_old_record_never_blocks_a_replay(release):
+    first = stored_by(release(enum("OPEN=1 PAID=2")))
+    log = deployed(release(enum("OPEN=3 PAID=2")), first)
+    last = release(enum("NEW=1 OPEN=3 PAID=2"))
+    log = deployed(last, log)
+
+    assert restored(last, first).replica.class_refusal
+    assert log.replayed(last).class_refusal == ""
+    require_fit(last, None, enumerate(log.entries, 1))
+
+
+def test_a_migration_may_renumber_and_its_result_is_recorded(project, release):
+    old = enum("OPEN PAID")
+    log = stored_by(release(old))
+    project.write({"models_v1.py": old, "shop_v1.py": shop().replace("models", "models_v1")})
+    convert = (
+        "    @migration(drop='kept')\n    def convert(self, old: shop_v1.Shop) -> None:\n"
+        "        self.kept = {key: models.Edited[each.name] for key, each in old.kept.items()}\n"
+    )
+    new = release(enum("DRAFT OPEN PAID"), version=2, top="import shop_v1", members=convert)
+    log = deployed(new, log)
+    assert log.migrate() == "" and log.ask(new.has_it)
+
+    log.append(next_upgrade(log))
+    assert log.replica.class_refusal == ""
+    assert "Edited.OPEN" in restored(release(enum("OPEN DRAFT PAID"), version=2), log).replica.class_refusal
+
+
+# -- a migration that would never run
+
+
+@pytest.fixture
+def version(project):
+    """Returns a function that loads a version of the shop, with migrations from the versions `olds`."""
+    project.write({"models.py": "def shared():\n    return 20\n"})
+    project.write({f"shop_v{number}.py": shop(version=number) for number in (1, 2, 3)})
+
+    def load(number, *olds):
+        methods = (f"    @migration\n    def from_{it}(self, old: shop_v{it}.Shop) -> None: pass\n" for it in olds)
+        top = "\n".join(f"import shop_v{old}" for old in olds)
+        return project.load("shop:Shop", {"shop.py": shop(version=number, top=top, members="".join(methods))})
+
+    return load
+
+
+def test_a_migration_that_arrives_after_its_version_is_refused(version):
+    log = deployed(version(2), stored_by(version(1)))
+    late = version(2, 1)
+    assert restored(late, log).replica.class_refusal == (
+        "Shop.from_1 would never run: the data has gone from version 1 to 2 without it. Write `version = 3` and a "
+        "migration from version 2, or remove the method if the data needs no conversion; see "
+        "docs/migrations.md#two-branches-with-the-same-version"
+    )
+    with pytest.raises(WrongVersion, match="would never run"):
+        require_fit(late, None, enumerate(log.entries, 1))
+    assert deployed(version(3, 2), log).migrate() == ""
+
+
+def test_later_upgrades_keep_the_first_unmigrated_version(version):
+    log = deployed(version(3), deployed(version(2), stored_by(version(1))))
+    log.append(log.replica.next_upgrade(Feature.RANDOM_SECRET, False))
+    assert "from_1 would never run" in restored(version(3, 1), log).replica.class_refusal
+    assert "from_2 would never run" in restored(version(3, 2), log).replica.class_refusal
+
+
+def test_a_migration_that_has_run_may_stay_and_may_return(version):
+    log = deployed(version(2, 1), stored_by(version(1)))
+    assert log.migrate() == ""
+    assert UNMIGRATED not in log.replica.active.schema.constants
+    log = deployed(version(3), deployed(version(2, 1), log))
+    assert restored(version(3, 1), log).replica.class_refusal == ""
+
+
+def test_a_migration_for_old_backups_may_arrive_with_its_version(version):
+    log = deployed(version(3, 1), deployed(version(2), stored_by(version(1))))
+    assert log.replica.version_in_force == 3
+    assert restored(version(3, 1), log).replica.class_refusal == ""
+    assert "from_2 would never run" in restored(version(3, 1, 2), log).replica.class_refusal
+
+
+def test_data_that_began_with_this_version_accepts_a_migration_for_old_backups(version):
+    assert restored(version(2, 1), stored_by(version(2))).replica.class_refusal == ""
