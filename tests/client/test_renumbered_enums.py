@@ -1,79 +1,22 @@
 """Clients of both classes, across a migration that gives the members of an enum other values."""
 
-import importlib.util
-import itertools
-import sys
-
 import pytest
 
+from tests.support.loaded_shops import Shops, loader
 from tests.support.renumbered import INSERTED, OLD, SWAPPED, new_source
-from tests.support.simulated_api import Ports
-from tests.support.simulated_clients import Network
 from tests.support.typed_log import Log
-from txraft.client.driver import result_of
-from txraft.config.plugins import id_of
 from txraft.errors import UpgradePending
-from txraft.testing.world import server as simulated
-from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import probe_of
 from txraft.typed.plugin import TypedPlugin
-from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions import migration_entries
-
-_numbers = itertools.count()
 
 
 @pytest.fixture
 def load(tmp_path, monkeypatch):
-    monkeypatch.setattr(simulated, "DEATHS", 0)
-
-    def load(source):
-        path = tmp_path / f"renumbered_{next(_numbers)}.py"
-        path.write_text(source)
-        module = importlib.util.module_from_spec(spec := importlib.util.spec_from_file_location(path.stem, path))
-        monkeypatch.setitem(sys.modules, path.stem, module)
-        spec.loader.exec_module(module)
-        return module
-
-    return load
+    return loader(tmp_path, monkeypatch)
 
 
-class World:
-    def __init__(self, module):
-        self.cluster = Cluster(0, machine_of=lambda name: TypedStateMachine(self.machine))
-        self.network, self.clients = Network(self.cluster, 0), {}
-        self.ports = Ports(self.cluster)
-        self.cluster.on_start = lambda server: (self.network._open_port(server), self.ports.open(server))
-        self.deploy(module)
-
-    def deploy(self, module):
-        self.machine = module.Shop
-        for name in self.cluster.founders:
-            server = self.cluster.servers[name]
-            if server.node is not None:
-                self.network.crash(name)
-            server.machine_id = id_of(TypedPlugin(module.Shop))
-            self.cluster.start(name)
-        servers = [self.cluster.servers[name] for name in self.cluster.founders]
-        assert self.cluster.run_until(
-            lambda: {it.machine.version_in_force for it in servers} == {self.machine.version}, 60
-        )
-        self.cluster.run(3)
-
-    def client(self, module):
-        if module not in self.clients:
-            self.clients[module] = self.network.client(60, module.Shop)
-        return self.clients[module]
-
-    def outcome(self, module, method, *args, **options):
-        outcomes = []
-        self.client(module).call(method, args, {}, outcomes.append, **options)
-        assert self.cluster.run_until(lambda: bool(outcomes), 60)
-        return outcomes[0]
-
-    def call(self, module, method, *args, **options):
-        return result_of(self.client(module).methods[method], self.outcome(module, method, *args, **options))
-
+class World(Shops):
     def calls(self, module):
         """Return a function for each kind of call with PAID. Each returns the name that the other side has read."""
         shop, paid = module.Shop, module.Status.PAID

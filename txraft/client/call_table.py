@@ -38,6 +38,7 @@ from txraft.errors import (
     Unavailable,
 )
 from txraft.typed.calls import packs
+from txraft.typed.calls.methods import name_of_call
 from txraft.typed.calls.wire import (
     JOINABLE,
     MAX_JOINED_BYTES,
@@ -57,7 +58,7 @@ from txraft.typed.calls.wire import (
     encode,
     encode_all,
 )
-from txraft.typed.model.numbering import Numbering, marked
+from txraft.typed.model.numbering import SUSPECT, Numbering, marked, meanings_by_method, moved_methods
 
 _REPLIES: tuple[tuple[type[Reply], ...], ...] = (
     (Result, Refused),
@@ -82,6 +83,9 @@ class InFlight:
     :ivar watches: the watches that are waiting for a result.
     :ivar forgotten: the withdrawn calls whose `Forget` hasn't been sent yet.
     :ivar costs: the server's estimates of how long calls take; None until the server allows packs.
+    :ivar marks: the mark for each method's calls to this server; see `txraft.typed.model.numbering`.
+    :ivar moved: the methods in which a value has moved, according to the server's last `Welcome`. See
+        `moved_methods`. `active_marks` has the marks in that `Welcome`.
     """
 
     pending: dict[int, Call] = attrs.field(factory=dict)
@@ -89,6 +93,9 @@ class InFlight:
     watches: dict[int, Call] = attrs.field(factory=dict)
     forgotten: list[Call] = attrs.field(factory=list)
     costs: CallCosts | None = None
+    marks: dict[str, int] = attrs.field(factory=dict)
+    moved: dict[str, str] = attrs.field(factory=dict)
+    active_marks: dict[str, int] = attrs.field(factory=dict)
 
     def add(self, call: Call) -> None:
         # A withdrawal applies to one attempt only. An attempt near its deadline is withdrawn immediately, so it runs
@@ -221,9 +228,8 @@ class CallTable:
         if deadline - MAX_MARGIN_S < self._plan_at:
             self._plan_at = deadline - MAX_MARGIN_S
         call = self.by_id[call_id] = Call(call_id, kind, body, deadline, seen, narrow, max_age_ms, timeout_s)
-        if self.numbering.marks:
-            call.mark = self.numbering.mark_of(body)
-            call.body = marked(body, call.mark)
+        if self.in_flight.marks:
+            self._mark([call])
         if not max_age_ms:
             self.needs_leader = True
         if self.why_closed:
@@ -463,13 +469,18 @@ class CallTable:
         """
         Re-encode a call for the active version of the class, which has rejected its original form, and queue it again.
 
-        Return False if the call can't be expressed in that version.
+        Return False if the call can't be expressed in that version. If a type is the cause, the refusal then names it.
         """
         narrow, call.narrow = call.narrow, None
-        plain = marked(call.body, call.mark)
+        plain, name = marked(call.body, call.mark), name_of_call(call.body)
+        if move := moved_methods(self.numbering.machine, refusal.meanings).get(name):
+            refusal.outcome = f"?{move}; ".encode() + refusal.outcome[1:]
+            return False
         if call.is_over or not self.numbering.learn(plain, refusal.version, refusal.marks or {}):
             return False
         mark, body = self.numbering.mark_of(plain), narrow(plain, refusal.methods) if narrow is not None else b""
+        if name not in self.in_flight.moved:
+            self.in_flight.marks[name] = mark
         if not body and mark == call.mark:
             return False
         body, call.mark = marked(body or plain, mark), mark
@@ -506,11 +517,44 @@ class CallTable:
             call.refusals += 1
             self.refused.append(call)
 
+    # -- types that the servers number differently
+
+    def compare_types(self, welcome: Welcome) -> None:
+        """Choose each method's mark for this server, and apply it to the calls that are waiting to be sent."""
+        in_flight, machine = self.in_flight, self.numbering.machine
+        in_flight.moved, in_flight.active_marks = moved_methods(machine, welcome.meanings), welcome.marks
+        # If a different class may answer, each method is suspect until a refusal has shown that nothing has moved.
+        unsure = meanings_by_method(machine) if welcome.is_provisional else ()
+        marks = {name: in_flight.marks.get(name, SUSPECT) for name in unsure} | dict.fromkeys(in_flight.moved, SUSPECT)
+        before, in_flight.marks = in_flight.marks, {**self.numbering.marks, **marks}
+        if in_flight.marks != before:
+            self._mark([*self.commands, *self.queries])
+
+    def _mark(self, unsent: Iterable[Call]) -> None:
+        """
+        Give each of these calls, and each call of these packs, its method's mark.
+
+        A command that may have run must be resent unchanged. If its types have moved, and no migration's mark stops it,
+        its result could come from either class, so it fails with `OutcomeUnknown`.
+        """
+        in_flight = self.in_flight
+        for each in [it for it in unsent if in_flight.marks and it.kind is not OPEN and not it.is_over]:
+            is_fixed = each.kind is COMMAND and each.may_have_run
+            for call in each.members or [each]:
+                mark = in_flight.marks.get(name := name_of_call(call.body), 0)
+                if not is_fixed:
+                    call.body, call.mark = marked(marked(call.body, call.mark), mark), mark
+                elif name in in_flight.moved and call.mark == in_flight.active_marks.get(name, 0):
+                    self._end(call, OutcomeUnknown(0, in_flight.moved[name]))
+            if each.members and not is_fixed:
+                each.body = packs.encode_pack([call.body for call in each.members])
+
     # -- sending again
 
     def retry(self) -> None:
         """Requeue the calls that a server has refused transiently."""
         refused, self.refused, self.retry_at = self.refused, [], inf
+        self._mark(refused)
         self._send_again(refused)
 
     def send_all_again(self, now: float) -> None:

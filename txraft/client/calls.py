@@ -84,7 +84,7 @@ class Call(msgspec.Struct, eq=False):
     members.
 
     :ivar seen: for a watch, the digest of the outcome that the caller already has.
-    :ivar mark: the version of the enum numbering that `body` is tagged with; see `txraft.typed.model.numbering`.
+    :ivar mark: the mark that is mixed into the tag of `body`; see `txraft.typed.model.numbering`.
     :ivar max_age_ms: for a stale query, the maximum age of its result; else 0.
     :ivar timeout_s: the client's timeout, or the one set by `within`.
     :ivar is_unchanged: for a watch, whether the server has confirmed that the outcome is unchanged, and will report the

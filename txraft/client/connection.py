@@ -210,6 +210,7 @@ class ServerConnection:
         before, self.welcome = self.welcome, welcome
         self.dead_at, self.excuses = inf, 0
         self._calls.fail_stalling_queries(welcome)
+        self._calls.compare_types(welcome)
         in_flight = self._calls.in_flight
         self.hello_at = now + (self.check_s if in_flight.pending or in_flight.watches else REFRESH_S)
         choice, needs_leader = self._choice, self._calls.needs_leader

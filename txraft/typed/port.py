@@ -559,7 +559,9 @@ class ClientConnection(Connection):
         welcome = Welcome(VERSION, servers, leader, max_bytes, True, no_commands, no_queries, cluster_id, True)
         welcome.is_cut_off = is_cut_off
         welcome.term, welcome.address, welcome.was_busy = term, address, was_busy
-        welcome.was_stalled = was_stalled
+        welcome.was_stalled, welcome.is_provisional = was_stalled, not (self._serves and self.knows_users)
+        if self.knows_users and not no_queries and hasattr(self._machine, "active_marks"):
+            _, welcome.marks, welcome.meanings = self._machine.active_marks()
         return welcome
 
     # -- replies
@@ -655,10 +657,10 @@ class ClientConnection(Connection):
             text += ". A call with an integer of more than 64 bits may also need txraft 0.3 on all servers"
         if not hasattr(machine, "active_marks"):
             return Result(request_id, outcome + text.encode())
-        version, marks = machine.active_marks()
+        version, marks, meanings = machine.active_marks()
         if marks:
             text += ". A call with an enum that a migration has renumbered also needs txraft 0.5 in the client"
-        return Result(request_id, outcome + text.encode(), machine.active_methods(), version, marks or None)
+        return Result(request_id, outcome + text.encode(), machine.active_methods(), version, marks or None, meanings)
 
     def _refusal(self, request_id: int, failure: Failure) -> Refused:
         error = failure.value

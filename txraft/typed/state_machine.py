@@ -49,6 +49,7 @@ from txraft.typed.json.json_errors import attributes_as_json
 from txraft.typed.lint.new_fields import incomplete_calls
 from txraft.typed.lint.variables import Summaries, variables_of
 from txraft.typed.model.machine import ENTRY_ATTRIBUTES, IN_PACK, IN_PRESENT, REPLICAS, Machine, has_store, make
+from txraft.typed.model.numbering import encode_meanings
 from txraft.typed.model.parts import LEADER, full_name, layout_of, set_state
 from txraft.typed.model.revisions import REVISION, revision_at
 from txraft.typed.model.stores import (
@@ -615,13 +616,14 @@ class TypedStateMachine(MachineExtras):
         """
         return self._version.described_methods()
 
-    def active_marks(self) -> tuple[int, dict[str, int]]:
+    def active_marks(self) -> tuple[int, dict[str, int], bytes]:
         """
-        Return the active version, and a dict with the version that last renumbered an enum of each method.
+        Return the active version, the version that last renumbered a type of each method, and these types' meanings.
 
-        A client uses these to check that it has the same enum values. See `txraft.typed.model.numbering`.
+        A client uses these to check that it has the same values and positions. See `txraft.typed.model.numbering`.
         """
-        return self.version_in_force, self.active.marks if self.active else {}
+        meanings = encode_meanings(self._version.running.kind)
+        return self.version_in_force, self.active.marks if self.active else {}, meanings
 
     def next_upgrade(self, level: int, with_version: bool) -> bytes | None:
         is_due = with_version and self.upgrade is not None

@@ -183,13 +183,19 @@ class Welcome(_Message, tag=0):
         lagging, or it has had no leader for longer than an election takes. In the latter case, it sends an unsolicited
         `Welcome` to waiting clients.
 
-    The remaining fields help a client whose server has stopped responding; see `txraft.client.silence`.
+    These fields help a client whose server has stopped responding; see `txraft.client.silence`.
 
     :ivar term: the leader's term; 0 if the server knows no leader; None before release 0.8.
     :ivar address: this server's own address in `servers`.
     :ivar was_busy: this server has just applied a slow command, so other servers may be silent for the same reason.
     :ivar was_stalled: a recent command took seconds, so if a server was unresponsive for a long time, the client's
         query wasn't necessarily the cause.
+
+    These let a client detect that its types differ from the servers'; see `txraft.typed.model.numbering`.
+
+    :ivar meanings: `encode_meanings` of the class that this server runs. It is empty before release 0.14, and for a
+        client that may not read. So is `marks`, which has the active marks.
+    :ivar is_provisional: a different class may answer the calls, because this server is starting or forwards them.
     """
 
     version: int
@@ -206,6 +212,9 @@ class Welcome(_Message, tag=0):
     address: str = ""
     was_busy: bool = False
     was_stalled: bool = False
+    meanings: bytes = b""
+    marks: dict[str, int] = {}
+    is_provisional: bool = False
 
 
 class Opened(_Message, tag=1):
@@ -226,7 +235,7 @@ class Result(_Message, tag=2, omit_defaults=True):
 
     If the active version doesn't have the call, `methods` describes the active methods; see
     `txraft.typed.calls.narrowing`. From release 0.5 on, the server then also sends the active `version` and its
-    `marks`; see `txraft.typed.model.numbering`.
+    `marks`, and from release 0.14 on, its class's `meanings`; see `txraft.typed.model.numbering`.
     """
 
     id: int
@@ -234,6 +243,7 @@ class Result(_Message, tag=2, omit_defaults=True):
     methods: bytes = b""
     version: int = 0
     marks: dict[str, int] | None = None
+    meanings: bytes = b""
 
 
 class Reason(IntEnum):

@@ -9,6 +9,6 @@ What a user declares: `Machine`, its methods, parts, hooks, timers and transacti
   hooks.
 - With a database, a command that raises an exception is rolled back. txraft's other parts then undo their changes, too
   (`transactions`).
-- If an enum is renumbered, the tags of the methods that use it are altered with a mark (`numbering`). Tags that
-  included the members' names would need no marks, but would break old clients.
+- If an enum or a named tuple is renumbered, the tags of the methods that use it are altered with a mark (`numbering`).
+  Tags that included the members' names would need no marks, but would break old clients.
 """

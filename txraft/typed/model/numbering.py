@@ -1,19 +1,26 @@
 """
-Keeps clients and servers from misreading each other after a migration has renumbered the members of an enum.
+Keeps clients and servers from misreading each other if they number an enum's members or a tuple's fields differently.
 
-Arguments and results encode an enum member as its value, and a call's tag covers only the set of values. A client with
-a different version of the enum could therefore send PAID, and the servers would read CANCELLED. To prevent that, such a
-migration assigns a *mark* to each method that uses the enum: the number of the version that the migration activates.
-From then on, the mark is mixed into the method's tags.
+Calls and results encode an enum member as its value, and a named tuple as its items. A call's tag covers only the set
+of values, and not the result's type. A client with a different version of the enum could therefore send PAID, and the
+servers would read CANCELLED. To prevent that, a migration that renumbers such a type assigns a *mark* to each method
+that uses it: the number of the version that the migration activates. From then on, the mark is mixed into the method's
+tags.
 
 The marks are replicated state, because they can't be derived from the class once the user has removed the migration.
 When a server refuses a call, it includes the marks in its reply. The client then resends the call with the mark,
 provided that its class has the same enum values.
+
+Marks don't cover an edit without a migration. So a server's `Welcome` also has the meanings of the types in its methods
+(see `txraft.typed.values.meanings`), and the client gives the mark `SUSPECT` to each method in which a value has moved.
+The `Welcome` doesn't decide, because it may be outdated, or come from a standby. The refusal of the call does: it has
+the meanings of the class that would have run it. The client then either raises `UpgradePending` or resends the call.
 """
 
 from __future__ import annotations
 
 import contextlib
+import dataclasses
 import enum
 import functools
 import inspect
@@ -23,13 +30,18 @@ import zlib
 from collections.abc import Callable, Mapping
 from typing import Any
 
-import attrs
+import msgspec
 
 from txraft.typed.calls.methods import name_of_call
 from txraft.typed.model.machine import Machine, is_machine
 from txraft.typed.model.parts import layout_of
 from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
+from txraft.typed.values.meanings import Meanings, meanings_of, moves
+from txraft.util.signals import result_or
+
+SUSPECT = -1
+"""A mark that no cluster has, so that the servers refuse the call."""
 
 _CHECKSUM = re.compile(rb"(/\d+/)([0-9a-f]{8})")
 
@@ -49,17 +61,22 @@ def marked(call: bytes, mark: int) -> bytes:
 
 def renumbered(old: Any, new: Any) -> list[str]:
     """
-    Return the methods whose arguments or results use an enum in which a member's value has changed.
+    Return the methods whose arguments or results use an enum in which a member's value has changed, or a named tuple in
+    which a position has passed to a different field.
 
     `old` and `new` are the two machine classes to compare. Added and removed members don't count.
     """
-    before, after = layout_of(old).methods, layout_of(new).methods
-    return [name for name in after if name in before and _differ(_enums_of(before[name]), _enums_of(after[name]))]
+    before, after, moved = layout_of(old).methods, layout_of(new).methods, moved_methods(new, encode_meanings(old))
+    shared = [name for name in after if name in before]
+    return [name for name in shared if name in moved or _differ(_enums_of(before[name]), _enums_of(after[name]))]
+
+
+def _classes_of(method: Callable[..., Any]) -> list[type]:
+    return classes_in(typing.get_type_hints(method).values())
 
 
 def _enums_of(method: Callable[..., Any]) -> dict[str, Any]:
-    found = classes_in(typing.get_type_hints(method).values())
-    return {kind.__qualname__: kind for kind in found if issubclass(kind, enum.Enum)}
+    return {kind.__qualname__: kind for kind in _classes_of(method) if issubclass(kind, enum.Enum)}
 
 
 def _differ(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
@@ -74,28 +91,75 @@ def _differ(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
     )
 
 
-@attrs.define(unsafe_hash=True)
+@functools.cache
+def meanings_by_method(machine: Any) -> dict[str, Meanings]:
+    """
+    Return the meanings of the types in each method's arguments and result, for the methods that have any.
+
+    Each method is compared separately, so that unrelated classes may share a name. None stands for no class.
+    """
+    # A client's copy of the class may be missing the types of the state, or of methods that it never calls.
+    methods = result_or(None, lambda: layout_of(machine).methods)
+    methods = methods or dict(inspect.getmembers(machine, lambda each: hasattr(each, "txraft_kind")))
+    classes = {name: result_or(None, functools.partial(_classes_of, method)) for name, method in methods.items()}
+    return {name: found for name, kinds in classes.items() if (found := meanings_of(kinds or ()))}
+
+
+@functools.cache
+def encode_meanings(machine: Any) -> bytes:
+    """Encode `meanings_by_method` for `moved_methods`. Each type is included once, with the methods that use it."""
+    users: dict[bytes, list[str]] = {}
+    for method, meanings in meanings_by_method(machine).items():
+        for item in meanings.items():
+            users.setdefault(msgspec.msgpack.encode(item), []).append(method)
+    return msgspec.msgpack.encode(users) if users else b""
+
+
+@functools.lru_cache(64)
+def moved_methods(machine: Any, encoded: bytes) -> dict[str, str]:
+    """
+    Return the methods of a client's class in which a value or a position has moved, each with a description.
+
+    :param encoded: `encode_meanings` of the servers' class. If it is empty, as from release 0.13, nothing has moved.
+    """
+    theirs: dict[str, Meanings] = {}
+    for item, methods in msgspec.msgpack.decode(encoded).items() if encoded else ():
+        for method in methods:
+            theirs.setdefault(method, {}).update([msgspec.msgpack.decode(item)])
+    # Either side may be the newer one, which matters if the type was also renamed.
+    return {
+        method: f"in {whose} class, {move}"
+        for method, active in theirs.items()
+        if (own := meanings_by_method(machine).get(method))
+        for whose, old, new in [("the servers'", own, active), ("this client's", active, own)]
+        for move in [*moves(old, new)][:1]
+    }
+
+
+@dataclasses.dataclass(unsafe_hash=True)
 class Numbering:
     """
-    Tracks, for one client, which methods use an enum that a migration has renumbered.
+    Tracks, for one client, which methods use a type that a migration has renumbered.
 
     Calls of such a method carry a mark: the number of the version that the migration activated.
 
     :ivar version: the version of the client's class, or None if the client gets its types from the servers.
     :ivar own: each method's mark according to the migrations of the client's class.
     :ivar marks: the marks to send, by method. They start as `own`, so servers that haven't migrated refuse these calls.
+    :ivar machine: the client's class, or None. Pickles of release 0.13 don't have it, so it needs a class attribute.
     """
 
     version: int | None = None
-    own: Mapping[str, int] = attrs.field(factory=dict, hash=False)
-    marks: Mapping[str, int] = attrs.field(factory=dict, eq=False)
+    own: Mapping[str, int] = dataclasses.field(default_factory=dict, hash=False)
+    marks: Mapping[str, int] = dataclasses.field(default_factory=dict, compare=False)
+    machine: Any = None
 
     @classmethod
     def of(cls, machine: Any) -> Numbering:
         """Return a new client's initial numbering, from the migrations that its class declares."""
         if machine is Machine or not is_machine(machine):
             return cls()
-        return cls(class_of(machine).version, _marks_of(machine), _marks_of(machine))
+        return cls(class_of(machine).version, _marks_of(machine), _marks_of(machine), machine)
 
     def mark_of(self, call: bytes) -> int:
         """Return the mark that `call` must carry: the version that last renumbered an enum of its method, or 0."""

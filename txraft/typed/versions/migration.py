@@ -275,13 +275,13 @@ def changed_results(machine: Any) -> Iterator[str]:
 
 
 def renumbered_enums(machine: Any) -> Iterator[str]:
-    """Yield a warning for each migration that renumbers an enum, so that the same JSON means a different member."""
+    """Yield a warning for each migration that renumbers an enum or a tuple, so that JSON changes its meaning."""
     for each in _migrations_in(machine):
         if names := [name for name in renumbered(each.old, machine) if "." not in name]:
             yield (
-                f"{each.name} changes enum values of version {version_of(each.old)}. Typed clients with a mismatched "
-                f"class get UpgradePending from {', '.join(names)}. But HTTP carries only the values, so old HTTP "
-                "clients would use the wrong member; if you have any, rename these methods"
+                f"{each.name} changes enum values or tuple positions of version {version_of(each.old)}. Typed clients "
+                f"with a mismatched class get UpgradePending from {', '.join(names)}. But HTTP carries only the "
+                "values, so old HTTP clients would use the wrong member or field; if you have any, rename these methods"
             )
 
 

@@ -57,7 +57,7 @@ class Begin(msgspec.Struct, frozen=True, omit_defaults=True, tag="begin"):
     :ivar after: the versions that it replaces, by path. If different versions are active, the entry has no effect.
     :ivar schemas: the schemas of the new class and of its parts, by path.
     :ivar offer: a hash of the migration's code. Only a server with the same hash attempts the migration.
-    :ivar renumbered: the methods that use an enum whose values change; see `txraft.typed.model.numbering`.
+    :ivar renumbered: the methods that use a renumbered enum or named tuple; see `txraft.typed.model.numbering`.
     :ivar incomplete: the commands whose old calls are missing a new field with a non-deterministic default.
     """
 
@@ -455,7 +455,7 @@ def _offer_of(text: str, schemas: Mapping[str, Schema], closed: Sequence[Sequenc
     if (revision := max(each.revision for each in schemas.values())) > 2:
         text += f" {revision}"
     # Release 0.4 would ignore `Begin.renumbered` and `Begin.incomplete`. Including them in the offer makes the
-    # migration wait until no member runs that release.
+    # migration wait until no member runs that release. Likewise for release 0.13, whose list omits named tuples.
     text += repr(closed) if any(closed) else ""
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 
