@@ -185,6 +185,12 @@ def test_a_nested_enum_is_recorded_and_namesakes_are_skipped(release):
     assert [*recorded_in(log.replica.active.schema).meanings] == ["Order.Kind"]
 
 
+def test_a_struct_with_an_undefined_annotation_may_change(release):
+    struct = "import msgspec\nclass Reply(msgspec.Struct):\n    {}: 'Undefined'"
+    log = stored_by(release(enum("OPEN PAID"), top=struct.format("old")))
+    assert [*restored(release(enum("OPEN PAID"), top=struct.format("new")), log).replica.class_warnings()] == []
+
+
 def test_a_class_whose_annotations_show_everything_has_no_record(release):
     log = Log(release(enum("OPEN PAID") + enum("PAID", "Unstored"), "an annotated attribute"))
     assert MEANINGS not in log.replica.active.schema.constants

@@ -16,6 +16,7 @@ these constants, because a record from before several valid deployments could bl
 
 from __future__ import annotations
 
+import contextlib
 import functools
 import sys
 from collections.abc import Iterator, Mapping
@@ -154,8 +155,10 @@ def _losses(old: Recorded, new: Recorded, classes: Mapping[str, type]) -> Iterat
             yield f"a stored `{name}` keeps its {len(before)} items, but the class now has {len(after)} fields"
     for name in sorted(old.records.keys() & new.records):
         lost = [key for key in old.records[name] if key not in new.records[name]]
-        for field in fields_of(classes[name]) if old.records[name] != new.records[name] else ():
-            if field.key not in old.records[name] and (lost or (field.is_passed and not field.has_default)):
-                instead = f" instead of `{lost[0]}`" if lost else ""
-                value = "its default" if field.has_default else "no value"
-                yield f"`{name}.{field.name}` is new{instead}, and has {value} in each stored record"
+        # A struct with an undefined annotation has no readable fields, and can't be stored either.
+        with contextlib.suppress(NameError, AttributeError):
+            for field in fields_of(classes[name]):
+                if field.key not in old.records[name] and (lost or (field.is_passed and not field.has_default)):
+                    instead = f" instead of `{lost[0]}`" if lost else ""
+                    value = "its default" if field.has_default else "no value"
+                    yield f"`{name}.{field.name}` is new{instead}, and has {value} in each stored record"
