@@ -193,6 +193,13 @@ def test_a_tuple_that_was_reordered_under_release_0_13_has_no_mark_and_is_still_
     assert {*verdicts(shops, old).values()} == {"named"}
 
 
+def test_a_copy_with_the_migrated_tuple_needs_no_version(load):
+    old = load(REORDERED.old.source + SHOP)
+    shops = Shops(old, size=1)
+    shops.deploy(migrating(load, REORDERED, old))
+    assert {*verdicts(shops, load(REORDERED.new.source + SHOP)).values()} == {"kept"}
+
+
 STUB = """
 from enum import Enum
 from txraft import Machine, command

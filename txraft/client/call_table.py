@@ -476,7 +476,7 @@ class CallTable:
         if move := moved_methods(self.numbering.machine, refusal.meanings).get(name):
             refusal.outcome = f"?{move}; ".encode() + refusal.outcome[1:]
             return False
-        if call.is_over or not self.numbering.learn(plain, refusal.version, refusal.marks or {}):
+        if call.is_over or not self.numbering.learn(plain, refusal.version, refusal.marks or {}, refusal.meanings):
             return False
         mark, body = self.numbering.mark_of(plain), narrow(plain, refusal.methods) if narrow is not None else b""
         if name not in self.in_flight.moved:

@@ -116,20 +116,25 @@ def encode_meanings(machine: Any) -> bytes:
 
 
 @functools.lru_cache(64)
+def _decode_meanings(encoded: bytes) -> dict[str, Meanings]:
+    found: dict[str, Meanings] = {}
+    for item, methods in msgspec.msgpack.decode(encoded).items() if encoded else ():
+        for method in methods:
+            found.setdefault(method, {}).update([msgspec.msgpack.decode(item)])
+    return found
+
+
+@functools.lru_cache(64)
 def moved_methods(machine: Any, encoded: bytes) -> dict[str, str]:
     """
     Return the methods of a client's class in which a value or a position has moved, each with a description.
 
     :param encoded: `encode_meanings` of the servers' class. If it is empty, as from release 0.13, nothing has moved.
     """
-    theirs: dict[str, Meanings] = {}
-    for item, methods in msgspec.msgpack.decode(encoded).items() if encoded else ():
-        for method in methods:
-            theirs.setdefault(method, {}).update([msgspec.msgpack.decode(item)])
     # Either side may be the newer one, which matters if the type was also renamed.
     return {
         method: f"in {whose} class, {move}"
-        for method, active in theirs.items()
+        for method, active in _decode_meanings(encoded).items()
         if (own := meanings_by_method(machine).get(method))
         for whose, old, new in [("the servers'", own, active), ("this client's", active, own)]
         for move in [*moves(old, new)][:1]
@@ -165,7 +170,7 @@ class Numbering:
         """Return the mark that `call` must carry: the version that last renumbered an enum of its method, or 0."""
         return self.marks.get(name_of_call(call), 0) if self.marks else 0
 
-    def learn(self, call: bytes, version: int, marks: Mapping[str, int]) -> bool:
+    def learn(self, call: bytes, version: int, marks: Mapping[str, int], meanings: bytes) -> bool:
         """
         Adopt the cluster's mark for a method after a server has refused a call, so that the client can retry.
 
@@ -174,12 +179,16 @@ class Numbering:
 
         :param version: the cluster's active version, or 0 if the server predates release 0.5, which introduced marks.
         :param marks: the cluster's marks, by method.
+        :param meanings: `encode_meanings` of the servers' class; empty if the server predates release 0.14.
         """
         if not (marks or self.marks):
             return True
         name = name_of_call(call)
         mark = marks.get(name, 0)
-        if 0 < version < self.own.get(name, 0) or (self.version is not None and self.version < mark):
+        # A client's own copy of the class may have the servers' types without declaring their version.
+        has_same_types = _decode_meanings(meanings).get(name, {}) == meanings_by_method(self.machine).get(name)
+        is_outdated = self.version is not None and self.version < mark and not has_same_types
+        if 0 < version < self.own.get(name, 0) or is_outdated:
             return False
         # Replace the dict instead of mutating it, because threads share this object.
         self.marks = {key: each for key, each in {**self.marks, name: mark}.items() if each}
