@@ -127,6 +127,11 @@ class MachineExtras:
         """Why the class can't serve the data as it is now, such as its SQL tables; empty if it can."""
         return ""
 
+    @property
+    def meaning_refusal(self) -> str:
+        """Why the class must not replace the active code: it would misread stored values. Empty if it may."""
+        return ""
+
     def class_warnings(self) -> Iterable[str]:
         """Describe the edits of the class that may be intended, but could damage the data as it is now."""
         return ()
@@ -137,7 +142,7 @@ class MachineExtras:
         return False
 
     def may_change_fit(self, entry: bytes) -> bool:
-        """Return whether applying an entry may change `class_refusal`, as a script that changes the SQL schema does."""
+        """Return whether applying an entry may change a refusal, as a script that changes the SQL schema does."""
         return False
 
     @property

@@ -97,7 +97,8 @@ RULES = {
     "server.check_config": "config.plugins core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
     "config_values machine_extras server.check_class sessions storage",
     "server.secret_values": "config_values errors user_code.redaction",
-    "server.check_class": "config.keys core.log deploy.source_archive errors sessions storage typed user_code",
+    "server.check_class": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed "
+    "user_code",
     "deploy.source_archive": "config.keys config.plugins config_values core.levels core.log deploy errors interfaces "
     "machine_extras node seams sessions storage.files storage.writer typed user_code util",
     "server.history": "admin.operations.entries compat.sentences config.keys core errors interfaces machine_extras "

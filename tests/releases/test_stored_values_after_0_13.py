@@ -58,6 +58,28 @@ def test_a_mixed_cluster_keeps_the_record_and_deploys_a_version(tmp_path, stack)
     assert all("could change their meaning" in line for line in cluster.logged_alarms())
 
 
+def test_a_record_that_went_stale_under_0_13_does_not_refuse_the_active_code(tmp_path, stack):
+    cluster = OfRelease013(tmp_path, stack, 3)
+    host = cluster.hosts[0]
+    cluster.upgrade(host)
+    cluster.make_leader(host)
+    cluster.order(1, name="invalid")
+    host.stop()
+    require_refusal(host, INSERTED, MOVED)
+    host.checkout = cluster.checkout
+    host.start(FIRST)
+    assert cluster.outcome() == KEPT
+    # No row is stored yet, so this edit is harmless.
+    cluster.traffic = lambda: None
+    cluster.rolling_restart(INSERTED)
+    assert cluster.outcome() == KEPT
+
+    cluster.upgrade(host)
+    cluster.make_leader(host)
+    assert cluster.order() == {"PAID"}
+    assert cluster.outcome() == KEPT
+
+
 def test_a_restored_backup_of_0_13_gets_a_record_that_its_own_backups_keep(tmp_path, stack):
     cluster = OfRelease013(tmp_path, stack, 1)
     [host] = cluster.hosts

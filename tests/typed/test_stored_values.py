@@ -10,7 +10,13 @@ from txraft.typed.replica.chunks import heads
 from txraft.typed.replica.offline_checks import require_fit
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration import lineage_of
-from txraft.typed.versions.stored_values import MEANINGS, UNMIGRATED, recorded_in, warnings_on_stored_values
+from txraft.typed.versions.stored_values import (
+    MEANINGS,
+    UNMIGRATED,
+    recorded_in,
+    require_same_meaning,
+    warnings_on_stored_values,
+)
 
 SHOP = """\
 from dataclasses import dataclass
@@ -75,7 +81,7 @@ def restored(machine, log):
 def deployed(machine, log):
     """Like `restored`, and then append what a leader with this class would."""
     log = restored(machine, log)
-    assert log.replica.class_refusal == ""
+    assert (log.replica.class_refusal, log.replica.meaning_refusal) == ("", "")
     if (upgrade := next_upgrade(log)) is not None:
         log.append(upgrade)
     assert next_upgrade(log) is None
@@ -106,7 +112,9 @@ def test_a_stored_value_keeps_its_meaning_unless_the_edit_is_named(project, edit
     try:
         # As `--check-config` does, judge the class before loading a value that it may be unable to read.
         require_fit(new, snapshot[0], [])
-        complaint = " ".join(warnings_for(new, snapshot))
+        schemas = heads.decode(snapshot[0]).in_force.schemas
+        require_same_meaning(lineage_of(new), schemas)
+        complaint = " ".join(warnings_on_stored_values(lineage_of(new), schemas))
     except WrongVersion as error:
         complaint = str(error)
 
@@ -115,10 +123,6 @@ def test_a_stored_value_keeps_its_meaning_unless_the_edit_is_named(project, edit
     else:
         log.replica.restore(snapshot)
         assert log.ask(new.has_it)
-
-
-def warnings_for(machine, snapshot):
-    return warnings_on_stored_values(lineage_of(machine), heads.decode(snapshot[0]).in_force.schemas)
 
 
 def enum(members, name="Edited", base="Enum"):
@@ -136,11 +140,12 @@ def release(project):
 
 def test_the_refusal_names_the_members_and_the_easy_remedy_first(release):
     log = stored_by(release(enum("OPEN PAID")))
-    assert restored(release(enum("DRAFT OPEN PAID")), log).replica.class_refusal == (
+    assert restored(release(enum("DRAFT OPEN PAID")), log).replica.meaning_refusal == (
         "stored values could change their meaning: the value of `Edited.OPEN` now belongs to `Edited.DRAFT`; the value "
         "of `Edited.PAID` now belongs to `Edited.OPEN`. It is enough to add new members at the end, or to keep the old "
         "values explicitly, and to keep a tuple's fields in their order. Otherwise write a migration, which must "
-        "convert the stored values itself; see docs/deploy.md#change-an-enum-or-a-named-tuple"
+        "convert the stored values itself: get the old class with `raftctl copy-code shop:Shop --config RAFT_CONF`; "
+        "see docs/deploy.md#change-an-enum-or-a-named-tuple"
     )
 
 
@@ -158,7 +163,7 @@ def test_the_refusal_names_the_members_and_the_easy_remedy_first(release):
 )
 def test_only_a_value_that_passes_to_a_different_member_is_refused(release, old, new, is_refused):
     log = Log(release(enum(old)))
-    assert bool(restored(release(enum(new)), log).replica.class_refusal) == is_refused
+    assert bool(restored(release(enum(new)), log).replica.meaning_refusal) == is_refused
 
 
 def test_a_snapshot_with_a_vanished_value_is_refused_by_name(release):
@@ -170,13 +175,22 @@ def test_a_snapshot_with_a_vanished_value_is_refused_by_name(release):
 def test_an_appended_flag_may_change_a_combination(release):
     log = stored_by(release(enum("OPEN PAID ALL=OPEN|PAID", base="Flag")))
     replica = restored(release(enum("OPEN PAID LOST ALL=OPEN|PAID|LOST", base="Flag")), log).replica
-    assert (replica.class_refusal, [*replica.class_warnings()]) == ("", [])
+    assert (replica.meaning_refusal, [*replica.class_warnings()]) == ("", [])
 
 
-def test_an_enum_that_is_renamed_and_renumbered_is_refused(release):
-    log = stored_by(release(enum("OPEN PAID"), "a row found by its value"))
-    new = release(enum("DRAFT OPEN PAID", "Status"), "a row found by its value")
-    assert "`Status.PAID` now belongs to `Status.OPEN`" in restored(new, log).replica.class_refusal
+@pytest.mark.parametrize(
+    ("members", "is_refused"), [("DRAFT OPEN PAID LOST", True), ("PAID LOST", True), ("PAID FREE OWED", False)]
+)
+def test_an_enum_with_a_new_name_and_most_of_the_old_members_is_compared(release, members, is_refused):
+    log = stored_by(release(enum("OPEN PAID LOST"), "a row found by its value"))
+    new = release(enum(members, "Status"), "a row found by its value")
+    assert ("`Status.PAID` now belongs to" in restored(new, log).replica.meaning_refusal) == is_refused
+
+
+def test_an_enum_that_a_helper_module_makes_is_recorded(project, release):
+    project.write({"maker.py": "import enum\ndef make(*names):\n    return enum.Enum(*names)"})
+    log = Log(release("import maker\nMade = maker.make('Made', 'OPEN PAID')"))
+    assert [*recorded_in(log.replica.active.schema).meanings] == ["Made"]
 
 
 def test_a_nested_enum_is_recorded_and_namesakes_are_skipped(release):
@@ -200,7 +214,7 @@ def test_an_enum_that_arrives_without_a_version_is_recorded_by_the_leader(releas
     log = Log(release("def shared():\n    return 1\n"))
     log = deployed(release(enum("OPEN PAID")), log)
     assert log.replica.version_in_force == 1
-    assert "Edited.PAID" in restored(release(enum("PAID OPEN")), log).replica.class_refusal
+    assert "Edited.PAID" in restored(release(enum("PAID OPEN")), log).replica.meaning_refusal
 
 
 def test_an_old_record_never_blocks_a_replay(release):
@@ -209,8 +223,8 @@ def test_an_old_record_never_blocks_a_replay(release):
     last = release(enum("NEW=1 OPEN=3 PAID=2"))
     log = deployed(last, log)
 
-    assert restored(last, first).replica.class_refusal
-    assert log.replayed(last).class_refusal == ""
+    assert restored(last, first).replica.meaning_refusal
+    assert log.replayed(last).meaning_refusal == ""
     require_fit(last, None, enumerate(log.entries, 1))
 
 
@@ -227,8 +241,8 @@ def test_a_migration_may_renumber_and_its_result_is_recorded(project, release):
     assert log.migrate() == "" and log.ask(new.has_it)
 
     log.append(next_upgrade(log))
-    assert log.replica.class_refusal == ""
-    assert "Edited.OPEN" in restored(release(enum("OPEN DRAFT PAID"), version=2), log).replica.class_refusal
+    assert log.replica.meaning_refusal == ""
+    assert "Edited.OPEN" in restored(release(enum("OPEN DRAFT PAID"), version=2), log).replica.meaning_refusal
 
 
 # -- a migration that would never run
@@ -252,13 +266,21 @@ def test_a_migration_that_arrives_after_its_version_is_refused(version):
     log = deployed(version(2), stored_by(version(1)))
     late = version(2, 1)
     assert restored(late, log).replica.class_refusal == (
-        "Shop.from_1 would never run: the data has gone from version 1 to 2 without it. Write `version = 3` and a "
-        "migration from version 2, or remove the method if the data needs no conversion; see "
+        "shop.Shop.from_1 would never run: the data has gone from version 1 to 2 without it. Remove that method. If "
+        "the data needs the conversion, write `version = 3` and a migration from version 2; see "
         "docs/migrations.md#two-branches-with-the-same-version"
     )
     with pytest.raises(WrongVersion, match="would never run"):
         require_fit(late, None, enumerate(log.entries, 1))
     assert deployed(version(3, 2), log).migrate() == ""
+
+
+def test_a_copy_of_the_refused_branch_is_refused_too(project, version):
+    """A restore of a backup of version 1 would run both migrations."""
+    log = deployed(version(2), stored_by(version(1)))
+    version(2, 1)
+    project.write({"shop_v2.py": (project.directory / "shop.py").read_text()})
+    assert restored(version(3, 2), log).replica.class_refusal.startswith("shop_v2.Shop.from_1 would never run")
 
 
 def test_later_upgrades_keep_the_first_unmigrated_version(version):

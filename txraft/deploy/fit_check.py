@@ -36,6 +36,10 @@ class FitCheck:
         self._leaderless_s = 0.0
         self._has_warned = False
 
+    @property
+    def _refusal(self) -> str:
+        return self._extras.class_refusal or (self._extras.meaning_refusal if self._state.has_inactive_code else "")
+
     def require_fit(self, raft: Raft, facts: Facts) -> None:
         """
         Raise `WrongVersion` if the class doesn't fit the data, although this server has caught up.
@@ -44,7 +48,7 @@ class FitCheck:
         """
         if not (facts.is_current and _has_caught_up(raft)):
             return
-        if not self._extras.class_refusal:
+        if not self._refusal:
             # Warn only once. After a switch, the class would be compared with its successor.
             for warning in () if self._has_warned else self._extras.class_warnings():
                 self._log.warn("{warning}", warning=warning)
@@ -54,7 +58,7 @@ class FitCheck:
         # confirmed state.
         is_unsure = self._state.provenance.unconfirmed and self._extras.has_failed_script
         if not is_unsure or next_step(facts) is not Step.NOTHING:
-            raise WrongVersion(self._extras.class_refusal)
+            raise WrongVersion(self._refusal)
 
     def tick(self, raft: Raft, tick_s: float) -> None:
         """
@@ -62,14 +66,14 @@ class FitCheck:
 
         Keep waiting if this server's own log has an entry that may yet make the class fit.
         """
-        is_waiting = self._extras.class_refusal and raft.leader_id is None and raft.is_restored
+        is_waiting = self._refusal and raft.leader_id is None and raft.is_restored
         self._leaderless_s = self._leaderless_s + tick_s if is_waiting else 0.0
         if self._leaderless_s > max(LEADERLESS_S, 4 * raft.liveness.longest_timeout_s()):
             self._leaderless_s = 0.0
             entries = (entry for _, entry in raft.log.entries_of(EntryKind.COMMAND, raft.applied_index + 1))
             if not any(map(self._extras.may_change_fit, entries)):
                 advice = "If this server has missed a script or a deployment, start the others first"
-                raise WrongVersion(f"{self._extras.class_refusal}. {advice}")
+                raise WrongVersion(f"{self._refusal}. {advice}")
 
 
 def _has_caught_up(raft: Raft) -> bool:

@@ -11,6 +11,7 @@ from typing import Any, NamedTuple, cast
 from txraft.config.keys import Config
 from txraft.core.log import EntryKind
 from txraft.deploy.source_archive import archives
+from txraft.deploy.texts import changes
 from txraft.errors import ConfigError, WrongVersion
 from txraft.sessions.active_code import Activate
 from txraft.sessions.table import comparisons_after
@@ -23,7 +24,12 @@ from txraft.typed.replica.offline_checks import active_schemas, active_version, 
 from txraft.typed.versions.advice import UnfitClass, copy_command
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
 from txraft.typed.versions.schemas import Schema
-from txraft.typed.versions.stored_values import MAX_PROBLEMS, recorded_in, warnings_on_stored_values
+from txraft.typed.versions.stored_values import (
+    MAX_PROBLEMS,
+    recorded_in,
+    require_same_meaning,
+    warnings_on_stored_values,
+)
 from txraft.user_code.fingerprint import Code, prune, tree_of
 
 
@@ -54,6 +60,10 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
         if (old := _old_class_for(machine, version)) is not None:
             wrong_copy = _describe_copy_mismatch(old, machine, active)
         require_fit(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
+        schemas = active_schemas(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
+        code = fingerprinted(machine if old is None else old)
+        if schemas and code and active and (changes(code, active) or not code.has_fingerprint(active.fingerprint)):
+            require_same_meaning(lineage_of(machine), schemas)
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)
         facts = f". Version {version} is active{wrong_copy and ', and '}{wrong_copy}" if old else ""
@@ -67,10 +77,9 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
             f"note: version {version} is active, and {wrong_copy}. Move the copy away, and run {command}; "
             "see docs/migrations.md#the-copy"
         )
-    schemas = active_schemas(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
     warnings = _warnings_on_values(machine, config, active, schemas) if schemas else ()
     notes = [*(f"warning: {each}" for each in warnings), *_notes_on_version(machine, version)]
-    return Fit(fingerprinted(machine if old is None else old), wrong_copy, notes)
+    return Fit(code, wrong_copy, notes)
 
 
 def _warnings_on_values(

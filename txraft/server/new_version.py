@@ -27,7 +27,7 @@ from txraft.typed.versions.schemas import Schema
 
 def check_new_version(plan: Plan) -> list[str]:
     """
-    Check a class whose version is higher than the active one. Return a warning for each migration that won't run.
+    Return a warning for each migration that won't run, and check a class whose version is higher than the active one.
 
     :raises ConfigError: the servers would give a new field different values, or the data needs a missing migration.
     """

@@ -15,7 +15,7 @@ from txraft.typed.model.machine import REPLICAS, Machine, is_machine
 from txraft.typed.replica.chunks import is_typed_snapshot
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration import lineage_of, require_no_stripped_migration
-from txraft.typed.versions.stored_values import require_same_meaning
+from txraft.typed.versions.stored_values import require_no_late_migration, require_same_meaning
 
 M = TypeVar("M", bound=Machine)
 
@@ -89,6 +89,7 @@ def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStat
     restoring.finish()
     if replica.active is not None:
         require_no_stripped_migration(replica.running_class, replica.active.schema.version)
+        require_no_late_migration(lineage_of(machine), replica.active.schemas)
         require_same_meaning(lineage_of(machine), replica.active.schemas)
     replica.switching.run_all()
     return replica

@@ -592,6 +592,10 @@ class TypedStateMachine(MachineExtras):
     def class_refusal(self) -> str:
         return self._version.class_refusal
 
+    @property
+    def meaning_refusal(self) -> str:
+        return self._version.meaning_refusal
+
     def class_warnings(self) -> Iterable[str]:
         return warnings_on_stored_values(self._lineage, self.active.schemas) if self.active else ()
 

@@ -12,7 +12,7 @@ from txraft.typed.replica.chunks import Head, heads
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import changes_of_version, require_log_fit
 from txraft.typed.versions.schemas import Schema
-from txraft.typed.versions.stored_values import require_same_meaning
+from txraft.typed.versions.stored_values import require_no_late_migration
 
 
 def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> None:
@@ -29,7 +29,7 @@ def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable
     likely, *others = _possible_schemas(machine, first_chunk, log)
     if likely:
         lineage_of(machine).require_nothing_revived(likely)
-        require_same_meaning(lineage_of(machine), likely)
+        require_no_late_migration(lineage_of(machine), likely)
     for schemas in others:
         with contextlib.suppress(WrongVersion):
             lineage_of(machine).running(schemas)
@@ -42,7 +42,7 @@ def active_schemas(machine: Any, first_chunk: bytes | None, log: Iterable[tuple[
     """
     Return the schemas that are active at the end of the log, by path. The dict is empty for a new cluster.
 
-    This makes the same checks as `require_fit`, except for those of the SQL tables and the stored values: the cluster
+    This makes the same checks as `require_fit`, except for those of the SQL tables and of late migrations: the cluster
     may have run a script or a deployment that isn't in this log.
     """
     return _possible_schemas(machine, first_chunk, log)[0]

@@ -47,7 +47,13 @@ from txraft.typed.versions.migration import Lineage
 from txraft.typed.versions.run_migration import copy_as
 from txraft.typed.versions.schemas import PART, ActiveVersion, Schema, Upgrade, follow, upgrades, without_new_revision
 from txraft.typed.versions.scripts import differences
-from txraft.typed.versions.stored_values import record_for, recorded_in, require_same_meaning, with_constants
+from txraft.typed.versions.stored_values import (
+    record_for,
+    recorded_in,
+    require_no_late_migration,
+    require_same_meaning,
+    with_constants,
+)
 
 
 class RunningClass:
@@ -218,13 +224,19 @@ class RunningVersion:
 
     @functools.cached_property
     def class_refusal(self) -> str:
-        """Why this server's class can't serve the current SQL tables or stored values, or "" if it can."""
+        """Why this server's class can't serve the data as it is now, such as its SQL tables, or "" if it can."""
+        of_tables = (Lineage.require_nothing_revived, Lineage.running) if self.transactions is not None else ()
+        return self._first_error(*of_tables, require_no_late_migration)
+
+    @functools.cached_property
+    def meaning_refusal(self) -> str:
+        """Why this server's class would misread stored values, or "" if it wouldn't."""
+        return self._first_error(require_same_meaning)
+
+    def _first_error(self, *checks: Callable[[Lineage, Mapping[str, Schema]], object]) -> str:
         try:
-            if self.transactions is not None:
-                self.running.lineage.require_nothing_revived(self.schemas)
-                self.running.lineage.running(self.schemas)
-            if self.active is not None:
-                require_same_meaning(self.running.lineage, self.schemas)
+            for check in checks if self.active else ():
+                check(self.running.lineage, self.schemas)
         except WrongVersion as error:
             return str(error)
         return ""

@@ -55,7 +55,7 @@ def paired(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[t
     """
     Yield the new name, the old meaning and the new meaning of each class that both sides have.
 
-    A class counts as renamed if exactly one class with a new name has all its members, or exactly its fields.
+    A class counts as renamed if exactly one class with a new name has most of its members, or exactly its fields.
     """
     for name, before in old.items():
         heirs = [name] if name in new else [it for it in new if it not in old and _resembles(new[it], before)]
@@ -64,7 +64,7 @@ def paired(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[t
 
 
 def _resembles(new: Meaning, old: Meaning) -> bool:
-    return {*old} <= {*new} if isinstance(old, dict) else {*old} == {*new}
+    return 2 * len({*old} & {*new}) > min(len(old), len(new)) if isinstance(old, dict) else {*old} == {*new}
 
 
 def moves(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[str]:
@@ -72,7 +72,7 @@ def moves(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[st
     Describe each value that has passed to a different member, and each position that has passed to a different field.
 
     A new holder is only a rename, and isn't reported, if the old name is gone and the new name didn't exist before.
-    Swapping `old` and `new` changes the texts, but not whether there are any, unless the class itself was renamed.
+    Swapping `old` and `new` changes the texts, but not whether there are any, unless several classes were renamed.
     """
     for name, before, after in paired(old, new):
         noun, now = "value" if isinstance(before, dict) else "position", holders(after)

@@ -109,7 +109,8 @@ def title_of(machine: Any) -> str:
     return f"{class_of(machine).__module__}.{machine.__name__}"
 
 
-def _reference_to(machine: Any) -> str:
+def reference_to(machine: Any) -> str:
+    """Return a class's name as `raft.conf` and `raftctl` write it, such as `bank:Bank`."""
     return f"{class_of(machine).__module__}:{machine.__name__}"
 
 
@@ -195,7 +196,7 @@ class Lineage:
                     "away, and run",
                     f"an unchanged copy of the active code as {title_of(machine)}",
                     "docs/migrations.md#the-copy",
-                    _reference_to(self.newest),
+                    reference_to(self.newest),
                 ) from None
             older = [title_of(each) for each in self._classes if version_of(each) < version]
             if older and version < version_of(machine):
@@ -230,7 +231,7 @@ class Lineage:
         found += self._revived(machine, active)
         if all(each.need is not Need.MIGRATION for each in found):
             found += varying_fields(machine, active)
-        return refusal(found, _reference_to(self.newest), active[""].version)
+        return refusal(found, reference_to(self.newest), active[""].version)
 
     def following(self, machine: Any) -> Migration | None:
         """

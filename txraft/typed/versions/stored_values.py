@@ -35,7 +35,7 @@ from txraft.typed.values.generics import class_of
 from txraft.typed.values.meanings import Meanings, by_name, holders, meanings_of, moves, paired
 from txraft.typed.values.records import ENUM, RECORD, family_of, fields_of, names_of
 from txraft.typed.versions.advice import UnfitClass
-from txraft.typed.versions.migration import Lineage, version_of
+from txraft.typed.versions.migration import Lineage, reference_to, title_of, version_of
 from txraft.typed.versions.schemas import Schema
 
 MEANINGS, UNMIGRATED = "txraft-meanings", "txraft-unmigrated"
@@ -77,7 +77,7 @@ def _hidden_classes(machine: Any) -> dict[str, type]:
         return {}
     types = [kind for part in layout_of(machine).parts.values() for kind in part.attributes.values()]
     modules, declared = {class_of(machine).__module__, *(each.name for each in code.files)}, {*classes_in(types)}
-    found = {kind for name in modules for kind in _defined_in(sys.modules.get(name), name, "") if family_of(kind)}
+    found = {kind for name in modules for kind in _defined_in(sys.modules.get(name), modules, "") if family_of(kind)}
     # The annotation `object` admits anything, and that of a record admits its subclasses, with their own fields.
     is_open = has_untyped(types) or any(declared.intersection(kind.__mro__) for kind in found - declared)
     # Any enum may be stored as its plain value. Other classes are only stored if a snapshot can name them.
@@ -86,12 +86,12 @@ def _hidden_classes(machine: Any) -> dict[str, type]:
     return by_name([*enums, *(kind for kind in found if names and names.name_of(kind) and not is_machine(kind))])
 
 
-def _defined_in(owner: object, module: str, prefix: str) -> Iterator[type]:
-    """Yield the classes that a module or a class defines, including nested classes."""
+def _defined_in(owner: object, modules: set[str], prefix: str) -> Iterator[type]:
+    """Yield the classes in a module or a class that these modules define, including nested classes."""
     for each in [*getattr(owner, "__dict__", {}).values()]:
-        if issubclass(type(each), type) and each.__module__ == module and each.__qualname__.startswith(prefix):
+        if issubclass(type(each), type) and each.__module__ in modules and each.__qualname__.startswith(prefix):
             yield each
-            yield from _defined_in(each, module, f"{each.__qualname__}.")
+            yield from _defined_in(each, modules, f"{each.__qualname__}.")
 
 
 def with_constants(root: Schema, active: Schema | None, lineage: Lineage, running: Any) -> Schema:
@@ -110,30 +110,46 @@ def _unmigrated_since(root: Schema) -> int:
     return decode(root.constants[UNMIGRATED], type=int) if UNMIGRATED in root.constants else 0
 
 
-def require_same_meaning(lineage: Lineage, active: Mapping[str, Schema]) -> None:
+def require_no_late_migration(lineage: Lineage, active: Mapping[str, Schema]) -> None:
     """
-    Reject a class that would silently misread data with the schemas `active`, which must be those at a log's end.
+    Reject a class with a migration to the active version that the data has bypassed.
 
-    :raises UnfitClass: a value or a position has passed to a different name, or a migration would never run.
+    This includes the old class of a later migration, because a restore of an old backup would convert the data twice.
+
+    :param active: the schemas at the end of a log.
+    :raises UnfitClass: the class has such a migration.
     """
     version, since = active[""].version, _unmigrated_since(active[""])
-    for each in lineage.migrations if since and version_of(lineage.newest) == version else ():
-        if each.new == lineage.newest and version_of(each.old) >= since:
+    for each in lineage.migrations if since else ():
+        if version_of(each.new) == version and version_of(each.old) >= since:
             raise UnfitClass(
-                f"{each.name} would never run: the data has gone from version {version_of(each.old)} to {version} "
-                f"without it. Write `version = {version + 1}` and a migration from version {version}, or remove the "
-                "method if the data needs no conversion",
+                f"{title_of(each.new)}.{each.method.__name__} would never run: the data has gone from version "
+                f"{version_of(each.old)} to {version} without it. Remove that method. If the data needs the "
+                f"conversion, write `version = {version + 1}` and a migration from version {version}",
                 f"`version = {version + 1}` and a migration from version {version}",
                 "docs/migrations.md#two-branches-with-the-same-version",
             )
-    if found := [*moves(recorded_in(active[""]).meanings, record_for(lineage.class_for(active)).meanings)]:
-        raise UnfitClass(
-            f"stored values could change their meaning: {'; '.join(found[:MAX_PROBLEMS])}. It is enough to add new "
-            "members at the end, or to keep the old values explicitly, and to keep a tuple's fields in their order. "
-            "Otherwise write a migration, which must convert the stored values itself",
-            "the old values and positions, or a migration that converts them",
-            _LINK,
-        )
+
+
+def require_same_meaning(lineage: Lineage, active: Mapping[str, Schema]) -> None:
+    """
+    Reject a class in which a value or a position has passed to a different name.
+
+    Don't call this for the active code. If it differs from the record, a leader of release 0.13 has activated it.
+
+    :param active: the schemas at the end of a log.
+    :raises UnfitClass: the class would misread a stored value.
+    """
+    if not (found := [*moves(recorded_in(active[""]).meanings, record_for(lineage.class_for(active)).meanings)]):
+        return
+    raise UnfitClass(
+        f"stored values could change their meaning: {'; '.join(found[:MAX_PROBLEMS])}. It is enough to add new "
+        "members at the end, or to keep the old values explicitly, and to keep a tuple's fields in their order. "
+        "Otherwise write a migration, which must convert the stored values itself: get the old class with",
+        "the old values and positions, or a migration that converts them",
+        _LINK,
+        reference_to(lineage.newest),
+    )
 
 
 def warnings_on_stored_values(lineage: Lineage, active: Mapping[str, Schema]) -> Iterator[str]:
@@ -150,7 +166,9 @@ def _losses(old: Recorded, new: Recorded, classes: Mapping[str, type]) -> Iterat
     for name, before, after in paired(old.meanings, new.meanings):
         if isinstance(before, dict):
             gone = [names[0] for key, names in holders(before).items() if key not in holders(after)]
-            yield from (f"the old value of `{name}.{each}` can no longer be read" for each in gone)
+            yield from (
+                f"the old value of `{name}.{each}` can no longer be read, and must not be reused" for each in gone
+            )
         elif len(before) != len(after):
             yield f"a stored `{name}` keeps its {len(before)} items, but the class now has {len(after)} fields"
     for name in sorted(old.records.keys() & new.records):
