@@ -196,7 +196,7 @@ def test_the_rules_begin_with_the_last_upgraded_server_also_for_workers_that_are
 
     site.start(site.servers[2:], "now")
     output = site.servers[2].directory / "output"
-    wait_until(lambda: "revision 3 of txraft's parts" in output.read_text(), "the upgrade")
+    wait_until(lambda: "revision 12 of txraft's parts" in output.read_text(), "the upgrade")
     for queue in releases:
         site.jobs.put("holds the GIL", queue=queue)
     attempts = {f"{release} late": 1 for release in releases}

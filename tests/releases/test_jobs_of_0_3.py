@@ -131,7 +131,7 @@ def test_workers_of_each_release_serve_a_cluster_before_and_after_its_upgrade(re
             cluster.jobs.cancel(1)
         terminate(server)
         stack.enter_context(started([*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], tmp_path))
-        wait_until(lambda: "revision 3 of txraft's parts" in (tmp_path / "output").read_text(), "the upgrade")
+        wait_until(lambda: "revision 12 of txraft's parts" in (tmp_path / "output").read_text(), "the upgrade")
         wait_until(lambda: answers("c"), "the new worker uses that revision")
         assert answers("bad", "x" * 100_000, "last") is True
         assert old_worker.wait(DEADLINE_S) == 0

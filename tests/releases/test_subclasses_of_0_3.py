@@ -75,7 +75,7 @@ def test_the_log_gives_the_same_outcomes_and_the_same_snapshot(recorded):
 def test_the_new_revision_leaves_the_program_its_versions_and_its_names(recorded):
     replica = restored(recorded["snapshot"])
     versions, entry = replica.versions(), replica.upgrade
-    assert TypedPlugin(Office).version.endswith(",mails=2,plain=1,schedule=5,schedule.jobs=1,txraft-parts=3")
+    assert TypedPlugin(Office).version.endswith(",mails=2,plain=1,schedule=5,schedule.jobs=1,txraft-parts=12")
     apply(replica, entry)
     assert (replica.upgrade, replica.versions(), replica.machine.plain.version) == (None, versions, 1)
     stays = restored(recorded["snapshot"])
@@ -99,7 +99,7 @@ def test_the_program_may_raise_its_version_with_the_revision_or_after_it(recorde
     later = restored(replica.snapshot(), Later)
     assert later.machine.mails.version == 2
     apply(later, later.upgrade)
-    assert (later.upgrade, later.machine.mails.version, later.machine.mails._txraft_revision) == (None, 3, 3)
+    assert (later.upgrade, later.machine.mails.version, later.machine.mails._txraft_revision) == (None, 3, 12)
     with pytest.raises(WrongVersion, match=r"has version 2 of Office\.mails, but the cluster uses version 3"):
         restored(later.snapshot())
 

@@ -100,6 +100,7 @@ class Feature:
     """A typed machine's `random` is seeded with a secret, which an upgrade entry carries."""
     TIME_ENTRIES = Level.V0_14
     """An empty CHECK entry only advances a typed machine's clocks. See `txraft.node.machine.present`."""
+    PARTS_REVISION_12 = Level.V0_14
 
 
 def stated_level(number: int, knows_users: bool) -> Level:

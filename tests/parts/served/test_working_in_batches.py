@@ -56,8 +56,8 @@ def test_each_client_works_in_batches_and_reports_them_when_it_stops(run, shop, 
     assert (seen, counts(shop, name), len(records)) == ([*range(seen[0], seen[0] + 13)], (3, 0, 0), 1)
     assert attempts(shop, name) == [1, 0, 0]
     # Batches of 1, 4, 6 and 4 jobs.
-    assert [each for each in calls if each != "_txraft_jobs_of"] == [
-        *("claim_next", "claim_next", "fail", "claim_next", "claim_next", "_txraft_report", "leave")
+    assert [each.removeprefix("_txraft_") for each in calls if each != "_txraft_jobs_of"] == [
+        *("readable", "claim", "claim", "fail", "claim", "claim", "report", "leave")
     ]
 
 

@@ -48,7 +48,7 @@ def test_the_first_example_runs(shop: Shop) -> None:
 
 def test_the_lease_of_a_job_counts_from_the_request(shop: Shop, name: str, monkeypatch) -> None:
     shop.mails.put("a", queue=name)
-    slow = SlowAnswers(monkeypatch, Jobs.claim_next)
+    slow = SlowAnswers(monkeypatch, Jobs._txraft_claim)
     with contextlib.closing(iter(shop.mails.work(name, lease=slow.LEASE))) as loop, next(loop) as job:
         seen = slow.now, slow.held_at(lambda: job.is_held, 89, 91)
     assert seen == (slow.DELAY_S, [True, False])
@@ -213,6 +213,22 @@ def test_a_worker_of_another_version_uses_up_no_attempt(shop: Shop, server: Serv
         assert jobs.result(DEADLINE_S) == []
     assert "the active class has a different payload type" in caplog.text
     assert shop.mails.claim("fitting", queue=name).attempt == 1
+
+
+def test_a_worker_that_waits_for_its_release_writes_nothing(shop: Shop, server: Server, name: str, monkeypatch) -> None:
+    other, calls = type("Shop", (Machine,), {"__annotations__": {"mails": Jobs[int]}}), []
+    fill(shop, name, 30)
+    monkeypatch.setattr(working, "OTHER_CLASS_S", 0.001)
+    spoil_calls(monkeypatch, calls.append)
+    with connect(other, server.address) as client, ThreadPoolExecutor() as pool:
+        worker = client.mails.work(name)
+        jobs = pool.submit(list, worker)
+        try:
+            wait_until(lambda: calls.count("_txraft_readable") > 5, "it has looked several times")
+        finally:
+            worker.stop()
+        assert jobs.result(DEADLINE_S) == []
+    assert (calls.count("_txraft_claim"), attempts(shop, name)) == (1, [0] * 30)
 
 
 def test_each_kind_of_client_finds_out_that_a_payload_is_to_blame(shop: Shop, name: str, run: Run) -> None:
@@ -534,7 +550,7 @@ def test_an_idle_worker_answers_the_roll_call_and_a_dead_one_loses_its_queue(ser
     with ThreadPoolExecutor(1) as pool:
         loop = pool.submit(list, worker)
         try:
-            wait_until(lambda: claims.count("claim_next") > 2, "it has answered twice")
+            wait_until(lambda: claims.count("_txraft_claim") > 2, "it has answered twice")
             assert name in queues()
         finally:
             worker.stop()

@@ -20,15 +20,13 @@ from txraft.parts import leases
 from txraft.parts.leases import GOODBYE_S, RETRY_S, TRANSIENT_ERRORS, log
 
 if TYPE_CHECKING:
-    from txraft.parts.jobs.state import Jobs
+    from txraft.parts.jobs.state import Done, Jobs
     from txraft.parts.jobs.working import Job
 
 T = TypeVar("T")
 
 Call = tuple[Any, ...]
 """A command and its arguments."""
-Done = tuple[tuple[int, int], ...]
-"""An (id, token) pair for each finished job."""
 
 
 class Batch(Generic[T]):

@@ -24,6 +24,11 @@ killed the worker. Each job has its own lease and token, even in a batch.
 Revision 2 made that exception for every prefetched job, even in its last attempt. Its `put` also started jobs for idle
 workers, with a short lease. That code remains to replay its entries, and for a cluster that still has a server of 0.4.
 
+From revision 12 on, a worker gets only jobs that it can read without loss. It asks `_txraft_readable` once for each
+deployment, and usually learns that it can read all jobs. Otherwise it asks before each claim, and names the jobs that
+it accepts. The other jobs keep their positions and due times, so they are first in line for a different worker, and
+operators see them as overdue.
+
 The classes in `records` are a stored format, and can't change. So the state that revision 2 adds is in separate
 attributes, which stay empty while revision 1 is active. `txraft.typed.model.revisions` explains revisions, and the
 names with two leading underscores.
@@ -40,11 +45,11 @@ from __future__ import annotations
 import copy
 import heapq
 import inspect
-from collections.abc import Callable, Iterable, KeysView
+from collections.abc import Callable, Iterable, Iterator, KeysView
 from dataclasses import replace
 from datetime import datetime, timedelta
-from itertools import chain, islice
-from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar
+from itertools import chain, islice, takewhile
+from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args
 
 from txraft import Machine, command, helper, query
 from txraft.errors import JobLost, QueueFull
@@ -64,8 +69,10 @@ from txraft.parts.arguments import (
 )
 from txraft.parts.jobs.records import Claimed, Failed, JobInfo, QueueInfo, Totals, _Job, _Queue, _Run
 from txraft.parts.jobs.texts import shown, size_of, valid
+from txraft.typed.calls.narrowing import readability_test
 from txraft.typed.calls.round_trip import arrives_equal
 from txraft.typed.model.hooks import Hook, call_hooks
+from txraft.typed.model.revisions import DEPLOYED
 
 if TYPE_CHECKING:
     from txraft.parts.jobs.working import Worker
@@ -75,6 +82,10 @@ Old = TypeVar("Old")
 F = TypeVar("F", bound=Callable[..., object])
 
 State = Literal["waiting", "running", "failed"]
+Done = tuple[tuple[int, int], ...]
+"""An (id, token) pair for each finished job."""
+Offer = tuple[int, tuple[int, ...] | None]
+"""A checksum of the active versions, and the ids of jobs that a worker can read under them. None means every job."""
 
 ATTEMPTS = 10
 BACKOFF = timedelta(seconds=1)
@@ -87,7 +98,11 @@ MAX_FAILED = 100_000
 MAX_IDLE = 1000
 """The maximum length of a queue's list of idle workers. Any further workers share the last position."""
 MAX_READY = 1000
-"""The cap on the number of due jobs that `overview` counts in a queue."""
+"""
+The cap on the number of due jobs that `overview` counts in a queue, and that a claim passes over as unreadable.
+"""
+SPARE_JOBS = 16
+"""How many more readable jobs a worker is offered than it wants, since other workers may claim some of them first."""
 
 QUIET = timedelta(seconds=50)
 """
@@ -129,7 +144,7 @@ class Jobs(Machine, Generic[T]):
     :param max_failed: how many failed jobs each queue retains, 10,000 by default. The oldest are dropped first.
     """
 
-    _txraft_revision = 3
+    _txraft_revision = 12
     _txraft_added = "cancel", "claim_next", "complete", "listing", "migrate_from"
 
     max_jobs: int | None = None
@@ -432,6 +447,58 @@ class Jobs(Machine, Generic[T]):
         held = self.__fill_batch(worker, lease, queue, count) if count > 1 or worker in self.__batches else 1
         is_included = with_payload and 1 in (held, count)
         return refused, held, self._jobs[claimed.id].attempts, claimed if is_included else None, self.elapsed
+
+    @query
+    def _txraft_readable(
+        self, reader: bytes, worker: str, queue: str, count: int, last: Offer, unreadable: frozenset[int]
+    ) -> tuple[Offer, frozenset[int]]:
+        """
+        Sort the jobs that a worker holds, and the first due jobs, by whether the worker can read them without loss.
+
+        Return an offer of the readable jobs for `_txraft_claim`, and the ids of the unreadable ones.
+
+        :param reader: the worker's payload type; see `txraft.typed.calls.narrowing.described`.
+        :param last: the previous result, together with `unreadable`. Those jobs aren't examined again.
+        """
+        versions, types = vars(self)[DEPLOYED]
+        if (is_readable := readability_test(payload_type(types), reader)) is None or self.__has_own_claims():
+            return (versions, None), frozenset()
+        known, ids, passed = unreadable if last[0] == versions else (), list[int](), list[int]()
+        for job_id in chain(held := self.__job_ids_of(worker), islice(self.__due_ids(queue), MAX_READY)):
+            (ids if job_id not in known and is_readable(self._jobs[job_id].payload) else passed).append(job_id)
+            if len(ids) >= len(held) + count + SPARE_JOBS:
+                break
+        return (versions, tuple(ids)), frozenset(passed)
+
+    @command
+    def _txraft_claim(
+        self, worker: str, lease: timedelta, queue: str, done: Done, count: int, with_payload: bool, offer: Offer
+    ) -> tuple[list[int], int, int, Claimed[T] | None, timedelta] | None:
+        """
+        Like `claim_next`, but claim only jobs that `_txraft_readable` has offered.
+
+        Return None, and change nothing, if a deployment has outdated the offer. A worker that gets none of the due jobs
+        isn't listed as idle, so that other workers are asked first.
+        """
+        if offer[0] != vars(self)[DEPLOYED][0]:
+            return None
+        if (ids := offer[1]) is None:
+            return self.claim_next(worker, lease, queue, done, count, False, with_payload)
+        refused, wanted = self._txraft_report(worker, done), {*ids}.__contains__
+        first = next(filter(wanted, islice(self.__due_ids(queue), MAX_READY if ids else 0)), None)
+        if self.__first_due(queue) is not None and (first is None or (done and not self.__may_prefetch(first))):
+            self.leave(worker, queue)
+            return refused, 0, 0, None, self.elapsed
+        hidden = []
+        while self.__first_due(queue) != first:
+            hidden.append(self._txraft_undo.heappop(self._queues[queue].waiting)[1])
+            self.__skip_cancelled(queue, self.__cancelled.get(queue, 0))
+        try:
+            count = len([*takewhile(wanted, islice(self.__due_ids(queue), count))]) or 1
+            return refused, *self.claim_next(worker, lease, queue, (), count, False, with_payload)[1:]
+        finally:
+            for job_id in hidden:
+                self._enqueue(job_id)
 
     @query
     def _txraft_jobs_of(
@@ -741,6 +808,17 @@ class Jobs(Machine, Generic[T]):
     def __first_due(self, name: str) -> int | None:
         queue = self._queues.get(name)
         return queue.waiting[0][1] if queue and queue.waiting and queue.waiting[0][0] <= self.elapsed else None
+
+    def __due_ids(self, name: str) -> Iterator[int]:
+        """Yield the ids of a queue's due jobs in order, without sorting its whole heap."""
+        heap = self._queues[name].waiting if name in self._queues else []
+        candidates = [(*each, 0) for each in heap[:1]]
+        while candidates and candidates[0][0] <= self.elapsed:
+            _, job_id, place = heapq.heappop(candidates)
+            for child in range(2 * place + 1, min(2 * place + 3, len(heap))):
+                heapq.heappush(candidates, (*heap[child], child))
+            if job_id in self._jobs:
+                yield job_id
 
     def __may_prefetch(self, job_id: int) -> bool:
         """
@@ -1196,6 +1274,11 @@ def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
     if queue is not None:
         require_text("queue", queue, may_be_empty=True)
     return Hook("on_failed", Jobs, part, queue).mark
+
+
+def payload_type(attributes: dict[str, Any]) -> Any:
+    """Return `T`, given the types of the attributes of a `Jobs[T]`."""
+    return get_args(get_args(attributes["_jobs"])[1])[0]
 
 
 def require_valid_job(queue: str, attempts: int, backoff: timedelta) -> None:

@@ -20,9 +20,9 @@ from txraft.client import Remote
 from txraft.errors import AnswerNotKept, CommandFailed, Refusal, Unavailable, UpgradePending
 from txraft.parts import leases
 from txraft.parts.arguments import MAX_ERROR, ZERO
-from txraft.parts.jobs.prefetching import Batch, Call, Done, warn_of_refused
+from txraft.parts.jobs.prefetching import Batch, Call, warn_of_refused
 from txraft.parts.jobs.records import Claimed
-from txraft.parts.jobs.state import Jobs
+from txraft.parts.jobs.state import Done, Jobs, Offer, payload_type
 from txraft.parts.jobs.stopping import Cause, StopRequests
 from txraft.parts.jobs.texts import valid
 from txraft.parts.leases import (
@@ -36,6 +36,8 @@ from txraft.parts.leases import (
     log,
 )
 from txraft.parts.statements import watched
+from txraft.typed.calls.narrowing import described
+from txraft.typed.model.parts import layout_of
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -66,12 +68,13 @@ GROWTH = 4
 CLOSED_S = 0.25
 """How often a blocking loop that is waiting for a job checks whether its client was closed."""
 OLD_VERSION_S = 1.0
-"""How long a worker falls back to the commands of revision 1 before it tries the newer ones again."""
+"""How long a worker falls back to the commands of an earlier revision before it tries the newer ones again."""
 MAX_TIMEOUTS = 3
 """An attempt fails after this many consecutive claims that succeeded, but whose payload didn't arrive in time."""
 OTHER_CLASS_S = 1.0
-"""How long a worker pauses after each claim while its payload type differs from that of the active class."""
+"""How long a worker pauses after each claim that its payload type has kept from getting a due job."""
 
+_NO_OFFER: Offer = 0, ()
 _ONE_AT_A_TIME = "write `with job:` in the loop, and run several loops for several jobs at once"
 
 
@@ -161,6 +164,9 @@ class Worker(Generic[T]):
         self._duration = lease
         self._batch_size = batch
         self._is_stopped = False
+        proxy: Any = jobs
+        self._reader = described(payload_type(layout_of(proxy.txraft_machine).parts[proxy.txraft_path].attributes))
+        self._has_warned = False  # Of a payload type that differs from the active one.
         self._loops: list[_Loop[T]] = []
 
     def stop(self) -> None:
@@ -234,10 +240,14 @@ class _Loop(Generic[T]):
         self._is_new_batch = True
         self._may_have_job = False  # Whether the servers may have assigned a job to this loop.
         self._is_idle = False  # Whether the servers list this worker as idle.
-        # Whether the last claim showed that the active class has a different payload type.
+        # Whether the last claim got no job because the active class has a different payload type.
         self._has_payload_mismatch = False
         # Until this time, assume that revision 1 of `Jobs` is active, which has no `claim_next`.
         self._old_until = 0.0 if _has_claim_next(self._jobs) else math.inf
+        # Until this time, assume that a revision before 12 is active, which can't check the payload type.
+        self._unchecked_until = 0.0
+        # The last result of `Jobs._txraft_readable`. An offer of every job is reused until the next deployment.
+        self._offer, self._unreadable = _NO_OFFER, frozenset[int]()
         self._timeouts = 0  # Consecutive claims that succeeded, but whose payload didn't arrive.
         self._goodbyes: list[Call] = []  # Pending commands that end this loop's leases.
         self._interrupt: Callable[[], object] | None = None
@@ -402,7 +412,9 @@ class _Loop(Generic[T]):
             return []
         self._batch.confirm(refused)
         self._outage.end()
-        self._has_payload_mismatch, self._timeouts = False, 0
+        if self._unreadable:
+            self._warn_once("skips jobs", f"job {min(self._unreadable)} needs a worker with the servers' class")
+        self._has_payload_mismatch, self._timeouts = bool(self._unreadable and not self._offer[1]), 0
         self._may_have_job, self._is_idle = bool(self._held), not self._held
         return [] if claimed is None else [Job(self, claimed, Lease(self._duration, self._asked), attempts)]
 
@@ -435,7 +447,17 @@ class _Loop(Generic[T]):
 
     async def _call_claim(self, done: Done, count: int, with_payload: bool) -> _Answer[T]:
         jobs, arguments = self._jobs, (self._batch.name, self._duration, self._queue)
-        if clock() >= self._old_until:
+        if (now := clock()) >= self._old_until:
+            try:
+                while now >= self._unchecked_until:
+                    if self._offer[1] is not None and not await self._renew_offer(count) and not done:
+                        return [], 0, 0, None, ZERO
+                    claim = self.remote.call(jobs._txraft_claim, *arguments, done, count, with_payload, self._offer)
+                    if (answer := await claim) is not None:
+                        return answer
+                    self._offer = _NO_OFFER
+            except UpgradePending:
+                self._unchecked_until, self._offer, self._unreadable = clock() + OLD_VERSION_S, _NO_OFFER, frozenset()
             try:
                 # Never `is_watching`: servers of revision 2 would then start jobs for this loop, with a short lease.
                 return await self.remote.call(jobs.claim_next, *arguments, done, count, False, with_payload)
@@ -453,6 +475,21 @@ class _Loop(Generic[T]):
         else:
             claimed = await self.remote.call(jobs.claim, *arguments)
         return refused, int(claimed is not None), 0, claimed, ZERO
+
+    async def _renew_offer(self, count: int) -> bool:
+        """
+        Ask which jobs this loop can read without loss. Return whether to send a claim.
+
+        While no readable job is due, only the first claim is needed, which takes the loop off the idle list.
+        """
+        arguments = self._worker._reader, self._batch.name, self._queue, count, self._offer, self._unreadable
+        self._offer, self._unreadable = await self.remote.call(self._jobs._txraft_readable, *arguments)
+        return self._offer[1] != () or not self._has_payload_mismatch
+
+    def _warn_once(self, effect: str, detail: object) -> None:
+        if not self._worker._has_warned:
+            self._worker._has_warned = True
+            log.warning("a worker %s, since the active class has a different payload type: %s", effect, detail)
 
     async def _read_job(self, first: Exception) -> Claimed[T] | None:
         """
@@ -492,18 +529,11 @@ class _Loop(Generic[T]):
         Normally the attempt fails. If the active class has a different payload type, the job is instead given back to
         its queue, and the attempt doesn't count.
         """
-        was_known, self._has_payload_mismatch = (
-            self._has_payload_mismatch,
-            not await self.remote.is_active(self._jobs.put),
-        )
+        self._has_payload_mismatch = not await self.remote.is_active(self._jobs.put)
         if not self._has_payload_mismatch:
             log.error("a worker can't read the payload of a job: %s", _text_of(error))
-        elif not was_known:
-            log.warning(
-                "a worker is waiting, since the active class has a different payload type from the worker's, as "
-                "during a migration: %s",
-                error,
-            )
+        else:
+            self._warn_once("is waiting", error)
         problem = None if self._has_payload_mismatch else f"the payload can't be delivered: {_text_of(error)}"
         await self.remote.call(self._jobs.leave, self._batch.name, self._queue, problem)
         self._may_have_job, self._timeouts = False, 0

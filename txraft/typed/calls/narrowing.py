@@ -5,26 +5,36 @@ A call's tag depends on the types of its parameters. The servers therefore refus
 have been widened, and reply with the method's active parameters. If the values fit these older types, the client
 resends the call as the older class would have encoded it. This needs no logic on the servers, so they all behave the
 same, whichever version of the class they have.
+
+The same rules tell a server which jobs a worker with a different class can read; see `readability_test`. They follow
+the encoded form of a value, in which classes have no names.
 """
 
 from __future__ import annotations
 
 import enum
+import functools
+from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from txraft.typed.calls.methods import Method, Parameter, decode_call, signature_of, tags_of, unwrap, wrap
-from txraft.typed.values.encoding import LONG, Codec, sorted_items
-from txraft.typed.values.records import fields_of
+from txraft.typed.values.encoding import LONG, Codec, classes_in, is_deep, sorted_items
+from txraft.typed.values.meanings import Meanings, meanings_of, moves
+from txraft.typed.values.records import fields_of, is_record, names_of
 from txraft.typed.values.stand_ins import opened
-from txraft.typed.values.types import Description, reads
+from txraft.typed.values.types import Description, describe, reads
 
 METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
 """The codec for the active version's methods, which maps each name to `(is_command, parameters)`."""
 
-_SEQUENCES = {"list": list, "set": set, "frozenset": frozenset, "vartuple": tuple, "tuple": tuple}
-_any = Codec(Any)
+_SEQUENCES = "list", "set", "frozenset", "vartuple", "tuple"
+_SCALARS: dict[str, tuple[type, ...]] = {"none": (type(None),), "bool": (bool,), "int": (int,), "float": (float,)}
+"""The plain types from which a scalar type is decoded. `msgspec.to_builtins` turns all other scalars into strings."""
+_UNTYPED = "any", ["dict", "any", "any"], ["dict", "str", "any"]
+"""The descriptions of the types that can hold a record, but declare no fields."""
+_any, _described = Codec(Any), Codec(tuple[Description, Meanings])
 
 
 class _Unknown(Exception):
@@ -59,6 +69,41 @@ def narrow(method: Method, call: bytes, methods: bytes) -> bytes:
     return wrap(method, data) if data[:2] == LONG else data
 
 
+@functools.cache
+def described(kind: Any) -> bytes:
+    """Encode the description of a type, with the names of its enum members and of its tuples' fields."""
+    return _described.encode_exactly((describe(kind), meanings_of(classes_in([kind]))))
+
+
+@functools.lru_cache(64)
+def readability_test(kind: Any, reader: bytes) -> Callable[[object], bool] | None:
+    """
+    Return a function that tells whether a reader with a different type gets a value of `kind` without loss.
+
+    Return None if there is nothing to check: the reader's type can represent every value, or either side is untyped.
+    A value that doesn't fit `kind` passes, since no reader would do better.
+
+    Only a query may use the result, because it depends on this server's class, and calls the default factories in it.
+
+    :param reader: the reader's type, from `described`. It is ignored if it is nested too deeply to compare.
+    :raises ValueError: `reader` is malformed.
+    """
+    active, before = _described.decode_exactly(described(kind))
+    other, after = (active, before) if is_deep(reader) else _described.decode_exactly(reader)
+    codec, has_moved = Codec(kind), any(moves(before, after)) or any(moves(after, before))
+
+    def is_readable(value: object) -> bool:
+        try:
+            # The round trip drops what no reader receives, such as the fields of a subclass. Unlike a server, which
+            # would store the changed type, a reader may get an int as a float.
+            _narrow(codec.decode_exactly(codec.encode_exactly(value)), other, {"float": ["|", "float()", "int"]})
+        except Exception as error:
+            return not (has_moved or isinstance(error, _Unknown))
+        return not has_moved
+
+    return None if active in _UNTYPED or other in _UNTYPED or (reads(other, active) and not has_moved) else is_readable
+
+
 def _arguments(method: Method, call: bytes) -> tuple[Any, ...]:
     for kind, _ in signature_of(method).calls.values():
         try:
@@ -78,34 +123,45 @@ def _is_same(value: object, other: object) -> bool:
 
 def _narrow(value: Any, old: Description, outer: dict[str, Description]) -> object:
     """
-    Convert an argument so that it encodes as a value of `old`, the older type that the servers expect.
+    Convert a value so that it encodes as a value of `old`, the older type that the servers or a worker expect.
 
     :param outer: the descriptions of the enclosing record types, by name, for resolving recursive types.
     :raises _Unknown: the older type can't represent the value.
     """
+    config = getattr(value, "__struct_config__", None)
+    is_array = isinstance(value, list | tuple | set | frozenset) or getattr(config, "array_like", False)
+    is_map = not is_array and (isinstance(value, dict) or is_record(type(value)))
     match outer.get(old, old) if isinstance(old, str) else old:
-        case str(name) if name.partition("(")[0] in ("any", "none" if value is None else type(value).__name__.lower()):
+        case str(name) if name.partition("(")[0] in ("any", type(value).__name__.lower()):
             return value
-        case ["|", *alternatives]:
+        case str(name) if not (is_array or is_map):
+            if type(msgspec.to_builtins(value)) in _SCALARS.get(name.partition("(")[0], (str,)):
+                return value
+        case ["|" | "metadata", *alternatives]:
             for each in alternatives:
                 try:
                     return _narrow(value, each, outer)
                 except _Unknown:
                     continue
         case ["one of", *values]:
-            if any(_is_same(value.value if isinstance(value, enum.Enum) else value, each) for each in values):
+            members = [*value] if isinstance(value, enum.Flag) else [value]
+            if all(any(_is_same(getattr(it, "_value_", it), each) for each in values) for it in members):
                 return value
-        case ["row", name, *_] if name.partition(" ")[0] == type(value).__name__:
-            return opened(value)  # A row (array-encoded record) can't change between versions.
-        case ["record", name, *fields] as record:
-            if isinstance(value, dict) or name.partition(" ")[0] == type(value).__name__:
-                return _narrow_record(value, fields, outer | {name: record})
-        case [str(name), keys, items] if name.startswith("dict") and type(value) is dict:
-            return {_key(key, keys, outer): _narrow(item, items, outer) for key, item in value.items()}
-        case [str(name), *inner] if type(value) is _SEQUENCES.get(name.partition("(")[0]):
+        case ["row" | "record", name, *_] if config and name.partition(" tagged ")[2] not in ("", repr(config.tag)):
+            raise _Unknown
+        case ["row", name, *fields] as row if is_array:
+            items = msgspec.structs.astuple(value) if config else value
+            if sum(is_required for _, _, is_required in fields) <= len(items):
+                _narrow(items, ["tuple", *(kind for _, kind, _ in fields[: len(items)])], outer | {name: row})
+                return opened(value)
+        case ["record", name, *fields] as record if is_map:
+            return _narrow_record(value, fields, outer | {name: record})
+        case [str(name), keys, items] if name.startswith("dict") and is_map:
+            return {_key(key, keys, outer): _narrow(item, items, outer) for key, item in _items_of(value).items()}
+        case [str(name), *inner] if name.startswith(_SEQUENCES) and is_array and not config:
             ordered = sorted_items(value) if isinstance(value, set | frozenset) else value
-            kinds = inner if name == "tuple" else inner * len(value)
-            return [_narrow(item, kind, outer) for item, kind in zip(ordered, kinds, strict=True)]
+            if len(kinds := inner if name == "tuple" else inner * len(value)) == len(value):
+                return [_narrow(item, kind, outer) for item, kind in zip(ordered, kinds, strict=True)]
     raise _Unknown
 
 
@@ -124,16 +180,18 @@ def _key(key: object, old: Description, outer: dict[str, Description]) -> object
 def _narrow_record(record: Any, fields: list[Description], outer: dict[str, Description]) -> dict[str, object]:
     """Return a record as a dict with only the fields of its older version. Newer fields must have their defaults."""
     kinds = {name: kind for name, kind, _ in fields}
-    narrowed: dict[str, object] = {}
-    if isinstance(record, dict):
-        return {key: _narrow(item, kinds[key], outer) for key, item in record.items()}
+    added = (it for it in fields_of(record.__class__) if it.key not in kinds and it.has_default)
+    dropped = {it.key for it in added if getattr(record, it.name) == it.default_for(record)}
+    items = {key: item for key, item in _items_of(record).items() if key not in dropped}
+    if not {name for name, _, is_required in fields if is_required} <= items.keys() <= kinds.keys():
+        raise _Unknown
+    narrowed = {key: _narrow(item, kinds[key], outer) for key, item in items.items()}
     if isinstance(record, msgspec.Struct) and record.__struct_config__.tag_field:
-        narrowed[record.__struct_config__.tag_field] = record.__struct_config__.tag
-    for field in fields_of(record.__class__):
-        key, value = field.key, getattr(record, field.name)
-        if key in kinds:
-            if value is not msgspec.UNSET:
-                narrowed[key] = _narrow(value, kinds[key], outer)
-        elif not _is_same(value, field.default_for(record)):
-            raise _Unknown
+        return {record.__struct_config__.tag_field: record.__struct_config__.tag} | narrowed
     return narrowed
+
+
+def _items_of(value: Any) -> dict[Any, Any]:
+    """Return the items of a dict, or the fields of a record that are set, by their encoded names."""
+    fields = {key: getattr(value, name) for key, name in names_of(value.__class__).items()}
+    return value if isinstance(value, dict) else {key: it for key, it in fields.items() if it is not msgspec.UNSET}

@@ -14,13 +14,14 @@ See `Schema.has_newer_version` and `Schema.has_newer_revision`.
 
 A user's subclass may already define a name that a later revision adds. New private names therefore start with two
 underscores. New public names are listed in `_txraft_added`, and the subclass's definition takes precedence
-(`resolve_name_clashes`).
+(`resolve_name_clashes`). New commands and queries are listed in `ADDED_METHODS`.
 """
 
 from __future__ import annotations
 
 import inspect
-from collections.abc import Iterable
+import zlib
+from collections.abc import Iterable, Mapping
 
 from txraft.core.levels import Feature
 
@@ -31,8 +32,23 @@ The key for the revision in `Schema.constants` and in a machine id's list of par
 It isn't a valid identifier, so it can't clash with a part's name.
 """
 
+DEPLOYED = "txraft deployed"
+"""The key in a served built-in part's `vars` that holds `checksum_of` the versions, and the attributes' types."""
+
 OF_0_5 = 3
 """The revision of txraft's parts in release 0.5. Upgrades and migrations use it while a member runs that release."""
+
+OF_0_11 = 9
+"""The highest revision of txraft's parts in the releases 0.11 to 0.13."""
+
+ADDED_METHODS = {"_txraft_claim": (12, 3), "_txraft_readable": (12, 3)}
+"""
+For each command or query that a part has gained since release 0.5: the revision that adds it, and the part's previous
+revision.
+
+A part skips the revisions of the releases that didn't change it, and those releases refuse any other schema than their
+own. So while a member runs one of them, a deployment uses the previous revision, without these methods.
+"""
 
 _RECORDS = {"txraft.parts.locks.state.Holder": 2, "txraft.parts.schedule.state.ScheduleInfo": 2}
 """
@@ -48,7 +64,17 @@ def revision_at(level: int) -> int:
 
     `level` is the feature level that all members support.
     """
-    return 9 if level >= Feature.PARTS_REVISION_9 else 4 if level >= Feature.PARTS_REVISION_4 else OF_0_5
+    revisions = {Feature.PARTS_REVISION_12: 12, Feature.PARTS_REVISION_9: OF_0_11, Feature.PARTS_REVISION_4: 4}
+    return max((revision for needed, revision in revisions.items() if level >= needed), default=OF_0_5)
+
+
+def checksum_of(versions: Mapping[str, int]) -> int:
+    """
+    Return a number that changes with the active `versions`, and so whenever the type of a part's data may change.
+
+    Logged commands contain this number, so its computation must never change.
+    """
+    return zlib.crc32(",".join(f"{path}={version}" for path, version in sorted(versions.items())).encode())
 
 
 def revision_of(own: int, classes: Iterable[type]) -> int:

@@ -28,7 +28,7 @@ from txraft.typed.calls.prefixes import UPGRADE
 from txraft.typed.counts import Count
 from txraft.typed.model.machine import ENTRY_ATTRIBUTES, Machine, make, shadowed_timers
 from txraft.typed.model.parts import LEADER, Part, full_name, layout_of, original, parts_in
-from txraft.typed.model.revisions import revision_item
+from txraft.typed.model.revisions import DEPLOYED, checksum_of, revision_item
 from txraft.typed.model.stores import (
     MAX_BYTES,
     SQL,
@@ -127,6 +127,7 @@ class RunningVersion:
             self.parts[path].version = schema.version
             if own[path].revision > 1:
                 self.parts[path]._txraft_revision = schema.revision
+                vars(self.parts[path])[DEPLOYED] = checksum_of(self.numbers), running.layout.parts[path].attributes
         waking = [path for path in waking_order(self.schemas) if self.schemas[path].wakes]
         self.waking = {path: Timer(self.parts[path].wake_at, self.parts[path].wake) for path in waking}
         self._bind_calls(now, counts)

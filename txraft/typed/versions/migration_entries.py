@@ -29,6 +29,7 @@ from txraft.typed.calls.prefixes import SCRIPT, SWITCH, UPGRADE, is_upgrade
 from txraft.typed.model.machine import Machine, has_store, seed_of
 from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import full_name, parts_in, set_state, state_of
+from txraft.typed.model.revisions import OF_0_5, OF_0_11, revision_at
 from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, store_path, transactions_of
 from txraft.typed.snapshots.digest import METHOD
 from txraft.typed.snapshots.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
@@ -151,12 +152,24 @@ class Switching:
         that revision.
         """
         own, active = self._lineage.schemas(kind), self._replica.active
-        return own if self._replica.upgrade is None or active is None else without_new_revision(own, active.schemas)
+        if active is None:
+            return own
+        # A member with an earlier release must compute the same schemas. The recorded level shows only whether all
+        # members have release 0.14. Below that, a pending revision shows that one of them has less than release 0.11.
+        known = max(OF_0_11, revision_at(active.level))
+        running = without_new_revision(self._lineage.schemas(self._replica.running_class), active.schemas, known)
+        is_pending = any(running[path].has_newer_revision(each) for path, each in active.schemas.items())
+        return without_new_revision(own, active.schemas, OF_0_5 if is_pending and known == OF_0_11 else known)
+
+    def _closed_by(self, due: Migration) -> tuple[list[str], ...]:
+        """Return `Begin.renumbered` and `Begin.incomplete`, without the methods of a revision that is still pending."""
+        names = {full_name(path, name) for path, each in self._schemas_of(due.new).items() for name in each.methods}
+        return tuple([name for name in each if name in names] for each in self._closed[due])
 
     @property
     def offer(self) -> str:
         due = self._next_migration
-        return "" if due is None else _offer_of(self._texts[due], self._schemas_of(due.new), self._closed[due])
+        return "" if due is None else _offer_of(self._texts[due], self._schemas_of(due.new), self._closed_by(due))
 
     @property
     def title(self) -> str:
@@ -192,7 +205,7 @@ class Switching:
         return SWITCH + _entries.encode(self._begin(due))
 
     def _begin(self, due: Migration) -> Begin:
-        return Begin(self._replica.versions(), self._schemas_of(due.new), self.offer, *self._closed[due])
+        return Begin(self._replica.versions(), self._schemas_of(due.new), self.offer, *self._closed_by(due))
 
     def end(self, index: int, digest: str = "", problem: str = "") -> bytes:
         return SWITCH + _entries.encode(End(index, digest, _storable(problem)))

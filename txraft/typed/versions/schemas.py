@@ -26,7 +26,7 @@ from txraft.typed.model.machine import Machine
 from txraft.typed.model.numbering import marked
 from txraft.typed.model.parts import Part, full_name, layout_of, types_in
 from txraft.typed.model.parts import methods_of as methods_of
-from txraft.typed.model.revisions import OF_0_5, REVISION, revision_of
+from txraft.typed.model.revisions import ADDED_METHODS, OF_0_5, REVISION, revision_of
 from txraft.typed.model.stores import MAX_BYTES, SQL, constants_of, is_of_store
 from txraft.typed.snapshots.digest import outline_of
 from txraft.typed.values.encoding import Codec, classes_in, parts_of, why_unencodable
@@ -183,6 +183,8 @@ def schema_of(machine: Any, path: str = "") -> Schema:
     constants = _constants(types_in(part)) | _outlines(part) | constants_of(machine, part)
     if (revision := revision_of(part.machine._txraft_revision, classes_in(types_in(part)))) > 1:
         constants[REVISION] = _any.encode(revision)
+    # A class that inherits from two parts has the revision of the first, which may predate some methods of the second.
+    methods = {name: it for name, it in methods.items() if ADDED_METHODS.get(name, (1,))[0] <= revision}
     return Schema(version, methods, attributes, wakes, "", constants)
 
 
@@ -195,11 +197,15 @@ def without_new_revision(
     The cap is the highest revision in `active`, or `known` if that is higher.
     """
     most = max([known, *(each.revision for each in active.values())])
-    lowered = {REVISION: _any.encode(most)}
-    return {
-        path: msgspec.structs.replace(each, constants=each.constants | lowered) if each.revision > most else each
-        for path, each in own.items()
-    }
+    return {path: _capped(each, most) if each.revision > most else each for path, each in own.items()}
+
+
+def _capped(schema: Schema, most: int) -> Schema:
+    """Return the schema that a part had in the release whose highest revision is `most`."""
+    methods = {name: each for name, each in schema.methods.items() if ADDED_METHODS.get(name, (1,))[0] <= most}
+    revision = min([most, *(ADDED_METHODS[name][1] for name in schema.methods.keys() - methods)])
+    constants = schema.constants | {REVISION: _any.encode(revision)}
+    return msgspec.structs.replace(schema, methods=methods, constants=constants)
 
 
 def types_of(machine: Any) -> list[Any]:
@@ -296,6 +302,8 @@ def _misfits_of_part(
     # A part's class may belong to txraft, so the root's version is the only one that the user can always raise.
     whose = f"the version of {name.partition('.')[0]}" if "." in name else "its version"
     what = f"version {new} of {name} can't replace version {old}" if new > old else f"{name} can't change like this"
+    if own.has_newer_revision(active) and active.revision >= OF_0_5 and SQL not in own.constants:
+        own = _capped(own, active.revision)  # Otherwise the revision would also excuse a change of the payload type.
     # A revision may add to a built-in part, but only the user declares a `Database`. However, release 0.11 activated
     # `Database` changes together with a revision, so a replay, which has no `obstacles`, must accept them.
     may_differ |= own.has_newer_revision(active) and (SQL not in own.constants or obstacles is None)
