@@ -212,7 +212,24 @@ tests:
           - exp_labels: {job: txraft, part: jobs, queue: mails, severity: warning}
             exp_annotations:
               summary: "A worker may hang in a job of the queue 'mails' of jobs in txraft"
-              description: "`raftctl jobs running` names the worker. If it hangs, restart it."
+              description: "`raftctl jobs running` names the worker. If it hangs, restart it. If other jobs still finish, the workers may have an outdated payload type."
+      - {eval_time: 72m, alertname: TxraftQueueStuck}
+
+  - name: jobs that every worker skips fire, while other jobs come and go
+    interval: 1m
+    input_series:
+      - {series: 'txraft_queue_overdue_seconds{job="txraft", instance="a", part="jobs", queue="mails"}', values: 0+60x70 0x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="mails", state="waiting"}', values: 9x9 3x9 7x9 3x9 8x9 3x9 4x4 3x5 0x10}
+      - {series: 'txraft_queue_jobs{job="txraft", instance="a", part="jobs", queue="mails", state="running"}', values: 1x9 0x2 1x49 0x2 1x14}
+    alert_rule_test:
+      - {eval_time: 59m, alertname: TxraftQueueStuck}
+      - eval_time: 70m
+        alertname: TxraftQueueStuck
+        exp_alerts:
+          - exp_labels: {job: txraft, part: jobs, queue: mails, severity: warning}
+            exp_annotations:
+              summary: "A worker may hang in a job of the queue 'mails' of jobs in txraft"
+              description: "`raftctl jobs running` names the worker. If it hangs, restart it. If other jobs still finish, the workers may have an outdated payload type."
       - {eval_time: 72m, alertname: TxraftQueueStuck}
 
   - name: a job that hangs fires later if nothing waits behind it; a worker that is always busy doesn't
@@ -232,7 +249,7 @@ tests:
           - exp_labels: {job: txraft, part: jobs, queue: mails, severity: warning}
             exp_annotations:
               summary: "A worker may hang in a job of the queue 'mails' of jobs in txraft"
-              description: "`raftctl jobs running` names the worker. If it hangs, restart it."
+              description: "`raftctl jobs running` names the worker. If it hangs, restart it. If other jobs still finish, the workers may have an outdated payload type."
       - {eval_time: 372m, alertname: TxraftQueueStuck}
 
   - name: a timer that fails fires once, by its name, also if the leader changes

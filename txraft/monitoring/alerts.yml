@@ -104,15 +104,21 @@ groups:
           summary: "No worker takes the jobs of the queue '{{ $labels.queue }}' of {{ $labels.part }} in {{ $labels.job }}"
 
       - alert: TxraftQueueStuck
-        # A worker that hangs inside a job still renews its lease. Either the same job has been first in line for an
-        # hour, and the queue has never shrunk. Or, even if nothing waits, no job of the part has ended for six hours.
-        # Raise these times if your jobs take longer.
+        # A worker that hangs inside a job still renews its lease, and a worker with a different payload type skips a
+        # job. In the first two cases, the same job has been first in line for an hour, and the queue has never shrunk,
+        # or only other jobs have come and gone. In the third, even if nothing waits, no job of the part has ended for
+        # six hours. Raise these times if your jobs take longer.
         expr: |
           max by (job, part, queue) (
             (
               txraft_queue_jobs{state="running"} > 0
               and ignoring (state) txraft_queue_overdue_seconds - txraft_queue_overdue_seconds offset 1h > 3500
               and ignoring (state) resets(txraft_queue_jobs{state="waiting"}[1h]) == 0
+              or
+              max_over_time(txraft_queue_jobs{state="running"}[1h]) > 0
+              and ignoring (state) txraft_queue_overdue_seconds - txraft_queue_overdue_seconds offset 1h > 3500
+              and ignoring (state) min_over_time(txraft_queue_jobs{state="waiting"}[30m])
+                >= min_over_time(txraft_queue_jobs{state="waiting"}[30m] offset 30m)
               or
               txraft_queue_jobs{state="running"} > 0
               and txraft_queue_jobs{state="running"} offset 6h > 0
@@ -125,4 +131,4 @@ groups:
         labels: {severity: warning}
         annotations:
           summary: "A worker may hang in a job of the queue '{{ $labels.queue }}' of {{ $labels.part }} in {{ $labels.job }}"
-          description: "`raftctl jobs running` names the worker. If it hangs, restart it."
+          description: "`raftctl jobs running` names the worker. If it hangs, restart it. If other jobs still finish, the workers may have an outdated payload type."
