@@ -18,7 +18,7 @@ from txraft.parts import Claimed, Database, Jobs, Locks
 from txraft.parts.jobs import state
 from txraft.testing import InMemory
 from txraft.testing.memory.clients import Client
-from txraft.typed.calls.narrowing import described
+from txraft.typed.calls.narrowing import MAX_EXAMINED_VALUES, described
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.schemas import schema_of
 
@@ -212,7 +212,7 @@ def test_a_worker_that_skips_jobs_gets_a_payload_that_is_too_large_for_a_command
 
 
 def test_a_worker_looks_at_a_limited_number_of_jobs(monkeypatch):
-    monkeypatch.setattr(state, "MAX_READY", 3)
+    monkeypatch.setattr(state, "MAX_SKIPPED", 3)
     site = Site(Jobs[int | str], Jobs[int])
     site.add("a", "b", 1, "c", 2)
     assert site.work() == {3: 1}
@@ -226,7 +226,7 @@ Later = shop_with(Jobs[int | str | None], version=2)
 
 
 def offer_to(log, worker, machine=Shop):
-    return log.ask(machine.jobs._txraft_readable, OLD_TYPE, worker, "", 1, (0, ()), frozenset())[0]
+    return log.ask(machine.jobs._txraft_readable, OLD_TYPE, worker, "", 1)[0]
 
 
 def claim(log, worker, offer, done=(), machine=Shop):
@@ -312,14 +312,32 @@ def test_a_deployment_outdates_an_offer_and_a_newer_class_replays_the_claims_ali
     assert claim(log, "other", offer_to(log, "other")) == 3
 
 
-def test_the_jobs_that_a_worker_has_skipped_are_examined_again_only_after_a_deployment():
+def test_each_query_examines_a_few_payloads_and_never_the_same_again():
     log = Log(Shop)
-    log.call(Shop.jobs.put, 1)
-    versions, _ = offer_to(log, "old")
-    offers = [
-        log.ask(Shop.jobs._txraft_readable, OLD_TYPE, "old", "", 1, (it, ()), frozenset([1])) for it in (versions, 0)
-    ]
-    assert offers == [((versions, ()), {1}), ((versions, (1,)), set())]
+    for payload in [*["a" * state.EXAMINED_BYTES] * 3, 1]:
+        log.call(Shop.jobs.put, payload)
+    answers = [log.ask(Shop.jobs._txraft_readable, OLD_TYPE, worker, "", 1) for worker in "abcde"]
+    assert [each and (each[0][1], each[1]) for each in answers] == [None, None, None, ((4,), 1), ((4,), 1)]
+
+
+def test_a_worker_asks_until_it_has_passed_large_payloads():
+    site = Site(Jobs[int | str], Jobs[int])
+    site.add(1, *["a" * state.EXAMINED_BYTES] * 3, 2)
+    assert site.work() == {1: 1, 5: 2}
+
+
+@pytest.mark.parametrize("kind", [list, set])
+def test_a_payload_with_too_many_values_waits_for_the_right_type(kind):
+    site = Site(Jobs[kind[int] | None], Jobs[kind[int]])
+    site.add(kind(range(MAX_EXAMINED_VALUES)), kind(range(100)))
+    assert [*site.work()] == [2]
+
+
+def test_a_renamed_field_is_not_replaced_by_a_different_default(load):
+    served = load(Side(record("delay_min: int = 0"), "Edited()"))
+    site = Site(Jobs[served.Edited], Jobs[load(Side(record("delay_s: int = 300"), "None")).Edited])
+    site.add(served.shared())
+    assert (site.work(), site.left()) == ({}, [(1, "waiting", 0)])
 
 
 class WithRollback(Machine):
@@ -341,8 +359,8 @@ def test_a_refused_claim_loses_no_skipped_job(machine):
 def test_a_description_that_is_malformed_or_too_deep_does_not_stop_the_server():
     log = Log(Shop)
     with pytest.raises(ValueError):
-        log.ask(Shop.jobs._txraft_readable, b"\x01", "old", "", 1, (0, ()), frozenset())
-    offer, _ = log.ask(Shop.jobs._txraft_readable, b"\x91" * 100_000, "old", "", 1, (0, ()), frozenset())
+        log.ask(Shop.jobs._txraft_readable, b"\x01", "old", "", 1)
+    offer, _ = log.ask(Shop.jobs._txraft_readable, b"\x91" * 100_000, "old", "", 1)
     assert offer[1] is None
 
 

@@ -474,7 +474,7 @@ class CallTable:
         narrow, call.narrow = call.narrow, None
         plain, name = marked(call.body, call.mark), name_of_call(call.body)
         if move := moved_methods(self.numbering.machine, refusal.meanings).get(name):
-            refusal.outcome = f"?{move}; ".encode() + refusal.outcome[1:]
+            refusal.outcome = f"?{name} wasn't called: {move}. Use the servers' class, or deploy yours there".encode()
             return False
         if call.is_over or not self.numbering.learn(plain, refusal.version, refusal.marks or {}, refusal.meanings):
             return False

@@ -98,11 +98,20 @@ MAX_FAILED = 100_000
 MAX_IDLE = 1000
 """The maximum length of a queue's list of idle workers. Any further workers share the last position."""
 MAX_READY = 1000
+"""The cap on the number of due jobs that `overview` counts in a queue."""
+
+MAX_SKIPPED = 1000
+"""How many due jobs are searched for one that a worker with a different payload type can read."""
+SPARE_JOBS = 100
+"""Such a worker is offered this many jobs and several batches, since other workers may claim some of them first."""
+EXAMINED_BYTES, JOB_BYTES = 16_000, 100
 """
-The cap on the number of due jobs that `overview` counts in a queue, and that a claim passes over as unreadable.
+One query stops examining new payloads after this many bytes, which take a few milliseconds.
+
+Each job counts as its payload's size plus `JOB_BYTES`.
 """
-SPARE_JOBS = 16
-"""How many more readable jobs a worker is offered than it wants, since other workers may claim some of them first."""
+MAX_VERDICTS = 100_000
+"""The size at which a server empties its cache of which worker type can read which job."""
 
 QUIET = timedelta(seconds=50)
 """
@@ -449,26 +458,35 @@ class Jobs(Machine, Generic[T]):
         return refused, held, self._jobs[claimed.id].attempts, claimed if is_included else None, self.elapsed
 
     @query
-    def _txraft_readable(
-        self, reader: bytes, worker: str, queue: str, count: int, last: Offer, unreadable: frozenset[int]
-    ) -> tuple[Offer, frozenset[int]]:
+    def _txraft_readable(self, reader: bytes, worker: str, queue: str, count: int) -> tuple[Offer, int] | None:
         """
-        Sort the jobs that a worker holds, and the first due jobs, by whether the worker can read them without loss.
+        Find the jobs that a worker can read without loss, among those that it holds and the first due jobs.
 
-        Return an offer of the readable jobs for `_txraft_claim`, and the ids of the unreadable ones.
+        Return an offer of them for `_txraft_claim`, and the id of a job that it can't read, or 0. Return None if the
+        worker must ask again, because this query has examined `EXAMINED_BYTES` without finding a due job to offer.
 
         :param reader: the worker's payload type; see `txraft.typed.calls.narrowing.described`.
-        :param last: the previous result, together with `unreadable`. Those jobs aren't examined again.
         """
-        versions, types = vars(self)[DEPLOYED]
+        versions, types, verdicts = vars(self)[DEPLOYED]
         if (is_readable := readability_test(payload_type(types), reader)) is None or self.__has_own_claims():
-            return (versions, None), frozenset()
-        known, ids, passed = unreadable if last[0] == versions else (), list[int](), list[int]()
-        for job_id in chain(held := self.__job_ids_of(worker), islice(self.__due_ids(queue), MAX_READY)):
-            (ids if job_id not in known and is_readable(self._jobs[job_id].payload) else passed).append(job_id)
-            if len(ids) >= len(held) + count + SPARE_JOBS:
+            return (versions, None), 0
+        # A payload never changes, so this server examines each job only once for all workers with the same type.
+        if len(verdicts) > MAX_VERDICTS:
+            verdicts.clear()
+        held, ids, skipped, budget = self.__job_ids_of(worker), list[int](), 0, EXAMINED_BYTES
+        for job_id in chain(held, islice(self.__due_ids(queue), MAX_SKIPPED)):
+            if (key := (is_readable, job_id)) not in verdicts:
+                if budget <= 0:
+                    return ((versions, tuple(ids)), skipped) if {*ids} - {*held} else None
+                budget -= JOB_BYTES + (size_of(self._jobs[job_id].payload) or 0)
+                verdicts[key] = is_readable(self._jobs[job_id].payload)
+            if verdicts[key]:
+                ids.append(job_id)
+            else:
+                skipped = skipped or job_id
+            if len(ids) >= len(held) + SPARE_JOBS + 8 * count:
                 break
-        return (versions, tuple(ids)), frozenset(passed)
+        return (versions, tuple(ids)), skipped
 
     @command
     def _txraft_claim(
@@ -485,7 +503,7 @@ class Jobs(Machine, Generic[T]):
         if (ids := offer[1]) is None:
             return self.claim_next(worker, lease, queue, done, count, False, with_payload)
         refused, wanted = self._txraft_report(worker, done), {*ids}.__contains__
-        first = next(filter(wanted, islice(self.__due_ids(queue), MAX_READY if ids else 0)), None)
+        first = next(filter(wanted, islice(self.__due_ids(queue), MAX_SKIPPED if ids else 0)), None)
         if self.__first_due(queue) is not None and (first is None or (done and not self.__may_prefetch(first))):
             self.leave(worker, queue)
             return refused, 0, 0, None, self.elapsed

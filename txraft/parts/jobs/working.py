@@ -239,7 +239,7 @@ class _Loop(Generic[T]):
         self._began, self._ended, self._pace_s = 0.0, 0, math.inf
         self._is_new_batch = True
         self._may_have_job = False  # Whether the servers may have assigned a job to this loop.
-        self._is_idle = False  # Whether the servers list this worker as idle.
+        self._is_idle = False  # Whether the last claim got no job, so that the loop must wait for its turn.
         # Whether the last claim got no job because the active class has a different payload type.
         self._has_payload_mismatch = False
         # Until this time, assume that revision 1 of `Jobs` is active, which has no `claim_next`.
@@ -247,7 +247,7 @@ class _Loop(Generic[T]):
         # Until this time, assume that a revision before 12 is active, which can't check the payload type.
         self._unchecked_until = 0.0
         # The last result of `Jobs._txraft_readable`. An offer of every job is reused until the next deployment.
-        self._offer, self._unreadable = _NO_OFFER, frozenset[int]()
+        self._offer, self._skipped_id = _NO_OFFER, 0
         self._timeouts = 0  # Consecutive claims that succeeded, but whose payload didn't arrive.
         self._goodbyes: list[Call] = []  # Pending commands that end this loop's leases.
         self._interrupt: Callable[[], object] | None = None
@@ -412,9 +412,9 @@ class _Loop(Generic[T]):
             return []
         self._batch.confirm(refused)
         self._outage.end()
-        if self._unreadable:
-            self._warn_once("skips jobs", f"job {min(self._unreadable)} needs a worker with the servers' class")
-        self._has_payload_mismatch, self._timeouts = bool(self._unreadable and not self._offer[1]), 0
+        if self._skipped_id:
+            self._warn_once("skips jobs", f"job {self._skipped_id} needs a worker with the servers' class")
+        self._has_payload_mismatch, self._timeouts = bool(self._skipped_id and not self._offer[1]), 0
         self._may_have_job, self._is_idle = bool(self._held), not self._held
         return [] if claimed is None else [Job(self, claimed, Lease(self._duration, self._asked), attempts)]
 
@@ -457,7 +457,7 @@ class _Loop(Generic[T]):
                         return answer
                     self._offer = _NO_OFFER
             except UpgradePending:
-                self._unchecked_until, self._offer, self._unreadable = clock() + OLD_VERSION_S, _NO_OFFER, frozenset()
+                self._unchecked_until, self._offer, self._skipped_id = clock() + OLD_VERSION_S, _NO_OFFER, 0
             try:
                 # Never `is_watching`: servers of revision 2 would then start jobs for this loop, with a short lease.
                 return await self.remote.call(jobs.claim_next, *arguments, done, count, False, with_payload)
@@ -482,8 +482,10 @@ class _Loop(Generic[T]):
 
         While no readable job is due, only the first claim is needed, which takes the loop off the idle list.
         """
-        arguments = self._worker._reader, self._batch.name, self._queue, count, self._offer, self._unreadable
-        self._offer, self._unreadable = await self.remote.call(self._jobs._txraft_readable, *arguments)
+        arguments = self._worker._reader, self._batch.name, self._queue, count
+        while (found := await self.remote.call(self._jobs._txraft_readable, *arguments)) is None:
+            pass
+        self._offer, self._skipped_id = found
         return self._offer[1] != () or not self._has_payload_mismatch
 
     def _warn_once(self, effect: str, detail: object) -> None:

@@ -14,13 +14,14 @@ from __future__ import annotations
 
 import enum
 import functools
+import operator
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from txraft.typed.calls.methods import Method, Parameter, decode_call, signature_of, tags_of, unwrap, wrap
-from txraft.typed.values.encoding import LONG, Codec, classes_in, is_deep, sorted_items
+from txraft.typed.values.encoding import LONG, Codec, classes_in, inner_values, is_deep, sorted_items
 from txraft.typed.values.meanings import Meanings, meanings_of, moves
 from txraft.typed.values.records import fields_of, is_record, names_of
 from txraft.typed.values.stand_ins import opened
@@ -29,6 +30,11 @@ from txraft.typed.values.types import Description, describe, reads
 METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
 """The codec for the active version's methods, which maps each name to `(is_command, parameters)`."""
 
+MAX_EXAMINED_VALUES = 10_000
+"""A value that consists of more values counts as unreadable, because examining it would block the server."""
+
+_OF_READER: dict[str, Description] = {"float": ["|", "float()", "int"]}
+"""The initial `outer` for a reader. It may get an int as a float, unlike a server, which would store that."""
 _SEQUENCES = "list", "set", "frozenset", "vartuple", "tuple"
 _SCALARS: dict[str, tuple[type, ...]] = {"none": (type(None),), "bool": (bool,), "int": (int,), "float": (float,)}
 """The plain types from which a scalar type is decoded. `msgspec.to_builtins` turns all other scalars into strings."""
@@ -94,14 +100,22 @@ def readability_test(kind: Any, reader: bytes) -> Callable[[object], bool] | Non
 
     def is_readable(value: object) -> bool:
         try:
-            # The round trip drops what no reader receives, such as the fields of a subclass. Unlike a server, which
-            # would store the changed type, a reader may get an int as a float.
-            _narrow(codec.decode_exactly(codec.encode_exactly(value)), other, {"float": ["|", "float()", "int"]})
+            if has_moved or _is_too_large(value):
+                return False
+            # The round trip drops what no reader receives, such as the fields of a subclass.
+            _narrow(codec.decode_exactly(codec.encode_exactly(value)), other, _OF_READER)
         except Exception as error:
-            return not (has_moved or isinstance(error, _Unknown))
-        return not has_moved
+            return not isinstance(error, _Unknown)
+        return True
 
     return None if active in _UNTYPED or other in _UNTYPED or (reads(other, active) and not has_moved) else is_readable
+
+
+def _is_too_large(value: object) -> bool:
+    level, count = [value], 0
+    while level and (count := count + len(level)) <= MAX_EXAMINED_VALUES:
+        level = inner_values(level) + [item for each in level if isinstance(each, set | frozenset) for item in each]
+    return count > MAX_EXAMINED_VALUES
 
 
 def _arguments(method: Method, call: bytes) -> tuple[Any, ...]:
@@ -181,7 +195,11 @@ def _narrow_record(record: Any, fields: list[Description], outer: dict[str, Desc
     """Return a record as a dict with only the fields of its older version. Newer fields must have their defaults."""
     kinds = {name: kind for name, kind, _ in fields}
     added = (it for it in fields_of(record.__class__) if it.key not in kinds and it.has_default)
-    dropped = {it.key for it in added if getattr(record, it.name) == it.default_for(record)}
+    # A reader's value was decoded, so a default such as `weight: float = 0` has changed its type.
+    is_default = operator.eq if "float" in outer else _is_same
+    # If the older version also has a field of its own, the field may have been renamed, and its default changed.
+    is_subset = kinds.keys() <= names_of(record.__class__).keys()
+    dropped = {it.key for it in added if is_subset and is_default(getattr(record, it.name), it.default_for(record))}
     items = {key: item for key, item in _items_of(record).items() if key not in dropped}
     if not {name for name, _, is_required in fields if is_required} <= items.keys() <= kinds.keys():
         raise _Unknown

@@ -131,12 +131,12 @@ def moved_methods(machine: Any, encoded: bytes) -> dict[str, str]:
 
     :param encoded: `encode_meanings` of the servers' class. If it is empty, as from release 0.13, nothing has moved.
     """
-    # Either side may be the newer one, which matters if the type was also renamed.
+    # Either side may be the newer one, which matters if the type was also renamed. The last description wins.
     return {
         method: f"in {whose} class, {move}"
         for method, active in _decode_meanings(encoded).items()
         if (own := meanings_by_method(machine).get(method))
-        for whose, old, new in [("the servers'", own, active), ("this client's", active, own)]
+        for whose, old, new in [("this client's", active, own), ("the servers'", own, active)]
         for move in [*moves(old, new)][:1]
     }
 
@@ -167,7 +167,7 @@ class Numbering:
         return cls(class_of(machine).version, _marks_of(machine), _marks_of(machine), machine)
 
     def mark_of(self, call: bytes) -> int:
-        """Return the mark that `call` must carry: the version that last renumbered an enum of its method, or 0."""
+        """Return the mark that `call` must carry: the version that last renumbered a type of its method, or 0."""
         return self.marks.get(name_of_call(call), 0) if self.marks else 0
 
     def learn(self, call: bytes, version: int, marks: Mapping[str, int], meanings: bytes) -> bool:

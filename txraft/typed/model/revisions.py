@@ -33,7 +33,10 @@ It isn't a valid identifier, so it can't clash with a part's name.
 """
 
 DEPLOYED = "txraft deployed"
-"""The key in a served built-in part's `vars` that holds `checksum_of` the versions, and the attributes' types."""
+"""
+A key in a served built-in part's `vars`. It holds `checksum_of` the versions, the attributes' types, and a dict for
+the caches of queries. That dict isn't replicated, and a deployment or a restore replaces it.
+"""
 
 OF_0_5 = 3
 """The revision of txraft's parts in release 0.5. Upgrades and migrations use it while a member runs that release."""

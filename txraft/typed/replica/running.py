@@ -127,7 +127,8 @@ class RunningVersion:
             self.parts[path].version = schema.version
             if own[path].revision > 1:
                 self.parts[path]._txraft_revision = schema.revision
-                vars(self.parts[path])[DEPLOYED] = checksum_of(self.numbers), running.layout.parts[path].attributes
+                types = running.layout.parts[path].attributes
+                vars(self.parts[path])[DEPLOYED] = checksum_of(self.numbers), types, {}
         waking = [path for path in waking_order(self.schemas) if self.schemas[path].wakes]
         self.waking = {path: Timer(self.parts[path].wake_at, self.parts[path].wake) for path in waking}
         self._bind_calls(now, counts)
