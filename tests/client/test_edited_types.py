@@ -193,6 +193,16 @@ def test_a_tuple_that_was_reordered_under_release_0_13_has_no_mark_and_is_still_
     assert {*verdicts(shops, old).values()} == {"named"}
 
 
+def test_a_new_field_is_dropped_only_if_it_has_exactly_its_default(load):
+    record = (
+        "from dataclasses import dataclass\n@dataclass\nclass Edited:\n    size: int\n{}\nshared = lambda: Edited(7)"
+    )
+    shops, ahead = Shops(load(record.format("") + SHOP), size=1), load(record.format("    more: int | bool = 0") + SHOP)
+    assert shops.call(ahead, ahead.Shop.take, ahead.Edited(7, 0))
+    with pytest.raises(UpgradePending):
+        shops.call(ahead, ahead.Shop.take, ahead.Edited(7, False))
+
+
 def test_a_copy_with_the_migrated_tuple_needs_no_version(load):
     old = load(REORDERED.old.source + SHOP)
     shops = Shops(old, size=1)
@@ -251,7 +261,7 @@ def test_two_enums_with_one_name_are_told_apart_by_their_methods(load):
 
     shops, client = Shops(shop("PAID OPEN"), size=1), shop("OPEN PAID")
     assert {*verdicts(shops, client).values()} == {"kept"}
-    with pytest.raises(UpgradePending, match=r"`Edited\.PAID` now belongs to `Edited\.OPEN`"):
+    with pytest.raises(UpgradePending, match=r"servers' class, the value of `Edited\.OPEN` now belongs to"):
         shops.call(client, client.Shop.other)
 
 
