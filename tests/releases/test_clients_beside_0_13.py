@@ -136,4 +136,4 @@ def test_a_worker_with_a_renumbered_enum_waits_until_the_servers_have_it(tmp_pat
         wait_until(lambda: "got " in (worker / "output").read_text(), "the job")
         output = (worker / "output").read_text()
         assert "got OPEN in attempt 1" in output
-        assert "the value of `Status.OPEN` now belongs to `Status.DRAFT`" in output
+        assert "in the servers' class, the value of `Status.DRAFT` now belongs to `Status.OPEN`" in output

@@ -39,6 +39,7 @@ SHORT_LIST = (
     "tests/process/deploy/test_deployments.py::test_a_change_of_a_busy_command_and_its_rollback",
     "tests/process/deploy/test_plugin_deployments.py::test_a_crash_keeps_the_results",
     "tests/process/deploy/test_copying_switch.py::test_queries_go_on_during_the_copy",
+    "tests/process/deploy/test_stored_meanings.py::test_an_inserted_member_is_refused",
     "tests/process/clients/test_login_tokens.py::test_a_token_expires",
     "tests/process/storage/test_backup_processes.py::test_a_restored_cluster_has_all_writes",
     "tests/process/security/test_encrypted_links.py::test_a_running_cluster_changes_to_tls",
