@@ -210,6 +210,38 @@ def test_a_copy_with_the_migrated_tuple_needs_no_version(load):
     assert {*verdicts(shops, load(REORDERED.new.source + SHOP)).values()} == {"kept"}
 
 
+MARKED = """
+from enum import Enum
+from typing import NamedTuple
+from txraft import Machine, command
+
+Kind, First, Second = Enum("Kind", {kind}), Enum("{first}", {status}), Enum("Status", {status})
+Point = NamedTuple("{point}", [("x", int), ("y", int)])
+
+
+class Shop(Machine):
+    @command
+    def give(self) -> tuple[Kind, First, Second, Point]: ...
+"""
+
+
+@pytest.mark.parametrize(
+    ("both", "own", "is_accepted"),
+    [
+        ({}, {"point": "Place"}, True),
+        ({}, {"kind": "'A B C'"}, True),
+        ({}, {"kind": "{'A': 10, 'B': 20}"}, False),
+        ({"first": "Status"}, {"status": "'PAID OPEN'"}, False),
+    ],
+    ids=["a renamed tuple", "an appended member", "fresh values", "renumbered namesakes"],
+)
+def test_a_client_with_a_lower_version_adopts_a_mark_only_if_all_its_types_match(load, both, own, is_accepted):
+    names = {"kind": "'A B'", "first": "First", "status": "'OPEN PAID'", "point": "Point"} | both
+    served, client = load(MARKED.format(**names)).Shop, load(MARKED.format(**names | own)).Shop
+    call = encode_call(client.give, (), {})
+    assert Numbering.of(client).learn(call, 2, {"give": 2}, encode_meanings(served)) == is_accepted
+
+
 STUB = """
 from enum import Enum
 from txraft import Machine, command

@@ -326,6 +326,17 @@ def test_a_worker_asks_until_it_has_passed_large_payloads():
     assert site.work() == {1: 1, 5: 2}
 
 
+def test_a_finished_job_is_reported_before_the_backlog_has_been_examined():
+    site = Site(Jobs[int | str], Jobs[int])
+    site.add(1, *["a" * state.EXAMINED_BYTES] * 10)
+    loop = iter(site.of_worker.work())
+    with next(loop):
+        pass
+    assert site.jobs.totals().finished == 1
+    assert site.cluster._replica.typed.counts["jobs._txraft_readable"].calls == 2
+    assert [*loop] == []
+
+
 @pytest.mark.parametrize("kind", [list, set])
 def test_a_payload_with_too_many_values_waits_for_the_right_type(kind):
     site = Site(Jobs[kind[int] | None], Jobs[kind[int]])

@@ -179,12 +179,20 @@ def test_an_appended_flag_may_change_a_combination(release):
 
 
 @pytest.mark.parametrize(
-    ("members", "is_refused"), [("DRAFT OPEN PAID LOST", True), ("PAID LOST", True), ("PAID FREE OWED", False)]
+    ("members", "is_refused"), [("DRAFT OPEN PAID LOST", True), ("PAID LOST", True), ("PAID OPEN OWED", False)]
 )
-def test_an_enum_with_a_new_name_and_most_of_the_old_members_is_compared(release, members, is_refused):
+def test_an_enum_with_a_new_name_is_compared_if_it_only_adds_or_removes_members(release, members, is_refused):
     log = stored_by(release(enum("OPEN PAID LOST"), "a row found by its value"))
-    new = release(enum(members, "Status"), "a row found by its value")
-    assert ("`Status.PAID` now belongs to" in restored(new, log).replica.meaning_refusal) == is_refused
+    similar = "Invoice = Enum('Invoice', 'OPEN PAID VOID')"
+    new = release(enum(members, "Status"), "a row found by its value", top=similar)
+    assert ("`Edited.PAID` now belongs to `Status." in restored(new, log).replica.meaning_refusal) == is_refused
+
+
+def test_a_move_that_is_not_refused_is_warned_of(release):
+    """A server doesn't refuse the active code."""
+    log = stored_by(release(enum("OPEN PAID")))
+    [warning] = restored(release(enum("PAID OPEN")), log).replica.class_warnings()
+    assert "`Edited.PAID` now belongs to `Edited.OPEN`" in warning
 
 
 def test_an_enum_that_a_helper_module_makes_is_recorded(project, release):
@@ -267,7 +275,7 @@ def test_a_migration_that_arrives_after_its_version_is_refused(version):
     late = version(2, 1)
     assert restored(late, log).replica.class_refusal == (
         "shop.Shop.from_1 would never run: the data has gone from version 1 to 2 without it. Remove that method. If "
-        "the data needs the conversion, write `version = 3` and a migration from version 2; see "
+        "the data needs the conversion, it belongs in a migration from version 2, with `version = 3`; see "
         "docs/migrations.md#two-branches-with-the-same-version"
     )
     with pytest.raises(WrongVersion, match="would never run"):

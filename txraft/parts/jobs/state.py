@@ -106,7 +106,7 @@ SPARE_JOBS = 100
 """Such a worker is offered this many jobs and several batches, since other workers may claim some of them first."""
 EXAMINED_BYTES, JOB_BYTES = 16_000, 100
 """
-One query stops examining new payloads after this many bytes, which take a few milliseconds.
+One query stops examining new payloads after this many bytes, so that it doesn't block the server.
 
 Each job counts as its payload's size plus `JOB_BYTES`.
 """

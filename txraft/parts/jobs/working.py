@@ -450,7 +450,7 @@ class _Loop(Generic[T]):
         if (now := clock()) >= self._old_until:
             try:
                 while now >= self._unchecked_until:
-                    if self._offer[1] is not None and not await self._renew_offer(count) and not done:
+                    if self._offer[1] is not None and not await self._renew_offer(count, bool(done)) and not done:
                         return [], 0, 0, None, ZERO
                     claim = self.remote.call(jobs._txraft_claim, *arguments, done, count, with_payload, self._offer)
                     if (answer := await claim) is not None:
@@ -476,16 +476,18 @@ class _Loop(Generic[T]):
             claimed = await self.remote.call(jobs.claim, *arguments)
         return refused, int(claimed is not None), 0, claimed, ZERO
 
-    async def _renew_offer(self, count: int) -> bool:
+    async def _renew_offer(self, count: int, has_report: bool) -> bool:
         """
         Ask which jobs this loop can read without loss. Return whether to send a claim.
 
         While no readable job is due, only the first claim is needed, which takes the loop off the idle list.
+
+        :param has_report: whether the claim finishes jobs, and so must not wait until a backlog has been examined.
         """
         arguments = self._worker._reader, self._batch.name, self._queue, count
-        while (found := await self.remote.call(self._jobs._txraft_readable, *arguments)) is None:
+        while (found := await self.remote.call(self._jobs._txraft_readable, *arguments)) is None and not has_report:
             pass
-        self._offer, self._skipped_id = found
+        self._offer, self._skipped_id = found or ((self._offer[0], ()), 0)
         return self._offer[1] != () or not self._has_payload_mismatch
 
     def _warn_once(self, effect: str, detail: object) -> None:

@@ -37,7 +37,7 @@ from txraft.typed.model.machine import Machine, is_machine
 from txraft.typed.model.parts import layout_of
 from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.meanings import Meanings, meanings_of, moves
+from txraft.typed.values.meanings import Meanings, meanings_of, moves, paired
 from txraft.util.signals import result_or
 
 SUSPECT = -1
@@ -92,17 +92,21 @@ def _differ(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
 
 
 @functools.cache
+def _classes_by_method(machine: Any) -> dict[str, list[type]]:
+    # A client's copy of the class may be missing the types of the state, or of methods that it never calls.
+    methods = result_or(None, lambda: layout_of(machine).methods)
+    methods = methods or dict(inspect.getmembers(machine, lambda each: hasattr(each, "txraft_kind")))
+    return {name: result_or([], functools.partial(_classes_of, method)) for name, method in methods.items()}
+
+
+@functools.cache
 def meanings_by_method(machine: Any) -> dict[str, Meanings]:
     """
     Return the meanings of the types in each method's arguments and result, for the methods that have any.
 
     Each method is compared separately, so that unrelated classes may share a name. None stands for no class.
     """
-    # A client's copy of the class may be missing the types of the state, or of methods that it never calls.
-    methods = result_or(None, lambda: layout_of(machine).methods)
-    methods = methods or dict(inspect.getmembers(machine, lambda each: hasattr(each, "txraft_kind")))
-    classes = {name: result_or(None, functools.partial(_classes_of, method)) for name, method in methods.items()}
-    return {name: found for name, kinds in classes.items() if (found := meanings_of(kinds or ()))}
+    return {name: found for name, kinds in _classes_by_method(machine).items() if (found := meanings_of(kinds))}
 
 
 @functools.cache
@@ -139,6 +143,19 @@ def moved_methods(machine: Any, encoded: bytes) -> dict[str, str]:
         for whose, old, new in [("this client's", active, own), ("the servers'", own, active)]
         for move in [*moves(old, new)][:1]
     }
+
+
+def _is_compatible(machine: Any, method: str, encoded: bytes) -> bool:
+    """
+    Return whether each enum and tuple of a method in which nothing has moved is known to match one of the servers'.
+
+    That excludes classes that share a name, which aren't compared, and a member that has received a fresh value.
+    """
+    own, theirs = meanings_by_method(machine).get(method, {}), _decode_meanings(encoded).get(method, {})
+    pairs = [(own[name], theirs[other]) for name, other in paired(own, theirs)]
+    enums = [(one, other) for one, other in pairs if isinstance(one, dict) and isinstance(other, dict)]
+    is_complete = 0 < len(pairs) == sum(len(meanings_of([it])) for it in _classes_by_method(machine).get(method, ()))
+    return is_complete and all(one[key] == other[key] for one, other in enums for key in one.keys() & other)
 
 
 @dataclasses.dataclass(unsafe_hash=True)
@@ -186,8 +203,9 @@ class Numbering:
         name = name_of_call(call)
         mark = marks.get(name, 0)
         # A client's own copy of the class may have the servers' types without declaring their version.
-        has_same_types = _decode_meanings(meanings).get(name, {}) == meanings_by_method(self.machine).get(name)
-        is_outdated = self.version is not None and self.version < mark and not has_same_types
+        is_outdated = (
+            self.version is not None and self.version < mark and not _is_compatible(self.machine, name, meanings)
+        )
         if 0 < version < self.own.get(name, 0) or is_outdated:
             return False
         # Replace the dict instead of mutating it, because threads share this object.

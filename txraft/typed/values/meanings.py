@@ -51,20 +51,22 @@ def _meaning_of(kind: Any) -> Meaning:
     return {name: zlib.crc32(ascii(value).encode()) for name, value in values.items()}
 
 
-def paired(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[tuple[str, Meaning, Meaning]]:
+def paired(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[tuple[str, str]]:
     """
-    Yield the new name, the old meaning and the new meaning of each class that both sides have.
+    Yield the old and the new name of each class that both sides have.
 
-    A class counts as renamed if exactly one class with a new name has most of its members, or exactly its fields.
+    A class counts as renamed if exactly one class with a new name resembles it. A tuple must have the same fields. An
+    enum must either have all the old members, or have at least half of them and no others.
     """
     for name, before in old.items():
         heirs = [name] if name in new else [it for it in new if it not in old and _resembles(new[it], before)]
         if len(heirs) == 1 and type(new[heirs[0]]) is type(before):
-            yield heirs[0], before, new[heirs[0]]
+            yield name, heirs[0]
 
 
 def _resembles(new: Meaning, old: Meaning) -> bool:
-    return 2 * len({*old} & {*new}) > min(len(old), len(new)) if isinstance(old, dict) else {*old} == {*new}
+    is_shortened = {*new} <= {*old} and 2 * len(new) >= len(old)
+    return ({*old} <= {*new} or is_shortened) if isinstance(old, dict) else {*old} == {*new}
 
 
 def moves(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[str]:
@@ -72,14 +74,15 @@ def moves(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> Iterator[st
     Describe each value that has passed to a different member, and each position that has passed to a different field.
 
     A new holder is only a rename, and isn't reported, if the old name is gone and the new name didn't exist before.
-    Swapping `old` and `new` changes the texts, but not whether there are any, unless several classes were renamed.
+    Swapping `old` and `new` changes the texts, but not whether there are any, unless the class itself was renamed.
     """
-    for name, before, after in paired(old, new):
+    for name, new_name in paired(old, new):
+        before, after = old[name], new[new_name]
         noun, now = "value" if isinstance(before, dict) else "position", holders(after)
         for key, names in holders(before).items():
             heirs = now.get(key, [])
             if heirs and not {*names} & {*heirs} and ({*names} & {*after} or {*heirs} & {*before}):
-                yield f"the {noun} of `{name}.{names[0]}` now belongs to `{name}.{heirs[0]}`"
+                yield f"the {noun} of `{name}.{names[0]}` now belongs to `{new_name}.{heirs[0]}`"
 
 
 def holders(meaning: Meaning) -> dict[int, list[str]]:

@@ -125,7 +125,7 @@ def require_no_late_migration(lineage: Lineage, active: Mapping[str, Schema]) ->
             raise UnfitClass(
                 f"{title_of(each.new)}.{each.method.__name__} would never run: the data has gone from version "
                 f"{version_of(each.old)} to {version} without it. Remove that method. If the data needs the "
-                f"conversion, write `version = {version + 1}` and a migration from version {version}",
+                f"conversion, it belongs in a migration from version {version}, with `version = {version + 1}`",
                 f"`version = {version + 1}` and a migration from version {version}",
                 "docs/migrations.md#two-branches-with-the-same-version",
             )
@@ -135,7 +135,8 @@ def require_same_meaning(lineage: Lineage, active: Mapping[str, Schema]) -> None
     """
     Reject a class in which a value or a position has passed to a different name.
 
-    Don't call this for the active code. If it differs from the record, a leader of release 0.13 has activated it.
+    A server only warns about the active code, since no other code could start. That code differs from the record if a
+    leader of release 0.13 has activated it, or if its values come from the environment.
 
     :param active: the schemas at the end of a log.
     :raises UnfitClass: the class would misread a stored value.
@@ -163,7 +164,9 @@ def warnings_on_stored_values(lineage: Lineage, active: Mapping[str, Schema]) ->
 
 
 def _losses(old: Recorded, new: Recorded, classes: Mapping[str, type]) -> Iterator[str]:
-    for name, before, after in paired(old.meanings, new.meanings):
+    yield from moves(old.meanings, new.meanings)
+    for name, new_name in paired(old.meanings, new.meanings):
+        before, after = old.meanings[name], new.meanings[new_name]
         if isinstance(before, dict):
             gone = [names[0] for key, names in holders(before).items() if key not in holders(after)]
             yield from (
