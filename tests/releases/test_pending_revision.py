@@ -12,7 +12,7 @@ import pytest
 import txraft
 from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, run, wait_until
 from tests.support.releases import RELEASES, check_out
-from tests.support.rollouts import KEPT, SCHEMA, Cluster, Release, shop
+from tests.support.rollouts import KEPT, SCHEMA, Release, UpgradingCluster, shop
 from txraft.parts import Database, Jobs, Locks, Schedule
 
 pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.cold]
@@ -58,24 +58,11 @@ def release_with(price=3, version=1, schema=SCHEMA, has_subclass=False, has_migr
     return Release({"app/shop.py": source, "app/schema.sql": schema})
 
 
-class MixedCluster(Cluster):
-    """Each host starts with the earlier release of txraft installed, and keeps it until `upgrade`."""
-
+class MixedCluster(UpgradingCluster):
     def __init__(self, directory, stack, release):
-        self._checkout = directory / "earlier"
-        self._checkout.mkdir()
-        check_out(EARLIER_RELEASE, self._checkout)
-        super().__init__(directory, stack, release, 3, SETTINGS)
-
-    def start(self, host, release):
-        host.checkout = self._checkout
-        host.start(release)
-
-    def upgrade(self, host):
-        host.stop()
-        host.checkout = None
-        host.start()
-        wait_until(host.serves, "the upgraded server serves")
+        (checkout := directory / "earlier").mkdir()
+        check_out(EARLIER_RELEASE, checkout)
+        super().__init__(directory, stack, release, 3, SETTINGS, checkout)
 
     def active_revision(self):
         versions = json.loads(self.hosts[0].get("/v1/status")[1])["machine"]["version"]

@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.processes import DEADLINE_S, wait_until
 from tests.support.releases import check_out
-from tests.support.rollouts import KEPT, Cluster, Host, Release, shop
+from tests.support.rollouts import KEPT, Cluster, Host, Release, UpgradingCluster, shop
 
 pytestmark = [pytest.mark.long, pytest.mark.cold]
 
@@ -21,14 +21,9 @@ def checkout_in(directory):
     return check_out("0.13", directory / "earlier")
 
 
-class OfRelease013(Cluster):
+class OfRelease013(UpgradingCluster):
     def __init__(self, directory, stack):
-        self.checkout = checkout_in(directory)
-        super().__init__(directory, stack, RELEASE, 3, SETTINGS)
-
-    def start(self, host, release):
-        host.checkout = self.checkout
-        host.start(release)
+        super().__init__(directory, stack, RELEASE, 3, SETTINGS, checkout_in(directory))
 
     def can_be_guessed(self):
         """Place an order, and return whether the index and the time of a log entry give its price."""

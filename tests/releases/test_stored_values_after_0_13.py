@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from tests.support.processes import RAFTCTL, run, wait_until
+from tests.support.processes import RAFTCTL, run
 from tests.support.releases import check_out
-from tests.support.rollouts import KEPT, Cluster
+from tests.support.rollouts import KEPT, UpgradingCluster
 from tests.support.stored_statuses import FIRST, INSERTED, MOVED, require_refusal, with_statuses
 
 pytestmark = [pytest.mark.long, pytest.mark.cold]
@@ -14,23 +14,13 @@ pytestmark = [pytest.mark.long, pytest.mark.cold]
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
 
 
-class OfRelease013(Cluster):
+class OfRelease013(UpgradingCluster):
     def __init__(self, directory, stack, size):
         pytest.importorskip("apsw")
         (directory / "earlier").mkdir()
-        self.checkout = check_out("0.13", directory / "earlier")
-        super().__init__(directory, stack, FIRST, size, [*SETTINGS, "state_machine=shop:Shop"])
+        checkout = check_out("0.13", directory / "earlier")
+        super().__init__(directory, stack, FIRST, size, [*SETTINGS, "state_machine=shop:Shop"], checkout)
         stack.callback(lambda: print(self.logs()))
-
-    def start(self, host, release):
-        host.checkout = self.checkout
-        host.start(release)
-
-    def upgrade(self, host):
-        host.stop()
-        host.checkout = None
-        host.start()
-        wait_until(host.serves, "the upgraded server serves")
 
 
 def test_a_mixed_cluster_keeps_the_record_and_deploys_a_version(tmp_path, stack):

@@ -9,7 +9,7 @@ import pytest
 
 from tests.support.processes import ROOT, run, started, wait_until
 from tests.support.releases import check_out
-from tests.support.rollouts import KEPT, Cluster, Release, shop
+from tests.support.rollouts import KEPT, Release, UpgradingCluster, shop
 from txraft.typed.calls.prefixes import SWITCH
 from txraft.typed.versions.migration_entries import _entries
 from txraft.typed.versions.schemas import upgrades as upgrades_codec
@@ -100,20 +100,10 @@ def release(version, *fields):
     return Release({"app/shop.py": source})
 
 
-class OfRelease013(Cluster):
+class OfRelease013(UpgradingCluster):
     def __init__(self, directory, stack, checkout):
-        self._directory, self._stack, self._checkout = directory, stack, checkout
-        super().__init__(directory, stack, release(1), 3, SETTINGS)
-
-    def start(self, host, release):
-        host.checkout = self._checkout
-        host.start(release)
-
-    def upgrade(self, host):
-        host.stop()
-        host.checkout = None
-        host.start()
-        wait_until(host.serves, "the upgraded server serves")
+        self._directory = directory
+        super().__init__(directory, stack, release(1), 3, SETTINGS, checkout)
 
     def versions(self):
         return json.loads(self.hosts[0].get("/v1/status")[1])["machine"]["version"]

@@ -26,7 +26,7 @@ import attrs
 import psutil
 
 from tests.support.deployed import Deployed
-from tests.support.processes import DEADLINE_S, TWISTD, children, free_ports, started
+from tests.support.processes import DEADLINE_S, TWISTD, children, free_ports, started, wait_until
 from txraft import Machine, command, query
 from txraft.client import AsyncClient, connect, stale
 
@@ -413,3 +413,21 @@ class Cluster:
                 verdicts = [host.view().get("verdict", {}).get("summary") for host in self.hosts]
                 raise AssertionError(f"not within {DEADLINE_S} s: {what}. The servers say: {verdicts}")
             time.sleep(POLL_S)
+
+
+class UpgradingCluster(Cluster):
+    """Each host starts with the earlier txraft in `checkout`, and keeps it until `upgrade`."""
+
+    def __init__(self, directory, stack, release, size, settings, checkout):
+        self.checkout = checkout
+        super().__init__(directory, stack, release, size, settings)
+
+    def start(self, host, release):
+        host.checkout = self.checkout
+        host.start(release)
+
+    def upgrade(self, host):
+        host.stop()
+        host.checkout = None
+        host.start()
+        wait_until(host.serves, "the upgraded server serves")

@@ -6,7 +6,8 @@ its type while a migration changes its unit. So the leader adds two constants to
 
 - `MEANINGS` describes the classes that may be stored without an annotation. Editing such a class needs no `version`,
   so if the record is outdated, the leader appends an `Upgrade` that repeats the active version.
-- `UNMIGRATED` is the version since which the data has gone without a migration.
+- `UNMIGRATED` is the version since which the data has gone without a migration. If a release was activated with a
+  migration that is only for old backups, the constant is raised above that migration's old version.
 
 A class's own schemas have neither constant. Earlier releases therefore ignore them, and a migration drops them.
 
@@ -58,7 +59,7 @@ class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
 
 
 def recorded_in(root: Schema) -> Recorded:
-    """Return the record in an active root schema. It is empty if no leader of release 0.14 or later has written one."""
+    """Decode `MEANINGS` from an active root schema. The result is empty if that constant is absent."""
     return decode(root.constants[MEANINGS], type=Recorded) if MEANINGS in root.constants else Recorded()
 
 
@@ -98,7 +99,7 @@ def with_constants(root: Schema, active: Schema | None, lineage: Lineage, runnin
     """Return the root schema for an `Upgrade` that replaces `active`, with the constants for the class `running`."""
     since = _unmigrated_since(active) if active else 0
     if active and root.has_newer_version(active):
-        # This release knowingly skips its migrations from older versions, which are only for old backups.
+        # Migrations from versions below the active one are only for old backups, and must not be refused later.
         skipped = [version + 1 for version in lineage.old_versions if version < active.version]
         since = max([since or active.version, *skipped])
     constants = {key: value for key, value in root.constants.items() if key not in (MEANINGS, UNMIGRATED)}
