@@ -185,9 +185,10 @@ class Overloaded(Refusal):
 
 class DiskFull(Overloaded):
     """
-    This server's disk has no space for more commands. Nothing was done: repeat the request later.
+    The leader has no space for more commands, or too few other voters do. Nothing was done: repeat the request later.
 
-    The server resumes automatically when space is available again. Until then, it asks another server to lead.
+    The cluster resumes automatically when space is available again. A full leader asks another server to lead. A read
+    gets this error only if it depends on an entry that can't be committed, such as a new leader's first one.
     """
 
     def __init__(self, why: str) -> None:

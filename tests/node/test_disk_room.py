@@ -9,7 +9,8 @@ import pytest
 from twisted.internet.task import Clock
 
 from tests.support.core_text import make_server
-from txraft.errors import DiskFull, NoSpace
+from txraft.core.change import Change
+from txraft.errors import NOTHING_DONE, ChangeRefused, DiskFull, NoSpace, OutcomeUnknown
 from txraft.node import RaftNode
 from txraft.node.diagnosis.disk_space import DiskSpace
 from txraft.storage.state_file import StateFile
@@ -82,6 +83,79 @@ def test_a_follower_that_can_write_nothing_more_does_not_stop_and_catches_up(clu
     assert raft(full).log.durable_index < raft(leader).commit_index
     cluster.servers[full.settings.server_id].disk.fill(False)
     assert cluster.run_until(lambda: full.status().applied_index == raft(leader).commit_index, 10)
+
+
+def fill_logs(cluster: Cluster, *server_ids: str) -> Any:
+    """Fill the disks of these followers, and return a command's Deferred that is too large for their log files."""
+    for server_id in server_ids:
+        cluster.servers[server_id].disk.fill()
+    return cluster.elect().propose(bytes(cluster.segment_bytes * 2))
+
+
+def followers(cluster: Cluster) -> list[str]:
+    return sorted({*cluster.ids} - {cluster.elect().settings.server_id})
+
+
+@pytest.mark.parametrize("is_down", [False, True])
+def test_a_leader_whose_followers_are_full_answers_reads_and_refuses_commands(cluster: Cluster, is_down: bool) -> None:
+    leader, (first, second) = cluster.elect(), followers(cluster)
+    term, count, began = raft(leader).term, answer(cluster, leader.read(b"")), cluster.clock.now
+    if is_down:
+        cluster.crash(second)
+    assert isinstance(answer(cluster, fill_logs(cluster, first, second)), OutcomeUnknown)
+    assert cluster.clock.now - began < 2
+    last_index = raft(leader).log.last_index
+    for _ in range(3):
+        for node in (leader, cluster.node(first)):
+            assert isinstance(answer(cluster, node.propose(b"refused")), DiskFull)
+            assert answer(cluster, node.read(b"")) == count
+        cluster.run(3)
+    assert f"is full on {first}" in str(write(cluster))
+    assert (raft(leader).term, raft(leader).log.last_index) == (term, last_index)
+
+    cluster.servers[first].disk.fill(False)
+    assert cluster.run_until(lambda: raft(leader).commit_index == last_index, 2)
+    assert isinstance(write(cluster), int)
+    assert answer(cluster, leader.read(b"")) == count + 2
+
+
+def test_a_new_leader_that_needs_a_full_follower_refuses_reads_too(cluster: Cluster) -> None:
+    old, (full, other) = cluster.elect(), followers(cluster)
+    assert isinstance(answer(cluster, fill_logs(cluster, full)), int)
+    cluster.crash(old.settings.server_id)
+    leader = cluster.node(other)
+    # The full server may be elected first, but doesn't stay the leader.
+    assert cluster.run_until(lambda: cluster.leader() is leader)
+    term = raft(leader).term
+    assert isinstance(answer(cluster, leader.read(b"")), DiskFull)
+    cluster.run(5)
+    assert isinstance(answer(cluster, leader.propose(b"refused")), DiskFull)
+    assert isinstance(answer(cluster, leader.read(b"")), DiskFull)
+    assert raft(leader).term == term
+    cluster.servers[full].disk.fill(False)
+    assert isinstance(write(cluster), int)
+
+
+def test_a_membership_change_does_not_wait_for_space(cluster: Cluster) -> None:
+    leader, (full, down) = cluster.elect(), followers(cluster)
+    cluster.crash(down)
+    fill_logs(cluster, full).addErrback(lambda _: None)
+    for error in (OutcomeUnknown, ChangeRefused):
+        outcome = answer(cluster, leader.change_membership(Change(removed=(down,))))
+        assert isinstance(outcome, error) and f"is full on {full}" in str(outcome)
+
+
+def test_commands_that_a_leader_holds_back_do_not_wait_for_space(cluster: Cluster) -> None:
+    leader = cluster.elect()
+    fill_logs(cluster, *followers(cluster)).addErrback(lambda _: None)
+    cluster.run(0.5)
+    uncommitted_bytes = raft(leader).role.uncommitted_bytes
+    leader._server.is_recovering = True
+    assert isinstance(answer(cluster, leader.propose(b"held")), NOTHING_DONE)
+    assert raft(leader).role.uncommitted_bytes == uncommitted_bytes
+    began = cluster.clock.now
+    assert isinstance(answer(cluster, leader.propose(b"late", timeout=30)), DiskFull)
+    assert cluster.clock.now - began < 1
 
 
 def test_a_leader_is_elected_on_full_disks(cluster: Cluster) -> None:

@@ -227,7 +227,7 @@ KINDS: dict[type[BaseException], Kind] = {
     errors.AnswerNotKept: Kind("answer_not_kept", 409, "ERROR", "The command is not run again."),
     errors.Overloaded: Kind("overloaded", 503, "LIMIT", "Nothing was done. Try again later.", ("bound", "limit")),
     errors.DiskFull: Kind(
-        "disk_full", 503, "LIMIT", "Nothing was done. Free some space on this disk, or ask again later."
+        "disk_full", 503, "LIMIT", "Nothing was done. Free some space on the full disk, or ask again later."
     ),
     errors.CommandTooLarge: Kind("command_too_large", 413, "ERROR", _NOTHING_DONE, ("size", "bound", "limit")),
     errors.CommandRefused: Kind("command_refused", 400, "ERROR", _NOTHING_DONE),

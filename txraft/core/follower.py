@@ -243,12 +243,17 @@ class Follower(Role):
             prev_log_index=message.prev_log_index,
             hint_index=hint_index,
             hint_term=hint_term,
-            lacks_room=not raft.has_space,
+            lacks_room=self._lacks_space,
             readiness=raft.hints.readiness,
             priority=raft.hints.priority,
             shared_index=raft.shared_index,
         )
         raft.send(leader_id, answer)
+
+    @property
+    def _lacks_space(self) -> bool:
+        # A disk that hangs must not look like a full one, which a leader tolerates. See `Leader._check_quorum`.
+        return not self.raft.has_space and not self.raft.is_disk_stalled
 
     @property
     def _match_index(self) -> int:
@@ -270,7 +275,7 @@ class Follower(Role):
             raft.term,
             self.round,
             match_index,
-            lacks_room=not raft.has_space,
+            lacks_room=self._lacks_space,
             apply_ns=raft.hints.apply_ns,
             readiness=raft.hints.readiness,
             priority=raft.hints.priority,

@@ -27,7 +27,7 @@ from txraft.core.messages import (
     TimeoutNow,
 )
 from txraft.core.progress import DEFAULT_PRIORITY, PROBE, REPLICATE, Progress, ReplicationState
-from txraft.core.quorum import VoteResult, committed_index, vote_result
+from txraft.core.quorum import committed_index, is_quorum
 from txraft.core.read_index import ReadQueue
 from txraft.core.role import Role
 from txraft.core.snapshot import SnapshotProgress
@@ -53,13 +53,14 @@ class Leader(Role):
     """
 
     name: ClassVar[str] = "leader"
+    uncommitted_bytes: int
 
     def __init__(self, raft: Raft) -> None:
         super().__init__(raft)
         self.leader_id = raft.server_id
         self.reads = ReadQueue()
         self.lease = Lease(raft)
-        self.uncommitted_bytes = raft.log.bytes_between(raft.commit_index + 1, raft.log.last_index + 1)
+        self.release_reserved()
         self.progress = {
             server_id: Progress(raft.log.last_index + 1)
             for server_id in raft.membership.members
@@ -70,6 +71,13 @@ class Leader(Role):
         self.snapshots = SnapshotProgress(raft)
         self.silent_voters: tuple[str, ...] = ()
         """The voters that this leader hasn't heard for an election timeout, sorted. Found at each heartbeat."""
+        self.full_voters: tuple[str, ...] = ()
+        """
+        The voters that keep this leader from committing, because they have no space for entries, sorted. Unless this is
+        empty, the leader only serves reads. See `_check_quorum`.
+        """
+        self._full_ticks = 0
+        """How long this server's own disk has refused entries, if there are other voters that could lead instead."""
         self._check_elapsed_ticks = 0
         self.ticks_to_heartbeat = raft.settings.heartbeat_ticks
         self._heartbeat_at_ms = raft.monotonic_ms
@@ -119,11 +127,21 @@ class Leader(Role):
         """
         return self.reconfiguration.transfer_to is None
 
+    @property
+    def has_space(self) -> bool:
+        """Whether this server and a quorum have space for commands, as far as this leader knows."""
+        return self.raft.has_space and not self.full_voters
+
+    @property
+    def may_confirm_reads(self) -> bool:
+        """Whether reads can be confirmed at the commit index, without waiting for another entry to commit."""
+        return self._has_committed and not self.raft.holds.reads and self.reads.min_index <= self.raft.commit_index
+
     def append_time(self, kind: EntryKind = EntryKind.NOOP) -> None:
         """
         Append an empty entry whose time stamp advances the state machine's clock, unless this leader refuses commands.
         """
-        if self.raft.has_space and self.may_append:
+        if self.has_space and self.may_append:
             with suppress(UncommittedFull):
                 self.reserve(0, 1)
                 self.propose([b""], kind)
@@ -155,7 +173,8 @@ class Leader(Role):
         """
         Return the other voters that could lead now, by their last answers. The best comes first.
 
-        A higher priority counts most, then a server that has said that it is ready, then the longer log.
+        A higher priority counts most, then a server that has said that it is ready, then the longer log. There
+        is no successor while `full_voters` prevent commits, because a new leader couldn't even answer reads.
         """
         membership = self.raft.membership
         timeout = self.raft.settings.max_election_ticks
@@ -171,7 +190,7 @@ class Leader(Role):
             and peer.stalled_ticks < timeout
             and peer.state is not ReplicationState.SNAPSHOT
         ]
-        return [rank[-1] for rank in sorted(ranked)]
+        return [] if self.full_voters else [rank[-1] for rank in sorted(ranked)]
 
     # -- inputs
 
@@ -197,6 +216,8 @@ class Leader(Role):
             self.ticks_to_heartbeat = settings.heartbeat_ticks
             self._heartbeat_at_ms = self.raft.monotonic_ms
             self._heartbeat_due = True
+        is_full = self.raft.is_disk_full and len(self.raft.membership.voters) > 1
+        self._full_ticks = self._full_ticks + 1 if is_full else 0
         self._check_elapsed_ticks += 1
         if self._check_elapsed_ticks >= settings.max_election_ticks:
             self._check_elapsed_ticks = 0
@@ -241,14 +262,33 @@ class Leader(Role):
 
         A peer that answers but accepts no entries, for instance because its disk hangs, doesn't count. With such peers
         nothing is committed, and as long as the other servers hear this leader, they elect no better one.
+
+        But if such a peer has no space, it is equally useless to any other leader, which couldn't even answer reads
+        without committing its first entry. So this leader stays, unless the voters with space can elect one that
+        commits. A silent voter is judged by its last answer, since it may only be cut off from this leader.
+        This server's own full disk counts like a peer's.
         """
-        heard = {self.raft.server_id: True}
+        raft = self.raft
+        working: list[str] = []
+        full: list[str] = []
+        (working if self._full_ticks < raft.settings.stalled_disk_ticks else full).append(raft.server_id)
         for server_id, progress in self.progress.items():
-            is_stalled = progress.stalled_ticks >= self.raft.settings.stalled_disk_ticks
             # An answer right after the last check is exactly one timeout old.
-            is_heard = progress.silent_ticks - progress.has_answered < self.raft.settings.max_election_ticks
-            heard[server_id] = not is_stalled if is_heard else self.raft.liveness.excuses(progress.silence)
-        if vote_result(self.raft.membership, heard) is not VoteResult.WON:
+            if progress.silent_ticks - progress.has_answered >= raft.settings.max_election_ticks:
+                if raft.liveness.excuses(progress.silence):
+                    working.append(server_id)
+            elif progress.stalled_ticks < raft.settings.stalled_disk_ticks:
+                working.append(server_id)
+            elif progress.lacks_space and raft.membership.is_voter(server_id):
+                full.append(server_id)
+        with_space = (server_id for server_id, progress in self.progress.items() if not progress.lacks_space)
+        if is_quorum(raft.membership, working):
+            self.full_voters = ()
+        elif is_quorum(raft.membership, working + full) and not is_quorum(raft.membership, with_space):
+            self.full_voters = tuple(sorted(full))
+            if not self.may_confirm_reads:
+                raft.dropped_reads += self.reads.drop()
+        else:
             self.step_down()
 
     def step_down(self) -> None:
@@ -268,6 +308,11 @@ class Leader(Role):
         if uncommitted_bytes > self.raft.settings.max_uncommitted_bytes and self.uncommitted_bytes:
             raise UncommittedFull
         self.uncommitted_bytes = uncommitted_bytes
+
+    def release_reserved(self) -> None:
+        """Release the space that `reserve` has set aside, since those commands won't be proposed."""
+        log = self.raft.log
+        self.uncommitted_bytes = log.bytes_between(self.raft.commit_index + 1, log.last_index + 1)
 
     def propose(self, commands: Sequence[bytes], kind: EntryKind = EntryKind.COMMAND, is_quick: bool = False) -> int:
         """
@@ -350,6 +395,7 @@ class Leader(Role):
             self.uncommitted_bytes -= raft.log.bytes_between(raft.commit_index + 1, index + 1)
             raft.commit_to(index)
             self._has_committed = True
+            self.full_voters = ()
 
     # -- output
 
@@ -393,9 +439,8 @@ class Leader(Role):
 
     def _check_lease(self) -> tuple[bool, bool]:
         """Return whether reads may be answered at the commit index now, and whether the lease needs a new round."""
-        raft = self.raft
         lease = self.lease
-        if not self._has_committed or raft.holds.reads or self.reads.min_index > raft.commit_index:
+        if not self.may_confirm_reads:
             return False, False
         if lease.rounds:
             lease.confirm(self._confirmed_round())

@@ -152,7 +152,8 @@ class AppendEntriesResponse:
     `refused`: the follower lacks the entry at the request's `prev_log_index`, which is repeated here. Then the logs
     differ after `hint_index`, where the follower's entry has the term `hint_term`. Paper §5.3, last part.
 
-    `lacks_room`: the follower would refuse commands if it led. So the leader doesn't choose it as a successor.
+    `lacks_room`: the follower would refuse commands if it led. So the leader doesn't choose it as a successor, and
+    doesn't step down merely because it accepts no entries.
     `apply_ns`, `readiness`, `priority` and `is_patient` (`accepts_late_commits`) are the follower's `Hints`.
     `shared_index` is its `Raft.shared_index`.
     `unapplied` is how many entries up to `match_index` the follower has yet to apply. `is_receiving`: this answers no

@@ -98,7 +98,7 @@ class Ready:
     `persist`: begin this write; None if there is nothing to write, or if the last write hasn't finished.
     `apply_index`: apply the entries up to this index. They are committed, and durable here.
     `reads`: pairs of read id and index. Answer a read when the state machine has applied that index.
-    `dropped_reads`: the ids of reads that this server can't confirm, since it no longer leads.
+    `dropped_reads`: the ids of reads that this server can't confirm, since it no longer leads, or can't commit.
     `snapshots`: the servers to send the newest snapshot to. Stop sending to any other.
     """
 

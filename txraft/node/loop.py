@@ -228,6 +228,8 @@ class Loop:
         elif taker.replay_s > taker.limit_s:
             self._replay_limit.tick(raft)
         self._keyed.tick()
+        if isinstance(raft.role, Leader) and raft.role.full_voters:
+            self._intake.end_blocked(raft.role)
         self._succession.tick(raft)
         self._round_trips.tick(raft)
         if self._joining.has_work:

@@ -54,7 +54,7 @@ def can_wait(raft: Raft, state: State, wait_ms: int) -> bool:
 
 
 def _may_append_command(raft: Raft, leader: Leader) -> bool:
-    return raft.has_applied_own_term and raft.has_space and leader.may_append
+    return raft.has_applied_own_term and leader.has_space and leader.may_append
 
 
 def _needs_entry(raft: Raft, state: State) -> bool:

@@ -283,7 +283,8 @@ class Joining:
             if key in self._dismissed or rules.was_named(raft, *key) or now > applicant.asked_at + FORGET_S:
                 del self._applicants[key]
         # An operator's `cancel` or `remove` dismisses an applicant only when its entry is committed.
-        if self._own_change is not None or raft.commit_index < raft.memberships.current_index:
+        is_busy = self._own_change is not None or raft.commit_index < raft.memberships.current_index
+        if is_busy or raft.leader().full_voters:
             return
         change = rules.next_change(raft.membership, self._applicants.values(), self._silent_s(raft), now)
         if change is not None:

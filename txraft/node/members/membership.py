@@ -92,9 +92,7 @@ class PendingChanges:
                     return found
                 if raft.role is leader:
                     return ChangeFailed(self._why_given_up(leader))
-            if raft.role is not leader:
-                return OutcomeUnknown(index, "the leadership ended before the change was made")
-            return None
+            return _unknown_outcome(leader, index, "made")
 
         return self._wait(outcome, if_stopped=lambda why, _: OutcomeUnknown(index, why))
 
@@ -107,9 +105,8 @@ class PendingChanges:
         index = leader.raft.memberships.current_index
 
         def outcome(raft: Raft) -> Outcome:
-            if raft.role is not leader:
-                return OutcomeUnknown(index, "the leadership ended before the change was cancelled")
-            return raft.membership if raft.commit_index >= index else None
+            is_committed = raft.role is leader and raft.commit_index >= index
+            return raft.membership if is_committed else _unknown_outcome(leader, index, "cancelled")
 
         return self._wait(outcome, if_stopped=lambda why, _: OutcomeUnknown(index, why))
 
@@ -194,6 +191,13 @@ def refusal(error: core_change.ChangeRefused) -> ChangeRefused:
     """Convert the core's `ChangeRefused` into the corresponding public exception."""
     is_now = isinstance(error, core_change.ChangeUnderWay)
     return ChangeUnderWay(str(error)) if is_now else ChangeRefused(str(error))
+
+
+def _unknown_outcome(leader: Leader, index: int, result: str) -> OutcomeUnknown | None:
+    """Return the error for an uncommitted membership change that `leader` can't complete now; None while it can."""
+    if leader.raft.role is not leader:
+        return OutcomeUnknown(index, f"the leadership ended before the change was {result}")
+    return OutcomeUnknown(index, core_change.lack_of_space(leader.full_voters)) if leader.full_voters else None
 
 
 def _knows_moves(peer: Identity | None) -> bool:

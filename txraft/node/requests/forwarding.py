@@ -498,9 +498,9 @@ class Forwarder:
         if batch is None:
             return
         if message.outcome is ProposeOutcome.OVERLOADED:
-            # The answer names the limit that was reached. Without one, the leader's disk is full.
-            is_limit = bool(message.limit)
-            batch.fail(Overloaded(message.bound, message.limit) if is_limit else DiskFull("on the leader"))
+            # The answer names the limit that was reached. Without one, a disk is full.
+            where = "on the leader, or on a server that it needs for a majority; see `raftctl health`"
+            batch.fail(Overloaded(message.bound, message.limit) if message.limit else DiskFull(where))
         elif message.first_index <= raft.applied_index or message.term < (raft.log.term(raft.applied_index) or 0):
             # Either the entry was already applied, and its result is gone, or a later leader's entry was applied, so
             # this entry never will be.
@@ -616,7 +616,7 @@ class Forwarder:
             raft.request_read(self._last_request_id, message.needs_round)
 
     def drop_read(self, read_id: int) -> None:
-        """Forget a follower's read, since this server has stopped leading. The follower asks the next leader."""
+        """Forget a follower's read, since this server can't confirm it. The follower asks again, or the next leader."""
         self._read_index_requests.pop(read_id, None)
 
     def confirm_read(self, read_id: int, index: int) -> None:

@@ -10,12 +10,14 @@ from __future__ import annotations
 
 from collections.abc import Callable, Sequence
 from functools import partial
+from math import inf
 from typing import Any
 
 import attrs
 from twisted.internet.defer import Deferred, fail
 from twisted.python.failure import Failure
 
+from txraft.core.change import lack_of_space
 from txraft.core.errors import UncommittedFull
 from txraft.core.leader import Leader
 from txraft.core.log import ENTRY_OVERHEAD_BYTES, EntryKind
@@ -154,6 +156,8 @@ class Intake:
             raise DiskFull(self._disk_space.problem)
         if self._snapshots.limit.is_reached:
             raise Overloaded("snapshot_log_limit", self._server.settings.snapshot_log_limit)
+        if leader.full_voters:
+            raise DiskFull(lack_of_space(leader.full_voters))
         try:
             leader.reserve(size, count)
         except UncommittedFull:
@@ -192,6 +196,21 @@ class Intake:
                 self._succession.begin_probe(role)
         elif not is_writing:
             self._server.arm_flush()
+
+    def end_blocked(self, leader: Leader) -> None:
+        """
+        Fail the requests that would wait until an operator frees space. Call this each tick while `Leader.full_voters`.
+
+        A leader's requests have no deadline otherwise, because a leader that can't commit usually steps down.
+        """
+        raft = leader.raft
+        why = lack_of_space(leader.full_voters)
+        if self._proposals.gathered_count:
+            self._forwarder.set_aside(raft)
+            leader.release_reserved()
+        self._proposals.end(why, min(raft.commit_index, raft.log.durable_index))
+        now = self._server.request_time(raft) if leader.may_confirm_reads else inf
+        self._reads.expire(now, partial(DiskFull, why))
 
     # -- reads
 

@@ -126,8 +126,8 @@ class Pace:
         """
         server = self._server
         raft = self._server.live
-        if raft is None:
-            return False
+        if raft is None or (isinstance(raft.role, Leader) and raft.role.full_voters):
+            return False  # Commands are refused.
         if server.are_commands_held or server.refuses_commands:
             return True
         now = server.clock.seconds()

@@ -125,7 +125,7 @@ class _Read(msgspec.Struct, eq=False):
 
 
 class _ReadBatch(msgspec.Struct, eq=False):
-    """The reads of one reactor turn, which share a read index. `deadline` applies while this server doesn't lead."""
+    """The reads of one reactor turn, which share a read index. `deadline` applies unless this server can commit."""
 
     reads: deque[_Read]
     deadline: float = 0.0

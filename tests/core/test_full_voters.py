@@ -1,0 +1,174 @@
+"""Check-quorum with voters that have no space for entries: when the leader stays, and what it then does."""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.core_text import (
+    SETTINGS,
+    answer,
+    append_entries,
+    change,
+    flush,
+    make_leader,
+    make_server,
+    membership,
+    propose,
+    sent,
+    tick,
+)
+from txraft.core.change import ChangeRefused
+from txraft.core.messages import AppendEntriesResponse
+
+LONG = SETTINGS.stalled_disk_ticks + 2 * SETTINGS.max_election_ticks
+
+
+def leading(members="1,2,3"):
+    """Return a leader that has committed its first entry, but not the next one, which activates `members`."""
+    leader = make_leader(voters=",".join(membership(members).outgoing or membership(members).voters))
+    for peer in leader.leader().progress:
+        answer(leader, peer, 2)
+    leader.leader().append_configuration(membership(members))
+    flush(leader)
+    return leader
+
+
+def full_voters(server):
+    return ",".join(server.role.full_voters) if server.role.name == "leader" else "steps down"
+
+
+def run(leader, ticks, match_index=2, **peers):
+    """Let `peers` answer at each tick. "ok" stores all entries, "tight" too but lacks space, "hung" and "full" none."""
+    for _ in range(ticks):
+        for name, state in peers.items():
+            if leader.role.name != "leader":
+                return
+            stored = leader.log.last_index if state in ("ok", "tight") else match_index
+            round_ = leader.leader().progress[name[1:]].first_round
+            leader.step(name[1:], AppendEntriesResponse(2, round_, stored, lacks_room=state in ("full", "tight")))
+        tick(leader)
+
+
+@pytest.mark.parametrize(
+    ("members", "peers", "expected"),
+    [
+        ("1,2,3", "full full", "2,3"),
+        ("1,2,3", "full -", "2"),
+        ("1,2,3", "full hung", "2"),
+        ("1,2,3", "full ok", ""),
+        ("1,2,3", "tight tight", ""),
+        ("1,2,3", "hung hung", "steps down"),
+        ("1,2,3", "hung -", "steps down"),
+        ("1,2,3", "gone gone", "steps down"),
+        ("1,2,3/4", "- - full", "steps down"),
+        ("1,2,3/4", "full - full", "2"),
+        ("1,2,3/4,5", "full - ok ok", "2"),
+        ("1,2,3,4,5", "ok full full full", "3,4,5"),
+        ("1,2,3,4,5", "full full - -", "2,3"),
+        ("1,2,3,4,5", "ok full gone -", "3"),
+        ("1,2,3,4,5", "full - - -", "steps down"),
+        # Servers 2, 4 and 5 may hear each other, and could commit.
+        ("1,2,3,4,5", "ok full - -", "steps down"),
+        ("1,4,5<1,2,3", "ok ok full full", "4,5"),
+        ("1,4,5<1,2,3", "full full - -", "steps down"),
+        ("1,4,5<1,2,3", "full - ok ok", "2"),
+    ],
+)
+def test_a_leader_stays_with_full_voters_unless_the_others_could_commit(members, peers, expected):
+    """The peers are 2, 3 and so on. "-" is silent, and so is "gone", whose last answer said that it was full."""
+    leader = leading(members)
+    states = {f"s{number}": state for number, state in enumerate(peers.split(), 2)}
+    run(leader, 1, **{name: "full" for name, state in states.items() if state == "gone"})
+    run(leader, LONG, **{name: state for name, state in states.items() if state not in ("-", "gone")})
+    assert full_voters(leader) == expected
+
+
+@pytest.mark.parametrize(
+    ("members", "peers", "expected"),
+    [
+        ("1,2,3", "ok ok", ""),
+        ("1,2,3", "ok full", "1,3"),
+        ("1,2,3", "full -", "1,2"),
+        ("1,2,3", "ok -", "steps down"),
+        ("1/2", "ok", ""),
+    ],
+)
+def test_a_leaders_own_full_disk_counts_like_a_peers(members, peers, expected):
+    leader = leading(members)
+    propose(leader, [b"a"])
+    flush(leader, persist=False)
+    leader.write_refused()
+    states = {f"s{number}": state for number, state in enumerate(peers.split(), 2) if state != "-"}
+    run(leader, SETTINGS.stalled_disk_ticks - 1, **states)
+    assert not leader.leader().full_voters
+    run(leader, LONG, **states)
+    assert full_voters(leader) == expected
+
+
+def test_a_short_lack_of_space_refuses_nothing():
+    leader = leading()
+    for _ in range(5):
+        propose(leader, [b"a"])
+        for _ in range(SETTINGS.stalled_disk_ticks - 1):
+            run(leader, 1, leader.commit_index, s2="full", s3="full")
+            assert leader.leader().has_space
+        run(leader, 1, s2="tight", s3="tight")
+
+
+def test_the_first_commit_ends_the_refusals():
+    leader = leading()
+    run(leader, LONG, s2="full")
+    assert not leader.leader().has_space
+    answer(leader, "2", leader.log.last_index)
+    assert leader.leader().has_space
+
+
+def test_a_read_still_needs_a_quorum():
+    leader = leading()
+    run(leader, LONG, s2="full")
+    leader.request_read(7)
+    assert leader.ready().reads == []
+    leader.step("2", AppendEntriesResponse(2, leader.leader().reads.round, 2, lacks_room=True))
+    assert leader.ready().reads == [(7, 2)]
+    tick(leader, 2 * SETTINGS.max_election_ticks)
+    assert leader.role.name == "follower"
+
+
+def test_a_leader_that_has_committed_nothing_drops_its_reads():
+    leader = make_leader()
+    leader.request_read(7)
+    run(leader, LONG, 1, s2="full")
+    ready = leader.ready()
+    assert (leader.leader().full_voters, ready.reads, ready.dropped_reads) == (("2",), [], [7])
+
+
+def test_a_leader_whose_own_disk_hangs_steps_down_although_its_peers_are_full():
+    leader = leading()
+    propose(leader, [b"a"])
+    flush(leader, persist=False)
+    run(leader, LONG, s2="full", s3="full")
+    assert leader.role.name == "follower"
+
+
+def test_a_follower_whose_disk_hangs_does_not_claim_to_be_full():
+    follower = make_server("2", term=2)
+    follower.set_space(for_commands=False, for_entries=True)
+    follower.step("1", append_entries(2, "1@1", "2:-"))
+    flush(follower, persist=False)
+    claims = []
+    for _ in range(SETTINGS.stalled_disk_ticks):
+        tick(follower)
+        follower.step("1", append_entries(2, "2@2"))
+        claims += ["lacks_room" in line for line in sent(follower)]
+    assert (claims[0], claims[-1]) == (True, False)
+
+
+def test_neither_the_members_nor_the_leader_are_changed():
+    leader = leading("1,2,3,4,5")
+    run(leader, LONG, s2="ok", s3="full", s4="full", s5="full")
+    role = leader.leader()
+    assert role.successors() == []
+    with pytest.raises(ChangeRefused, match="is full on 3, 4, 5; free some space"):
+        role.reconfiguration.transfer("2")
+    with pytest.raises(ChangeRefused, match="is full on 3, 4, 5; free some space"):
+        role.reconfiguration.begin(change("-5"))
