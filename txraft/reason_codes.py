@@ -21,6 +21,7 @@ class Meaning:
     :ivar is_implied_by_down: the reason is omitted while the server that it is about is down.
     :ivar still_votes: the server doesn't serve clients, but still counts towards a majority.
     :ivar holds_commands: a leader with this reason doesn't append commands.
+    :ivar needs_commit: the remedy works only while the cluster can commit entries.
     :ivar is_absence: the reason reports missing servers. If they were stopped deliberately, no warning is logged at
         first.
     :ivar is_passing: the reason is a normal, transient state of a server that starts, joins, leaves, or gets new code.
@@ -36,6 +37,7 @@ class Meaning:
     is_absence: bool = False
     is_passing: bool = False
     is_note: bool = False
+    needs_commit: bool = False
 
 
 MEANINGS: dict[str, Meaning] = {}
@@ -67,7 +69,7 @@ LATE_HEARTBEATS = _code("late_heartbeats")
 
 # -- the state and its code
 
-DIVERGED = _code("diverged", still_votes=True)
+DIVERGED = _code("diverged", still_votes=True, needs_commit=True)
 DAMAGED_TABLE = _code("damaged_table")
 CHANGED_CODE = _code("changed_code")
 STANDBY_DIFFERS = _code("standby_differs")
@@ -127,7 +129,7 @@ MISSING_FOUNDERS = _code("missing_founders", is_passing=True)
 RESTORED_ALONE = _code("restored_alone")
 NOT_A_MEMBER = _code("not_a_member", is_local_only=True, is_passing=True)
 CANNOT_JOIN = _code("cannot_join", is_local_only=True)
-OTHER_DATA_DIRECTORY = _code("other_data_directory")
+OTHER_DATA_DIRECTORY = _code("other_data_directory", needs_commit=True)
 NOT_RUNNING = _code("not_running")
 FAILED = _code("failed")
 LOG_DIFFERS = _code("log_differs")

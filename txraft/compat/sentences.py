@@ -20,6 +20,11 @@ def lacks_field(code: str, message: str, field: str) -> bool:
     return code == "bad_request" and field in message
 
 
+def says_data_is_lost(detail: str) -> bool:
+    """Return whether an `Absence.detail` is the handshake's refusal of a voter that was wiped, or has an old copy."""
+    return re.match(r"'[^']*' has lost (its data|votes)", detail) is not None
+
+
 def private_in_migration(problem: str) -> str:
     """Return the private part (the exception) of a migration's problem, which is stored as "on SERVER: EXCEPTION"."""
     return problem.partition(": ")[2] if problem.startswith("on ") else ""

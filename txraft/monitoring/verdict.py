@@ -3,6 +3,9 @@ Computes the cluster's verdict (healthy, degraded or unavailable) as a pure func
 
 - Unavailable: as far as this server can tell, the cluster can't accept writes.
 - Degraded: the cluster works, but something is wrong on at least one server.
+
+While too few voters work for the cluster to commit, the advice starts with the step that restores a majority. Steps
+that need a commit themselves, such as the removal of a server, are marked as having to wait.
 """
 
 from __future__ import annotations
@@ -12,6 +15,7 @@ from collections.abc import Callable, Iterator, Mapping
 import attrs
 
 from txraft import reason_codes
+from txraft.compat.sentences import says_data_is_lost
 from txraft.core.membership import Membership
 from txraft.monitoring.reports import Absence, ServerReport
 from txraft.node.diagnosis.why import count_down, outlook, spare_voters
@@ -22,6 +26,12 @@ HEALTHY, DEGRADED, UNAVAILABLE = STATES = ("healthy", "degraded", "unavailable")
 
 _NO_SPARE = "The cluster can't survive a failure; that requires three voters."
 _CHECK_DISK = "It is running, but a write is blocked. Check its disk."
+_MUST_WAIT = "must wait until the cluster accepts writes again."
+_NO_WAY_BACK = (
+    "No majority can come back, because the data of {lost} is lost. If it is only missing, as on a volume that isn't "
+    "mounted, put it back and restart; never use an old copy. Otherwise, stop all servers and run `raftctl recover` on "
+    "the one with the newest log, or restore a backup. Either can lose acknowledged writes; see docs/lost-servers.md."
+)
 
 
 @attrs.frozen
@@ -121,9 +131,11 @@ def judge(
     has_majority = spare_voters(membership, down) >= 0
     if not has_majority:
         problems = [problem for problem in problems if problem.code != reason_codes.NO_LEADER]
-    if down:
-        problems.insert(0, _down(membership, down))
     spare = spare_voters(membership, {*down, *out})
+    if spare < 0:
+        problems = [_marked_if_waiting(problem) for problem in problems]
+    if down:
+        problems.insert(0, _down(membership, down, can_commit=spare >= 0))
     if not has_majority:
         return _verdict(UNAVAILABLE, tuple(problems), outlook(spare), spare)
     # List the cause of an outage first, and then a difference between replicas, because that can't heal by itself.
@@ -131,6 +143,8 @@ def judge(
     problems.sort(key=lambda each: (not (each.is_out and cause in each.server_ids), each.code != reason_codes.DIVERGED))
     if leader_id is None:
         problems.sort(key=lambda each: not _is_hanging_disk(each))
+    if spare < 0:
+        problems.sort(key=lambda each: _repair_order(membership, each))
     is_held = any(meaning_of(each.code).holds_commands and leader_id in each.server_ids for each in problems)
     if leader_id is None or leader_id in out or spare < 0 or is_held:
         return _verdict(UNAVAILABLE, tuple(problems), "", spare)
@@ -155,29 +169,59 @@ def _verdict(state: str, problems: tuple[Problem, ...], future: str, spare: int 
     return Verdict(state, f"{state.capitalize()}: {worst} {future}".rstrip(), future, spare, problems)
 
 
-def _down(membership: Membership, down: Mapping[str, Absence]) -> Problem:
+def _repair_order(membership: Membership, problem: Problem) -> tuple[bool, ...]:
+    """
+    Return a sort key for a cluster that can't commit, although a majority is running.
+
+    First come the problems that keep a running voter from storing entries, and last those whose repair has to wait.
+    """
+    meaning = meaning_of(problem.code)
+    is_cause = problem.is_out and not meaning.still_votes and problem.code != reason_codes.NOTHING_COMMITTED
+    blocks_commits = is_cause and any(map(membership.is_voter, problem.server_ids))
+    return meaning.needs_commit, not blocks_commits, meaning.is_passing
+
+
+def _marked_if_waiting(problem: Problem) -> Problem:
+    if not meaning_of(problem.code).needs_commit:
+        return problem
+    return attrs.evolve(problem, advice=f"This repair {_MUST_WAIT} {problem.advice}".rstrip())
+
+
+def _down(membership: Membership, down: Mapping[str, Absence], can_commit: bool) -> Problem:
     details = "; ".join(
         f"{server_id}, {each.why}{f', for {rough(each.for_s)}' if each.for_s >= 1 else ''}"
         for server_id, each in down.items()
     )
+    code = reason_codes.NO_MAJORITY if spare_voters(membership, down) < 0 else reason_codes.VOTERS_DOWN
+    sentence = f"{count_down(membership, len(down))} ({details})."
+    return Problem(code, sentence, _advice_for_down(membership, down, can_commit), tuple(down), is_out=False)
+
+
+def _advice_for_down(membership: Membership, down: Mapping[str, Absence], can_commit: bool) -> str:
+    """Return first the steps that bring voters back with their data, and then those that change the membership."""
+    lost = [server_id for server_id, each in down.items() if says_data_is_lost(each.detail)]
+    if spare_voters(membership, lost) < 0:
+        return _NO_WAY_BACK.format(lost=", ".join(lost))
     missing = -spare_voters(membership, down)
-    advice = [f"{server_id}: {each.detail}" for server_id, each in down.items() if each.detail]
+    causes = {server_id: f"{server_id}: {each.detail}" for server_id, each in down.items() if each.detail}
+    changes = [causes.pop(server_id) for server_id in lost]
+    advice = [*causes.values()]
     gone = [server_id for server_id, each in down.items() if not each.detail]
-    which = "it" if len(down) == 1 else gone[0] if len(gone) == 1 else "them"
+    which = "it" if len(down) == 1 else "them" if len(down) == len(gone) else ", ".join(gone)
     if gone:
         some = f"at least {missing} of " if 0 < missing < len(gone) else ""
-        advice.append(f"Start {some}{which} again, or repair {'its' if len(gone) == 1 else 'the'} network.")
+        advice.insert(0, f"Start {some}{which} again, or repair {'its' if len(gone) == 1 else 'the'} network.")
     if missing > 0:
         advice.append("If a majority is lost for good, see `raftctl recover --help`.")
     elif len(gone) == 1:
-        advice.append(f"If it is lost for good, run `raftctl replace {gone[0]} NEW`.")
+        changes.append(f"If {which} is lost for good, run `raftctl replace {gone[0]} NEW`.")
         if len(membership.voters) % 2 == 0:
-            advice.append(f"If you have already added its replacement, run `raftctl remove {gone[0]}` instead.")
+            changes.append(f"If you have already added its replacement, run `raftctl remove {gone[0]}` instead.")
     elif gone:
-        advice.append("If one is lost for good, use `raftctl replace`.")
-    code = reason_codes.NO_MAJORITY if missing > 0 else reason_codes.VOTERS_DOWN
-    sentence = f"{count_down(membership, len(down))} ({details})."
-    return Problem(code, sentence, " ".join(advice), tuple(down), is_out=False)
+        changes.append("If one is lost for good, use `raftctl replace`.")
+    if changes and not can_commit:
+        advice.append(f"Changes of the membership {_MUST_WAIT}")
+    return " ".join(advice + changes)
 
 
 def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[str, Absence]) -> Iterator[Problem]:

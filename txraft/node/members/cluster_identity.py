@@ -337,8 +337,9 @@ class ClusterIdentity:
         if exists := self._describe(answers, *_MAY_HAVE_DATA):
             sentence = (
                 f"This server is empty, and won't bootstrap a cluster: {exists}. To add it to the existing cluster, "
-                "run `raftctl add` on a member, after `raftctl remove` if it was a member. If you deleted that cluster "
-                "on purpose, restart this server."
+                "run `raftctl add` on a member, after `raftctl remove` if it was a member. Both must wait until that "
+                "cluster accepts writes, so run `raftctl health` on a member first. If you deleted that cluster on "
+                "purpose, restart this server."
             )
             return Reason(reason_codes.NOT_A_MEMBER, sentence, is_out=True)
         sentence = "This server is empty, and bootstraps a new cluster in a moment."
