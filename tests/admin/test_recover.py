@@ -14,7 +14,7 @@ from twisted.logger import formatEvent
 
 from tests.support.changes import decided, outcome
 from tests.support.core_text import membership
-from tests.support.recovery import CONFIG, configuration, load_cluster_id, real_store
+from tests.support.recovery import CONFIG, configuration, load_cluster_id, real_store, recover_disk
 from tests.support.storage_cases import Server, count_calls, entries, run, with_each_call_failing
 from txraft.admin.cli.failing import CannotRecover
 from txraft.admin.cli.raftctl import main
@@ -224,14 +224,6 @@ def test_a_failing_disk_leaves_the_old_server_or_the_new_cluster(error):
 
 
 # -- in clusters
-
-
-def recover_disk(cluster, server_id):
-    """Do what `raftctl recover` does, on a simulated disk."""
-    server = cluster.servers[server_id]
-    store = cluster._store(server, server.disk, InlineWriter(), InlineWriter())
-    carry_out(plan_recovery(disk_state_of(store.open(must_exist=True)), (), random_bits=5), store)
-    store.close()
 
 
 def after_a_disaster(seed):

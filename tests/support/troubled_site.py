@@ -134,14 +134,14 @@ class TroubledSite(BusySite):
                 name = f"{when} {kind.__name__.strip('_')}{' with spread' if spread else ''}"
                 self._start(Caller(name, self.clock.now), kind, self._client(spread))
 
-    def _client(self, spread, clock=None):
-        """Return a client of all servers that tries the victim first."""
+    def _client(self, spread, clock=None, first=None):
+        """Return a client of all servers that starts at the server `first`, which is the victim by default."""
         clock = clock or self.clock
         times = clock.seconds, clock.callLater, partial(clock.callLater, 0)
         settings = ClientSettings(",".join(f"{each}:1" for each in self.cluster.founders), spread=spread)
         while True:
             client = Driver(Works, settings, *times, self.network.connect, random.Random(self.rng.getrandbits(64)))
-            if client.protocol._choice._configured[0] == f"{self.victim}:1":
+            if client.protocol._choice._configured[0] == f"{first or self.victim}:1":
                 return client
 
     def _start(self, caller, kind, client):

@@ -1,0 +1,61 @@
+"""
+Each pair of troubles, on two of three servers, with the leader in the first one, in the second one, or in neither.
+
+- Queries are answered whenever Raft allows that.
+- No call waits beyond its timeout, and a refused command never runs.
+- An operator who follows the verdict's advice in its order gets a healthy cluster, with every acknowledged write unless
+  the advice has warned of a loss.
+
+`troubled_pair` has the callers and their judge, and `literal_operator` follows the advice.
+"""
+
+from __future__ import annotations
+
+import pytest
+
+from tests.support.literal_operator import LiteralOperator
+from tests.support.simulated_deployments import visible_code  # noqa: F401
+from tests.support.troubled_pair import CONDITIONS, PAIRS, TroubledPair, show_links
+
+LEADERS = ("first", "second", "none")
+
+LIMITS = {
+    ("quarantined", second, leader): {"advice": "rebuild first: CheckRefused"}
+    for second in ("full disk", "hung disk")
+    for leader in LEADERS
+}
+"""
+The complaints of the cells that fail.
+
+A server that can't store entries doesn't learn of a rebuild, and keeps reporting the difference. So the verdict advises
+the rebuild again after it has succeeded. The repair of the disk, which is the next step, ends that.
+"""
+
+QUICK = {
+    ("down", "full disk", "none"),
+    ("full disk", "full disk", "second"),
+    ("wiped", "full disk", "first"),
+    ("wiped", "frozen", "none"),
+    ("wiped", "wiped", "second"),
+    ("quarantined", "hung disk", "second"),
+}
+
+
+@pytest.mark.parametrize(
+    ("first", "second", "leader"),
+    [
+        pytest.param(*pair, leader, marks=() if (*pair, leader) in QUICK else pytest.mark.soak)
+        for pair in PAIRS
+        for leader in LEADERS
+    ],
+)
+def test_two_faults_spare_the_reads_and_the_advice_repairs_both(monkeypatch, first, second, leader):
+    show_links(monkeypatch)
+    # Otherwise, the verdict mentions a standby only after ten minutes.
+    monkeypatch.setattr("txraft.deploy.texts.USUAL_ROLLOUT_S", 1.0)
+    site = TroubledPair()
+    site.suffer(first, second, leader)
+    # The three cells of a pair ask different servers for the verdict.
+    choice = [*CONDITIONS].index(first) + [*CONDITIONS].index(second) + LEADERS.index(leader)
+    complaints = site.complaints() | LiteralOperator(site, choice).repair()
+    assert complaints == LIMITS.get((first, second, leader), {})
