@@ -200,6 +200,19 @@ def test_a_token_doesnt_look_expired_while_its_renewal_is_being_committed():
     assert dict(replica_at(world, name).machine.tokens)[token] > replica_at(world, name).machine.tokens[0][1]
 
 
+def test_a_token_expires_while_full_disks_keep_an_entry_from_being_committed():
+    world = token_world()
+    token, name = call(world, Till.issue), world.leader()
+    for each in {*world.ids} - {name}:
+        world.cluster.servers[each].disk.fill()
+    world.node(name).propose(encode_call(Till.renew, ("x" * 100_000,), {})).addErrback(lambda _: None)
+    world.run(6)
+    raft = world.node(name).raft
+    assert raft.commit_index < raft.log.last_index
+    assert not any(read(world, each, Till.is_valid, token) for each in world.ids)
+    assert are_present(lags_ms(world))
+
+
 def test_the_clocks_advance_at_a_server_that_is_cut_off():
     world = token_world()
     world.run(1)
@@ -228,6 +241,23 @@ def test_the_present_lies_between_the_applied_entry_and_the_next(stamps, applied
     for time_ms, stamped_ms in [(5000, 100), *stamps]:
         log.append(1, EntryKind.NOOP, time_ms, [b""], stamped_ms)
     raft = SimpleNamespace(log=log, applied_index=applied_index, elapsed_ms=elapsed_ms)
+    assert present(raft, 5000, 100) == expected
+
+
+@pytest.mark.parametrize(
+    ("stamp", "commit_index", "expected"),
+    [
+        pytest.param((5300, 400), 1, (14_900, 10_000), id="uncommitted"),
+        pytest.param((5300, 400), 2, (5300, 400), id="committed"),
+        pytest.param((14_000, 100), 1, (14_000, 9100), id="recent, with held time"),
+        pytest.param((5000, 9000), 1, (5000, 9000), id="recent, of a clock that was set back"),
+    ],
+)
+def test_the_present_passes_only_an_old_entry_that_is_uncommitted(stamp, commit_index, expected):
+    log = Log()
+    for time_ms, stamped_ms in [(5000, 100), stamp]:
+        log.append(1, EntryKind.NOOP, time_ms, [b""], stamped_ms)
+    raft = SimpleNamespace(log=log, applied_index=1, commit_index=commit_index, elapsed_ms=10_000)
     assert present(raft, 5000, 100) == expected
 
 

@@ -22,6 +22,13 @@ from txraft.machine_extras import MachineExtras
 TOLERANCE_MS = 250
 """How far the queries' time of day may differ from the leader's clock before the leader appends that entry."""
 
+MAX_STOP_MS = 5000
+"""
+How long the queries' clocks wait for an uncommitted entry.
+
+Reads can continue for hours without a commit, as with full disks, and tokens must still expire during that time.
+"""
+
 
 def present(raft: Raft | None, time_ms: int, elapsed_ms: int) -> tuple[int, int]:
     """
@@ -39,6 +46,10 @@ def present(raft: Raft | None, time_ms: int, elapsed_ms: int) -> tuple[int, int]
     # Stop at the next entry, or a token could look expired while its renewal is being committed. If that entry repeats
     # the elapsed time, only its time of day says when it was appended.
     next_ms = log.time_ms(index + 1)
+    # Both clocks must agree on the entry's age, since one may have been held or set.
+    age_ms = min(time_ms + since_ms - next_ms, raft.elapsed_ms - log.elapsed_ms(index + 1))
+    if age_ms > MAX_STOP_MS and index == raft.commit_index:
+        return time_ms + since_ms, elapsed_ms + since_ms
     since_ms = min(since_ms, max(0, log.elapsed_ms(index + 1) - elapsed_ms or next_ms - time_ms))
     return max(min(time_ms + since_ms, next_ms), log.time_ms(index)), elapsed_ms + since_ms
 
