@@ -58,6 +58,18 @@ class Works(Mill):
 METHODS = Methods(Works)
 
 
+class _ChangedReplica(TimedReplica):
+    """Its code has a different fingerprint. A replica assigns `code` again when it applies an upgrade or restores."""
+
+    @property
+    def code(self):
+        return self._changed_code
+
+    @code.setter
+    def code(self, code):
+        self._changed_code = attrs.evolve(code, fingerprint="f" * len(code.fingerprint))
+
+
 @attrs.define(eq=False)
 class Caller:
     """:ivar calls: its `Call` objects. `error` is what has ended it."""
@@ -93,10 +105,8 @@ class TroubledSite(BusySite):
     def new_machine(self, server_id, machine, seconds):
         record, server = self.cluster.record, self.cluster.servers.get(server_id)
         record.compares, record.skews = True, record.skews or {}
-        replica = TimedReplica(machine, self.costs.get(server_id, {}), server.be_busy if server else float)
-        if server_id in self.changed:
-            replica.code = attrs.evolve(replica.code, fingerprint="f" * len(replica.code.fingerprint))
-        return replica
+        kind = _ChangedReplica if server_id in self.changed else TimedReplica
+        return kind(machine, self.costs.get(server_id, {}), server.be_busy if server else float)
 
     def _write(self, number):
         self.propose(self.third, Works.grind, number).addErrback(lambda _: None)
