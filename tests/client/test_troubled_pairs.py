@@ -52,7 +52,7 @@ QUICK = {
 def test_two_faults_spare_the_reads_and_the_advice_repairs_both(monkeypatch, first, second, leader):
     show_links(monkeypatch)
     # Otherwise, the verdict mentions a standby only after ten minutes.
-    monkeypatch.setattr("txraft.deploy.texts.USUAL_ROLLOUT_S", 1.0)
+    monkeypatch.setattr("txraft.deploy.texts.USUAL_ROLLOUT_S", 0.0)
     site = TroubledPair()
     site.suffer(first, second, leader)
     # The three cells of a pair ask different servers for the verdict.
