@@ -24,9 +24,10 @@ TOLERANCE_MS = 250
 
 MAX_STOP_MS = 5000
 """
-How long the queries' clocks wait for an uncommitted entry.
+How long the queries' clocks wait for the next entry to be applied. They then run on, this far behind.
 
-Reads can continue for hours without a commit, as with full disks, and tokens must still expire during that time.
+Reads can continue for hours without a commit, as with full disks, and tokens must still expire during that time. The
+limit also applies to a committed entry, or the clocks would jump back when the commits resume.
 """
 
 
@@ -46,12 +47,11 @@ def present(raft: Raft | None, time_ms: int, elapsed_ms: int) -> tuple[int, int]
     # Stop at the next entry, or a token could look expired while its renewal is being committed. If that entry repeats
     # the elapsed time, only its time of day says when it was appended.
     next_ms = log.time_ms(index + 1)
+    stop_ms = min(since_ms, max(0, log.elapsed_ms(index + 1) - elapsed_ms or next_ms - time_ms))
     # Both clocks must agree on the entry's age, since one may have been held or set.
     age_ms = min(time_ms + since_ms - next_ms, raft.elapsed_ms - log.elapsed_ms(index + 1))
-    if age_ms > MAX_STOP_MS and index == raft.commit_index:
-        return time_ms + since_ms, elapsed_ms + since_ms
-    since_ms = min(since_ms, max(0, log.elapsed_ms(index + 1) - elapsed_ms or next_ms - time_ms))
-    return max(min(time_ms + since_ms, next_ms), log.time_ms(index)), elapsed_ms + since_ms
+    passed_ms = max(0, age_ms - MAX_STOP_MS)
+    return max(min(time_ms + stop_ms, next_ms) + passed_ms, log.time_ms(index)), elapsed_ms + stop_ms + passed_ms
 
 
 def correct_base(leader: Leader, extras: MachineExtras) -> bool:
