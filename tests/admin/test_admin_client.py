@@ -300,6 +300,17 @@ class QuestionTests(ClientTestCase):
         self.servers.handlers[C] = says("degraded")
         self.assertEqual((self.result(client.health())["verdict"]["state"], client.last_asked), ("degraded", C))
 
+    def test_among_unavailable_verdicts_that_of_a_member_with_a_leader_is_preferred(self) -> None:
+        def says(survived: int | None, leader_id: str | None) -> Any:
+            verdict = {"state": "unavailable", "failures_survived": survived}
+            return lambda path, body: (200, {"verdict": verdict, "leader_id": leader_id})
+
+        self.servers.handlers = {A: says(None, None), B: says(-1, None), C: says(-1, "c")}
+        for listed in ((A, B), (A, B, C)):
+            client = self.client(*listed)
+            self.result(client.health())
+            self.assertEqual(client.last_asked, listed[-1])
+
     def test_a_call_waits_for_an_election_and_then_reports_the_server_that_runs(self) -> None:
         self.servers.handlers = {B: follower_of(None)}
         calling = self.client(A, B, C).call({"method": "deposit"})

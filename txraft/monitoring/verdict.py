@@ -29,8 +29,9 @@ _CHECK_DISK = "It is running, but a write is blocked. Check its disk."
 _MUST_WAIT = "must wait until the cluster accepts writes again."
 _NO_WAY_BACK = (
     "No majority can come back, because the data of {lost} is lost. If it is only missing, as on a volume that isn't "
-    "mounted, put it back and restart; never use an old copy. Otherwise, stop all servers and run `raftctl recover` on "
-    "the one with the newest log, or restore a backup. Either can lose acknowledged writes; see docs/lost-servers.md."
+    "mounted, put it back and restart these servers; never use an old copy. Otherwise, stop all servers and run "
+    "`raftctl recover` on the one with the newest log, or restore a backup. Either can lose acknowledged writes; see "
+    "docs/lost-servers.md."
 )
 
 
@@ -203,9 +204,10 @@ def _advice_for_down(membership: Membership, down: Mapping[str, Absence], can_co
     if spare_voters(membership, lost) < 0:
         return _NO_WAY_BACK.format(lost=", ".join(lost))
     missing = -spare_voters(membership, down)
-    causes = {server_id: f"{server_id}: {each.detail}" for server_id, each in down.items() if each.detail}
-    changes = [causes.pop(server_id) for server_id in lost]
-    advice = [*causes.values()]
+    changes = [down[server_id].detail for server_id in lost]
+    advice = [
+        f"{server_id}: {each.detail}" for server_id, each in down.items() if each.detail and server_id not in lost
+    ]
     gone = [server_id for server_id, each in down.items() if not each.detail]
     which = "it" if len(down) == 1 else "them" if len(down) == len(gone) else ", ".join(gone)
     if gone:
@@ -220,7 +222,7 @@ def _advice_for_down(membership: Membership, down: Mapping[str, Absence], can_co
     elif gone:
         changes.append("If one is lost for good, use `raftctl replace`.")
     if changes and not can_commit:
-        advice.append(f"Changes of the membership {_MUST_WAIT}")
+        advice.append(f"The {'remaining steps' if advice else 'repair'} {_MUST_WAIT}")
     return " ".join(advice + changes)
 
 

@@ -98,7 +98,7 @@ class AdminClient:
         Fires with the health verdict of the first server that responds. See `Operations.cluster_health`.
 
         The verdict "unavailable" is returned only if no other server reports a different one, because a server that is
-        merely cut off reports it, too.
+        merely cut off reports it, too. If all agree, the result is the verdict of the best-informed server.
         """
         return Deferred.fromCoroutine(self._health())
 
@@ -111,8 +111,8 @@ class AdminClient:
 
         try:
             return await self._ports.each_once(send, lambda error: True)
-        except Unavailable as first:
-            return first.health
+        except Unavailable as best:
+            return best.health
 
     def why(self) -> Deferred[Answer]:
         """Fires with what the first responding server is currently waiting for, such as a leader or a slow disk."""

@@ -127,9 +127,12 @@ def _specificity(error: TxraftError) -> tuple[bool, ...]:
     """
     Return a sort key for choosing the most informative error to report.
 
-    A health verdict ranks above a refusal, and an error from a running server ranks above a server being down.
+    A health verdict ranks above a refusal, and an error from a running server ranks above a server being down. A
+    member's verdict has better advice than a wiped server's, especially if that member knows a leader.
     """
-    return isinstance(error, Unavailable), isinstance(error, ErrorResponse), is_transient(error), _may_have_run(error)
+    if isinstance(error, Unavailable):
+        return True, error.health["verdict"].get("failures_survived") is not None, bool(error.health.get("leader_id"))
+    return False, isinstance(error, ErrorResponse), is_transient(error), _may_have_run(error)
 
 
 def _may_have_run(error: TxraftError) -> bool:

@@ -33,6 +33,7 @@ MAX_APPLICANTS = 64
 MAX_OBSTACLE = 500
 
 _OUTSIDE = reason_codes.NOT_A_MEMBER, reason_codes.OTHER_DATA_DIRECTORY
+_ASK_A_MEMBER = "It can join only while the cluster accepts writes; `raftctl health` on a member shows that."
 
 _log = Logger("txraft.node.joining")
 
@@ -120,11 +121,12 @@ class Joining:
         if self._is_asking:
             others = [reason for reason in reasons if reason.code not in _OUTSIDE]
             if self._obstacle:
-                sentence = f"This server can't join a cluster: {self._obstacle}."
+                sentence = f"This server can't join a cluster: {self._obstacle}. {_ASK_A_MEMBER}"
                 return [Reason(reason_codes.CANNOT_JOIN, sentence, is_out=True), *others]
             if others != reasons:
                 sentence = (
-                    f"This server asks to join a cluster. That takes {rules.STEADY_S:g} s, plus the time to catch up."
+                    f"This server asks to join a cluster. That takes {rules.STEADY_S:g} s, plus the time to catch up. "
+                    f"{_ASK_A_MEMBER}"
                 )
                 return [Reason(reason_codes.NOT_A_MEMBER, sentence, is_out=True), *others]
         now_ms = self._wall_ms()
