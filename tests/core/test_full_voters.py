@@ -18,7 +18,7 @@ from tests.support.core_text import (
     tick,
 )
 from txraft.core.change import ChangeRefused
-from txraft.core.messages import AppendEntriesResponse
+from txraft.core.messages import AppendEntriesResponse, PreVote
 
 LONG = SETTINGS.stalled_disk_ticks + 2 * SETTINGS.max_election_ticks
 
@@ -130,8 +130,29 @@ def test_a_read_still_needs_a_quorum():
     assert leader.ready().reads == []
     leader.step("2", AppendEntriesResponse(2, leader.leader().reads.round, 2, lacks_room=True))
     assert leader.ready().reads == [(7, 2)]
-    tick(leader, 2 * SETTINGS.max_election_ticks)
-    assert leader.role.name == "follower"
+
+
+def test_a_leader_tolerates_a_pause_of_a_full_voter_but_not_its_loss():
+    leader = leading()
+    run(leader, LONG, s2="full")
+    tick(leader, SETTINGS.full_disk_ticks - 1)
+    assert full_voters(leader) == "2"
+    tick(leader, SETTINGS.max_election_ticks + 1)
+    assert full_voters(leader) == "steps down"
+
+
+@pytest.mark.parametrize("has_stepped_down", [False, True])
+def test_a_full_follower_tolerates_a_pause_of_its_leader(has_stepped_down):
+    follower = make_server("2", term=2)
+    follower.step("1", append_entries(2, "1@1", "2:-"))
+    flush(follower, persist=False)
+    follower.write_refused()
+    if has_stepped_down:
+        follower.step("1", PreVote(3, 1, 2, 2))
+    tick(follower, SETTINGS.full_disk_ticks - 1)
+    assert follower.hears_leader() is not has_stepped_down
+    tick(follower, SETTINGS.max_election_ticks)
+    assert follower.role.name == "pre-candidate"
 
 
 def test_a_leader_that_has_committed_nothing_drops_its_reads():
@@ -168,7 +189,7 @@ def test_neither_the_members_nor_the_leader_are_changed():
     run(leader, LONG, s2="ok", s3="full", s4="full", s5="full")
     role = leader.leader()
     assert role.successors() == []
-    with pytest.raises(ChangeRefused, match="is full on 3, 4, 5; free some space"):
+    with pytest.raises(ChangeRefused, match="is full on 3, 4, 5; "):
         role.reconfiguration.transfer("2")
-    with pytest.raises(ChangeRefused, match="is full on 3, 4, 5; free some space"):
+    with pytest.raises(ChangeRefused, match="is full on 3, 4, 5; "):
         role.reconfiguration.begin(change("-5"))

@@ -119,6 +119,19 @@ def test_a_leader_whose_followers_are_full_answers_reads_and_refuses_commands(cl
     assert answer(cluster, leader.read(b"")) == count + 2
 
 
+@pytest.mark.parametrize("role", ["leader", "follower"])
+def test_reads_survive_a_short_pause_while_a_follower_is_full_and_one_is_down(cluster: Cluster, role: str) -> None:
+    leader, (full, down) = cluster.elect(), followers(cluster)
+    cluster.crash(down)
+    answer(cluster, fill_logs(cluster, full))
+    paused = full if role == "follower" else leader.settings.server_id
+    cluster.pause(paused)
+    cluster.run(2)
+    cluster.resume(paused)
+    cluster.run(2)
+    assert isinstance(answer(cluster, leader.read(b"")), int)
+
+
 def test_a_new_leader_that_needs_a_full_follower_refuses_reads_too(cluster: Cluster) -> None:
     old, (full, other) = cluster.elect(), followers(cluster)
     assert isinstance(answer(cluster, fill_logs(cluster, full)), int)

@@ -314,9 +314,8 @@ class FollowerTests(SynchronousTestCase):
 
     def test_a_full_log_on_a_needed_voter_stops_the_cluster_until_it_has_a_snapshot(self) -> None:
         """
-        S10: one server is dead, one has a full log, and the leader has room. The leader steps down because nobody
-        acknowledges, and is elected again because its log is longer. Lost elections must not make the full server
-        write.
+        S10: one server is dead, one has a full log, and the leader has room. The leader restarts several times, and
+        is elected again because its log is longer. Lost elections must not make the full server write.
         """
         cluster = cluster_of(3, window_bytes=BATCH_BYTES)
         cluster.start()
@@ -327,13 +326,18 @@ class FollowerTests(SynchronousTestCase):
         cluster.crash(dead)
         assert node.raft is not None
         held_at = 0
-        for _ in range(1000):
+        for step in range(1, 1000):
             for running in cluster.running():
                 running.propose_many(BATCH).addErrback(lambda _: None)
             cluster.run(0.05)
             if node.raft.holds.entries and not held_at:
                 held_at = node.raft.log.durable_index
-        self.assertGreater(node.raft.term, 5, "no leader stepped down")
+            if held_at and step % 100 == 0:
+                self.assertEqual(cast(Raft, cluster.node(leader.settings.server_id).raft).leader().full_voters, (slow,))
+                cluster.crash(leader.settings.server_id)
+                cluster.run(0.5)
+                cluster.start(leader.settings.server_id)
+        self.assertGreater(node.raft.term, 5, "there were too few elections")
         self.assertEqual(node.raft.log.durable_index, held_at)
         self.assertLessEqual(log_bytes(node), 2 * LIMIT * LOG_BYTES + 2 * UNCOMMITTED_BYTES)
         slow_snapshots(cluster, slow, seconds=0.0)

@@ -61,8 +61,8 @@ class TooEarly(ChangeUnderWay):
 def lack_of_space(full_voters: Sequence[str]) -> str:
     """Explain to an operator why a leader with these `Leader.full_voters` refuses a request."""
     return (
-        f"no majority can store new entries, because the disk or the log is full on {', '.join(full_voters)}; free "
-        "some space there, or see `raftctl health`"
+        f"no majority can store new entries, because the disk or the log is full on {', '.join(full_voters)}; "
+        "see `raftctl health`"
     )
 
 

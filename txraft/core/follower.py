@@ -68,7 +68,7 @@ class Follower(Role):
         if self.leader_id is None and raft.voted_for and raft.hard_state != raft.durable_state:
             # The vote isn't on a slow disk yet. The candidate can still win with it.
             return
-        if self.elapsed_ticks + 1 >= raft.settings.min_election_ticks and raft.liveness.excuses(self.silence):
+        if self.elapsed_ticks + 1 >= raft.settings.min_election_ticks and self._tolerates_silence():
             # This server still counts as hearing its leader, so it also refuses votes.
             return
         self.elapsed_ticks += raft.liveness.are_all_near or raft.liveness.counts(self._round_trip_us())
@@ -78,6 +78,16 @@ class Follower(Role):
             self.raft.become_pre_candidate()
         else:
             self._ask_who_leads()
+
+    def _tolerates_silence(self) -> bool:
+        """
+        Return whether to keep waiting for a silent leader, because it may be applying a slow command.
+
+        A server with a full disk waits too. Any leader that needs its vote couldn't commit, and so not answer reads.
+        """
+        raft = self.raft
+        is_patient = raft.is_disk_full and self.silence.ticks < raft.settings.full_disk_ticks
+        return (is_patient and self.silence.applied_index is not None) or raft.liveness.excuses(self.silence)
 
     def _round_trip_us(self) -> int:
         """

@@ -269,15 +269,17 @@ class Leader(Role):
         This server's own full disk counts like a peer's.
         """
         raft = self.raft
+        settings = raft.settings
         working: list[str] = []
         full: list[str] = []
-        (working if self._full_ticks < raft.settings.stalled_disk_ticks else full).append(raft.server_id)
+        (working if self._full_ticks < settings.stalled_disk_ticks else full).append(raft.server_id)
         for server_id, progress in self.progress.items():
+            timeout = settings.full_disk_ticks if server_id in self.full_voters else settings.max_election_ticks
             # An answer right after the last check is exactly one timeout old.
-            if progress.silent_ticks - progress.has_answered >= raft.settings.max_election_ticks:
+            if progress.silent_ticks - progress.has_answered >= timeout:
                 if raft.liveness.excuses(progress.silence):
                     working.append(server_id)
-            elif progress.stalled_ticks < raft.settings.stalled_disk_ticks:
+            elif progress.stalled_ticks < settings.stalled_disk_ticks:
                 working.append(server_id)
             elif progress.lacks_space and raft.membership.is_voter(server_id):
                 full.append(server_id)

@@ -12,6 +12,8 @@ The paper has one rule: a server that is silent for an election timeout has fail
 - **A closed port.** If the leader's host refuses new connections, the leader has crashed. Its followers campaign at
   once, one after the other (`lose_leader`).
 
+Full disks also extend the timeouts; see `RaftSettings.full_disk_ticks`.
+
 Only liveness depends on any of this. A wrong answer costs an election or delays one. It never grants a vote that the
 paper refuses, commits an entry or confirms a read.
 """

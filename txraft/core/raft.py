@@ -67,6 +67,15 @@ class RaftSettings:
             raise ValueError(f"expected 0 < heartbeat_ticks < min_election_ticks < max_election_ticks: {self}")
 
     @property
+    def full_disk_ticks(self) -> int:
+        """
+        How long a leader and a follower with a full disk tolerate each other's silence, if an election gains nothing.
+
+        An election ends reads until a quorum has space again, so a brief pause of either server shouldn't cause one.
+        """
+        return 10 * self.max_election_ticks
+
+    @property
     def stalled_disk_ticks(self) -> int:
         """How long one write may take before a leader steps down, so that a server with a faster disk can lead."""
         return 4 * self.max_election_ticks
