@@ -19,18 +19,6 @@ from tests.support.troubled_pair import CONDITIONS, PAIRS, TroubledPair, show_li
 
 LEADERS = ("first", "second", "none")
 
-LIMITS = {
-    ("quarantined", second, leader): {"advice": "rebuild first: CheckRefused"}
-    for second in ("full disk", "hung disk")
-    for leader in LEADERS
-}
-"""
-The complaints of the cells that fail.
-
-A server that can't store entries doesn't learn of a rebuild, and keeps reporting the difference. So the verdict advises
-the rebuild again after it has succeeded. The repair of the disk, which is the next step, ends that.
-"""
-
 QUICK = {
     ("down", "full disk", "none"),
     ("full disk", "full disk", "second"),
@@ -58,4 +46,4 @@ def test_two_faults_spare_the_reads_and_the_advice_repairs_both(monkeypatch, fir
     # The three cells of a pair ask different servers for the verdict.
     choice = [*CONDITIONS].index(first) + [*CONDITIONS].index(second) + LEADERS.index(leader)
     complaints = site.complaints() | LiteralOperator(site, choice).repair()
-    assert complaints == LIMITS.get((first, second, leader), {})
+    assert complaints == {}

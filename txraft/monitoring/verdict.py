@@ -234,6 +234,8 @@ def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[st
     said: dict[Reason, list[str]] = {}
     for sender, report in sorted(reports.items()):
         for finding in report.findings:
+            if _is_outdated(finding, report, reports):
+                continue
             if not is_explained_by(finding, down) and (sender == own_id or not meaning_of(finding.code).is_local_only):
                 # Ignore `private` when merging, since each release marks the private part differently.
                 said.setdefault(attrs.evolve(finding, private=""), []).append(sender)
@@ -251,6 +253,18 @@ def _problems(own_id: str, reports: Mapping[str, ServerReport], down: Mapping[st
         sentence = finding.sentence if is_clear else f"On {', '.join(senders)}: {finding.sentence}"
         about = (finding.server_id,) if finding.server_id else tuple(senders)
         yield Problem(finding.code, sentence, meaning_of(finding.code).advice, about, finding.is_out)
+
+
+def _is_outdated(finding: Reason, report: ServerReport, reports: Mapping[str, ServerReport]) -> bool:
+    """
+    Return whether a server with a full or hung disk reports a divergence of a peer that has applied more entries.
+
+    That server may have missed the peer's rebuild. If the divergence persists, the peer reports it itself.
+    """
+    if finding.code != reason_codes.DIVERGED or finding.server_id not in reports:
+        return False
+    is_stuck = any(each.code == reason_codes.DISK_FULL or _is_hanging_disk(each) for each in report.findings)
+    return is_stuck and report.applied_index < reports[finding.server_id].applied_index
 
 
 def rough(seconds: float) -> str:
