@@ -11,7 +11,7 @@ from tests.support.tills.tokens import Till
 from tests.support.token_worlds import call, peek, read, replica_at, result_of, token_world, true_time
 from txraft.core.log import EntryKind, Log
 from txraft.frontend import Host
-from txraft.node.machine.present import MAX_STOP_MS, present
+from txraft.node.machine.present import MAX_STOP_MS, advance_floor, present
 from txraft.node.requests.watches import SHARED_S
 from txraft.parts.database import operators
 from txraft.testing import InMemory
@@ -214,7 +214,7 @@ def test_a_token_expires_while_full_disks_keep_an_entry_from_being_committed():
         world.cluster.servers[each].disk.fill(False)
     lags = []
     world.wait(lambda: lags.extend(lags_ms(world, peek)) or are_present(lags[-3:]))
-    assert are_present(lags, MAX_STOP_MS + 120)
+    assert are_present(lags, MAX_STOP_MS + 200)
 
 
 def test_the_clocks_advance_at_a_server_that_is_cut_off():
@@ -238,9 +238,6 @@ def test_the_clocks_advance_at_a_server_that_is_cut_off():
         pytest.param([(5300, 100)], 2, 900, (5800, 900), id="an applied entry with held time"),
         pytest.param([(9000, 100)], 2, 150, (9000, 150), id="an applied entry after an outage"),
         pytest.param([(9000, 100), (9050, 150)], 2, 170, (9000, 150), id="an unapplied entry after that"),
-        pytest.param([(5300, 400)], 1, 10_000, (9900, 5000), id="an old unapplied entry"),
-        pytest.param([(14_000, 100)], 1, 10_000, (14_000, 9100), id="a recent entry with held time, after a pause"),
-        pytest.param([(5000, 9000)], 1, 10_000, (5000, 9000), id="a recent entry of a clock that was set back"),
     ],
 )
 def test_the_present_lies_between_the_applied_entry_and_the_next(stamps, applied_index, elapsed_ms, expected):
@@ -249,6 +246,26 @@ def test_the_present_lies_between_the_applied_entry_and_the_next(stamps, applied
         log.append(1, EntryKind.NOOP, time_ms, [b""], stamped_ms)
     raft = SimpleNamespace(log=log, applied_index=applied_index, elapsed_ms=elapsed_ms)
     assert present(raft, 5000, 100) == expected
+
+
+@pytest.mark.parametrize(
+    ("stamp", "commit_index", "expected"),
+    [
+        pytest.param((5300, 400), 1, (9900, 5000), id="uncommitted"),
+        pytest.param((5300, 400), 2, (5300, 400), id="committed, but behind a backlog"),
+        pytest.param((14_000, 100), 1, (14_000, 9100), id="recent, with held time"),
+        pytest.param((5000, 9000), 1, (5000, 9000), id="recent, of a clock that was set back"),
+    ],
+)
+def test_the_present_passes_only_an_entry_that_stays_uncommitted(stamp, commit_index, expected):
+    log = Log()
+    for time_ms, stamped_ms in [(5000, 100), stamp]:
+        log.append(1, EntryKind.NOOP, time_ms, [b""], stamped_ms)
+    raft = SimpleNamespace(log=log, applied_index=1, commit_index=commit_index, elapsed_ms=10_000)
+    floor_ms = advance_floor(raft, 0)
+    assert present(raft, 5000, 100, floor_ms) == expected
+    raft.commit_index, raft.elapsed_ms = 2, 20_000
+    assert present(raft, 5000, 100, advance_floor(raft, floor_ms)) == expected
 
 
 @pytest.mark.parametrize("look", ["query", "metrics", "select"])

@@ -39,6 +39,7 @@ from txraft.node.leadership import Succession
 from txraft.node.links import Links, contacts_key
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.machine.applier import Applier
+from txraft.node.machine.present import advance_floor
 from txraft.node.machine.state import State
 from txraft.node.machine.timers import can_wait, check_timer
 from txraft.node.members.cluster_identity import ClusterIdentity, PeerDisks
@@ -228,6 +229,7 @@ class Loop:
         elif taker.replay_s > taker.limit_s:
             self._replay_limit.tick(raft)
         self._keyed.tick()
+        self._state.clock_floor_ms = advance_floor(raft, self._state.clock_floor_ms)
         if isinstance(raft.role, Leader) and raft.role.full_voters:
             self._intake.end_blocked(raft.role)
         self._succession.tick(raft)

@@ -233,7 +233,9 @@ class Node(Service):
         receiver = self.snapshots.receiver
         extension = self._extension
         self._state.extras.answer_for(self._proposals.is_awaited)
-        self._state.extras.use_present(lambda *base: present(self.raft, *base))
+        self._state.extras.use_present(
+            lambda time_ms, elapsed_ms: present(self.raft, time_ms, elapsed_ms, self._state.clock_floor_ms)
+        )
         self._reads.finish = self.slow_queries.finish
         self._forwarder.is_too_early = self.keyed.is_too_early
         receiver.is_wanted = extension.wants_snapshot

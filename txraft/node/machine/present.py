@@ -24,19 +24,31 @@ TOLERANCE_MS = 250
 
 MAX_STOP_MS = 5000
 """
-How long the queries' clocks wait for the next entry to be applied. They then run on, this far behind.
+How long the queries' clocks wait for an uncommitted entry. They then run on, this far behind.
 
-Reads can continue for hours without a commit, as with full disks, and tokens must still expire during that time. The
-limit also applies to a committed entry, or the clocks would jump back when the commits resume.
+Reads can continue for hours without a commit, as with full disks, and tokens must still expire during that time.
 """
 
 
-def present(raft: Raft | None, time_ms: int, elapsed_ms: int) -> tuple[int, int]:
+def advance_floor(raft: Raft, floor_ms: int) -> int:
+    """
+    Return the `floor_ms` for `present`, given the previous one. Call this at each tick.
+
+    The floor remains when the commits resume. Otherwise the clocks would jump back until the entries are applied.
+    """
+    log, limit_ms = raft.log, raft.elapsed_ms - MAX_STOP_MS
+    is_overdue = raft.commit_index < log.last_index and log.elapsed_ms(raft.commit_index + 1) < limit_ms
+    return limit_ms if is_overdue else floor_ms
+
+
+def present(raft: Raft | None, time_ms: int, elapsed_ms: int, floor_ms: int = 0) -> tuple[int, int]:
     """
     Return a query's time of day and elapsed time, given those of the last entry that advanced the machine's clocks.
 
     The result depends only on the core as of its last input. So it doesn't change during a query, nor in a forked
     child, whose state stays as old as its fork.
+
+    :param floor_ms: the elapsed time that the clocks reach even if an earlier entry isn't applied yet.
     """
     if raft is None:
         return time_ms, elapsed_ms
@@ -48,9 +60,7 @@ def present(raft: Raft | None, time_ms: int, elapsed_ms: int) -> tuple[int, int]
     # the elapsed time, only its time of day says when it was appended.
     next_ms = log.time_ms(index + 1)
     stop_ms = min(since_ms, max(0, log.elapsed_ms(index + 1) - elapsed_ms or next_ms - time_ms))
-    # Both clocks must agree on the entry's age, since one may have been held or set.
-    age_ms = min(time_ms + since_ms - next_ms, raft.elapsed_ms - log.elapsed_ms(index + 1))
-    passed_ms = max(0, age_ms - MAX_STOP_MS)
+    passed_ms = max(0, min(since_ms, floor_ms - elapsed_ms) - stop_ms)
     return max(min(time_ms + stop_ms, next_ms) + passed_ms, log.time_ms(index)), elapsed_ms + stop_ms + passed_ms
 
 
