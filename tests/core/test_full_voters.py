@@ -123,6 +123,34 @@ def test_the_first_commit_ends_the_refusals():
     assert leader.leader().has_space
 
 
+def test_a_returning_voter_ends_the_refusals_although_nothing_is_left_to_commit():
+    leader = leading()
+    run(leader, 1, s3="ok")
+    run(leader, LONG, s2="full")
+    assert (full_voters(leader), leader.commit_index) == ("2", leader.log.last_index)
+    leader.leader().append_time()
+    assert leader.commit_index == leader.log.last_index
+    run(leader, SETTINGS.max_election_ticks, s2="full", s3="ok")
+    assert full_voters(leader) == ""
+
+
+@pytest.mark.parametrize(
+    ("leader_commit", "is_disk_full", "expected"), [(1, False, False), (2, False, True), (1, True, True)]
+)
+def test_a_follower_at_the_logs_limit_gives_up_on_a_leader_that_never_commits(leader_commit, is_disk_full, expected):
+    follower = make_server("2", term=2)
+    follower.step("1", append_entries(2, "1@1", "2:-"))
+    flush(follower, persist=not is_disk_full)
+    if is_disk_full:
+        follower.write_refused()
+    follower.set_space(for_commands=False, for_entries=False)
+    for _ in range(SETTINGS.stalled_disk_ticks):
+        tick(follower)
+        follower.step("1", append_entries(2, "2@2", leader_commit=leader_commit))
+        answers = sent(follower)
+    assert ["lacks_room" in each for each in answers] == [expected]
+
+
 def test_a_read_still_needs_a_quorum():
     leader = leading()
     run(leader, LONG, s2="full")
@@ -184,12 +212,12 @@ def test_a_follower_whose_disk_hangs_does_not_claim_to_be_full():
     assert (claims[0], claims[-1]) == (True, False)
 
 
-def test_neither_the_members_nor_the_leader_are_changed():
+def test_the_members_stay_and_only_an_operator_transfers_leadership():
     leader = leading("1,2,3,4,5")
     run(leader, LONG, s2="ok", s3="full", s4="full", s5="full")
     role = leader.leader()
     assert role.successors() == []
     with pytest.raises(ChangeRefused, match="is full on 3, 4, 5; "):
-        role.reconfiguration.transfer("2")
-    with pytest.raises(ChangeRefused, match="is full on 3, 4, 5; "):
         role.reconfiguration.begin(change("-5"))
+    role.reconfiguration.transfer("2")
+    assert "2< TimeoutNow term=2" in sent(leader)

@@ -34,6 +34,7 @@ FINDINGS = {
     "hung": Reason(reason_codes.SLOW_DISK, "A disk write is taking long.", is_out=True),
     "behind": Reason(reason_codes.FAR_BEHIND, "This server is far behind.", is_out=True),
     "diverged": Reason(reason_codes.DIVERGED, "Run `raftctl rebuild`.", is_out=True),
+    "foreign": Reason(reason_codes.OTHER_DATA_DIRECTORY, "Remove it from the cluster.", is_out=True),
     "new": Reason(reason_codes.NOTHING_COMMITTED, "This leader has committed nothing.", is_out=True),
 }
 
@@ -85,6 +86,7 @@ def advice(states):
         ("ok wiped full", "free, wait, remove"),
         ("full wiped ok", "free, wait, remove"),
         ("ok wiped behind", "catch up, wait, remove"),
+        ("foreign full ok", "free, remove, wait"),
         ("ok down full", "free, start, wait, replace"),
         ("new down full", "free, start, wait, replace"),
         ("diverged down full", "free, start, wait, replace, rebuild, wait"),
@@ -97,3 +99,22 @@ def advice(states):
 )
 def test_the_step_that_restores_a_majority_comes_first(states, expected):
     assert advice(states) == expected
+
+
+@pytest.mark.parametrize(
+    ("disk", "applied_index", "is_shown"), [("full", 4, False), ("hung", 4, False), ("full", 5, True), ("", 4, True)]
+)
+def test_only_a_stuck_servers_old_report_of_a_divergence_is_ignored(disk, applied_index, is_shown):
+    findings = [Reason(reason_codes.DIVERGED, "s3 differs.", "s3", is_out=True), *[FINDINGS.get(disk)] * bool(disk)]
+    reports = {name: ServerReport(leader_id="s1", applied_index=5) for name in ("s1", "s3")}
+    reports["s2"] = ServerReport(leader_id="s1", applied_index=applied_index, findings=findings)
+    verdict = judge("s1", Membership("test", ("s1", "s2", "s3")), reports)
+    assert (reason_codes.DIVERGED in [each.code for each in verdict.problems]) is is_shown
+
+
+def test_a_learners_full_disk_is_not_the_first_step():
+    reports = {"s2": ServerReport(leader_id="s1", findings=[FINDINGS["full"]])}
+    reports["s1"] = ServerReport(leader_id="s1", down={"s3": Absence("why", 0)})
+    reports["s0"] = ServerReport(leader_id="s1", findings=[Reason(reason_codes.DISK_FULL, "Full.", is_out=True)])
+    verdict = judge("s1", Membership("test", ("s1", "s2", "s3"), learners=("s0",)), reports)
+    assert [each.server_ids for each in verdict.problems] == [("s2",), ("s3",), ("s0",)]

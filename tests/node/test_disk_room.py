@@ -13,6 +13,7 @@ from txraft.core.change import Change
 from txraft.errors import NOTHING_DONE, ChangeRefused, DiskFull, NoSpace, OutcomeUnknown
 from txraft.node import RaftNode
 from txraft.node.diagnosis.disk_space import DiskSpace
+from txraft.node.machine import timers
 from txraft.storage.state_file import StateFile
 from txraft.testing.world.cluster import Cluster
 
@@ -169,6 +170,27 @@ def test_commands_that_a_leader_holds_back_do_not_wait_for_space(cluster: Cluste
     began = cluster.clock.now
     assert isinstance(answer(cluster, leader.propose(b"late", timeout=30)), DiskFull)
     assert cluster.clock.now - began < 1
+    leader._server.is_recovering = True
+    assert not leader.admission.pace.are_commands_held(), "or queued commands would wait"
+
+
+def test_a_committed_command_keeps_its_result(cluster: Cluster, monkeypatch: Any) -> None:
+    leader = cluster.elect()
+    monkeypatch.setattr(leader._server.extension, "holds_state", lambda: True)
+    committed = leader.propose(b"committed")
+    cluster.run(0.1)
+    waiting = leader.read(b"")
+    assert isinstance(answer(cluster, fill_logs(cluster, *followers(cluster))), OutcomeUnknown)
+    assert isinstance(answer(cluster, waiting), DiskFull), "a read has a deadline, as on a follower"
+    monkeypatch.undo()
+    assert isinstance(answer(cluster, committed), int)
+
+
+def test_the_leader_appends_none_of_the_machines_own_commands(cluster: Cluster) -> None:
+    leader = cluster.elect()
+    assert timers._may_append_command(raft(leader), raft(leader).role)
+    answer(cluster, fill_logs(cluster, *followers(cluster)))
+    assert not timers._may_append_command(raft(leader), raft(leader).role)
 
 
 def test_a_leader_is_elected_on_full_disks(cluster: Cluster) -> None:

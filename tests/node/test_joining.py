@@ -455,3 +455,14 @@ def test_additions_come_first_and_one_at_a_time():
 def test_an_applicant_waits_for_a_change_in_progress():
     changing = Membership("c", THREE, next_voters=FOUR)
     assert rules.next_change(changing, [attrs.evolve(WIPED, server_id="s5")], {}, now=10) is None
+
+
+def test_a_wiped_server_is_replaced_without_a_back_off_once_a_full_voter_has_space():
+    cluster = begun()
+    cluster.servers["s2"].disk.fill()
+    done(cluster, cluster.elect().propose(bytes(100_000)))
+    wipe(cluster, "s3")
+    cluster.run(120)
+    assert cluster.node("s1").raft.role.full_voters == ("s2",)
+    cluster.servers["s2"].disk.fill(False)
+    assert cluster.run_until(lambda: has_voters(cluster, THREE), 10)

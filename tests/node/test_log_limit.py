@@ -333,7 +333,6 @@ class FollowerTests(SynchronousTestCase):
             if node.raft.holds.entries and not held_at:
                 held_at = node.raft.log.durable_index
             if held_at and step % 100 == 0:
-                self.assertEqual(cast(Raft, cluster.node(leader.settings.server_id).raft).leader().full_voters, (slow,))
                 cluster.crash(leader.settings.server_id)
                 cluster.run(0.5)
                 cluster.start(leader.settings.server_id)

@@ -61,7 +61,7 @@ That is safe, but a server with a bad link could still force one election after 
 - *PreVote.* A server first asks whether it would win, and raises its term only then (thesis §9.6).
 - *Stickiness.* A server that hears its leader refuses votes, unless that leader has asked for the election (§4.2.3).
 - *Check-quorum.* A leader that hears no quorum steps down, so that its followers are free to vote (§6.2). If
-  full disks keep every server from committing, it stays, because a new leader couldn't even answer reads.
+  only full disks keep it from committing, it usually stays, because a new leader couldn't even answer reads.
 
 Silence may also come from a long distance, a thin line or a slow command, and a crash can be known sooner than after a
 timeout. `liveness.py` has these cases. They only change when a timer expires.

@@ -331,7 +331,8 @@ class Reconfiguration:
         :raises ChangeRefused: the change isn't possible, or not now.
         """
         raft = self._raft
-        self._require_space()
+        if full := raft.leader().full_voters:
+            raise ChangeRefused(lack_of_space(full))
         if not raft.has_committed_own_term:
             # Otherwise the changes of two leaders could have quorums without a common server: Ongaro, "bug in
             # single-server membership changes", 2015.
@@ -349,11 +350,6 @@ class Reconfiguration:
         if first is not None and first.wanted_voters != now.wanted_voters:
             self._require_majority(first.wanted_voters)
         return first
-
-    def _require_space(self) -> None:
-        """:raises ChangeRefused: nothing can be committed, neither by this leader nor by a successor."""
-        if full := self._raft.leader().full_voters:
-            raise ChangeRefused(lack_of_space(full))
 
     def _require_majority(self, voters: tuple[str, ...]) -> None:
         """
@@ -550,7 +546,7 @@ class Reconfiguration:
 
         The attempt ends after an election timeout. `is_ordered`: an operator asks for it; see `Raft.ordered_term`.
 
-        :raises ChangeRefused: the server isn't a voter, another transfer is in progress, or nothing can be committed.
+        :raises ChangeRefused: the server isn't a voter, or another transfer is in progress.
         """
         raft = self._raft
         membership = raft.membership
@@ -561,7 +557,6 @@ class Reconfiguration:
         if self.transfer_to not in (None, server_id):
             raise ChangeUnderWay(f"the leadership is being transferred to {self.transfer_to}; wait for that")
         if self.transfer_to is None and server_id != raft.server_id:
-            self._require_space()
             self.transfer_to = server_id
             self._transfer_ticks = 0
             self._is_timeout_now_sent = False

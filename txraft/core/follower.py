@@ -54,6 +54,7 @@ class Follower(Role):
         """The leader's commit index, by its last message. This log may not reach that far."""
         self.silent_voters: tuple[str, ...] = ()
         """The voters that the leader doesn't hear."""
+        self._age_ticks = 0
         self._answered_index = 0
         self._must_answer = False
         self._quiet_ticks = raft.settings.heartbeat_ticks
@@ -65,6 +66,7 @@ class Follower(Role):
         raft = self.raft
         self.silence.ticks += 1
         self._quiet_ticks += 1
+        self._age_ticks += 1
         if self.leader_id is None and raft.voted_for and raft.hard_state != raft.durable_state:
             # The vote isn't on a slow disk yet. The candidate can still win with it.
             return
@@ -262,8 +264,17 @@ class Follower(Role):
 
     @property
     def _lacks_space(self) -> bool:
-        # A disk that hangs must not look like a full one, which a leader tolerates. See `Leader._check_quorum`.
-        return not self.raft.has_space and not self.raft.is_disk_stalled
+        """
+        The value of `lacks_room`, for which a leader that can't commit stays instead of stepping down.
+
+        So it is false if the disk hangs. It is also false if the leader has never committed, and so can't answer reads,
+        while this server could commit as the leader, because it is only at the log's limit.
+        """
+        raft = self.raft
+        if raft.has_space or raft.is_disk_stalled:
+            return False
+        has_leader_failed = self._age_ticks >= raft.settings.stalled_disk_ticks and not raft.has_committed_own_term
+        return not (has_leader_failed and raft.holds.entries and not raft.is_disk_full)
 
     @property
     def _match_index(self) -> int:

@@ -174,7 +174,7 @@ class Leader(Role):
         Return the other voters that could lead now, by their last answers. The best comes first.
 
         A higher priority counts most, then a server that has said that it is ready, then the longer log. There
-        is no successor while `full_voters` prevent commits, because a new leader couldn't even answer reads.
+        is no successor while `full_voters` prevent commits, because a new leader might not even answer reads.
         """
         membership = self.raft.membership
         timeout = self.raft.settings.max_election_ticks
@@ -263,10 +263,10 @@ class Leader(Role):
         A peer that answers but accepts no entries, for instance because its disk hangs, doesn't count. With such peers
         nothing is committed, and as long as the other servers hear this leader, they elect no better one.
 
-        But if such a peer has no space, it is equally useless to any other leader, which couldn't even answer reads
-        without committing its first entry. So this leader stays, unless the voters with space can elect one that
-        commits. A silent voter is judged by its last answer, since it may only be cut off from this leader.
-        This server's own full disk counts like a peer's.
+        But if such peers have no space, a new leader would probably need them too, and couldn't even answer reads
+        without committing its first entry. So this leader stays, unless the other voters with space are a quorum. A
+        silent voter is judged by its last answer, since it may only be cut off from this leader. This server's own full
+        disk counts like a peer's.
         """
         raft = self.raft
         settings = raft.settings

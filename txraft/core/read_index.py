@@ -79,7 +79,7 @@ class ReadQueue:
         return reads
 
     def drop(self) -> list[int]:
-        """Forget all reads that aren't confirmed, since this server stops leading. Return their ids."""
+        """Forget all reads that aren't confirmed, since this leader can't confirm them. Return their ids."""
         dropped = [read_id for each in self.under_way for read_id in each.read_ids] + self.waiting
         self.under_way = []
         self.waiting = []
