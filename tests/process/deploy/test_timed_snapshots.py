@@ -67,6 +67,7 @@ def test_a_host_with_another_variable_degrades_the_cluster_until_it_is_rebuilt(r
     wait_until(odd.serves, "n3 serves again")
     rebuild = first.raftctl("rebuild", odd.server_id)
     assert (rebuild.returncode, rebuild.stdout[:15]) == (0, "Replicas: equal")
+    wait_until(lambda: not any(host.problems() for host in cluster.hosts), "all health reports show the rebuild")
     assert cluster.outcome() == KEPT
 
 
