@@ -266,6 +266,8 @@ def test_the_present_passes_only_an_entry_that_stays_uncommitted(stamp, commit_i
     assert present(raft, 5000, 100, floor_ms) == expected
     raft.commit_index, raft.elapsed_ms = 2, 20_000
     assert present(raft, 5000, 100, advance_floor(raft, floor_ms)) == expected
+    raft.elapsed_ms = stamp[1] + 100
+    assert present(raft, 5000, 100, advance_floor(raft, floor_ms)) == present(raft, 5000, 100)
 
 
 @pytest.mark.parametrize("look", ["query", "metrics", "select"])
