@@ -135,7 +135,8 @@ def test_a_returning_voter_ends_the_refusals_although_nothing_is_left_to_commit(
 
 
 @pytest.mark.parametrize(
-    ("leader_commit", "is_disk_full", "expected"), [(1, False, False), (2, False, True), (1, True, True)]
+    ("leader_commit", "is_disk_full", "expected"),
+    [(1, False, False), (2, False, True), (9, False, True), (1, True, True)],
 )
 def test_a_follower_at_the_logs_limit_gives_up_on_a_leader_that_never_commits(leader_commit, is_disk_full, expected):
     follower = make_server("2", term=2)
@@ -146,7 +147,8 @@ def test_a_follower_at_the_logs_limit_gives_up_on_a_leader_that_never_commits(le
     follower.set_space(for_commands=False, for_entries=False)
     for _ in range(SETTINGS.stalled_disk_ticks):
         tick(follower)
-        follower.step("1", append_entries(2, "2@2", leader_commit=leader_commit))
+        # A follower that is far behind has no entry of the leader's term.
+        follower.step("1", append_entries(2, "2@2" if leader_commit <= 2 else "1@1", leader_commit=leader_commit))
         answers = sent(follower)
     assert ["lacks_room" in each for each in answers] == [expected]
 

@@ -268,13 +268,14 @@ class Follower(Role):
         The value of `lacks_room`, for which a leader that can't commit stays instead of stepping down.
 
         So it is false if the disk hangs. It is also false if the leader has never committed, and so can't answer reads,
-        while this server could commit as the leader, because it is only at the log's limit.
+        while this server could commit as the leader, because it is up to date, and only at the log's limit.
         """
         raft = self.raft
         if raft.has_space or raft.is_disk_stalled:
             return False
         has_leader_failed = self._age_ticks >= raft.settings.stalled_disk_ticks and not raft.has_committed_own_term
-        return not (has_leader_failed and raft.holds.entries and not raft.is_disk_full)
+        could_commit = raft.holds.entries and not raft.is_disk_full and self.leader_commit <= raft.log.last_index
+        return not (has_leader_failed and could_commit)
 
     @property
     def _match_index(self) -> int:
