@@ -9,6 +9,7 @@ import pytest
 from twisted.internet.task import Clock
 
 from tests.support.core_text import make_server
+from tests.support.watched import Watched
 from txraft.core.change import Change
 from txraft.errors import NOTHING_DONE, ChangeRefused, DiskFull, NoSpace, OutcomeUnknown
 from txraft.node import RaftNode
@@ -131,6 +132,30 @@ def test_reads_survive_a_short_pause_while_a_follower_is_full_and_one_is_down(cl
     cluster.resume(paused)
     cluster.run(2)
     assert isinstance(answer(cluster, leader.read(b"")), int)
+
+
+def test_a_follower_without_space_for_a_snapshot_counts_as_full() -> None:
+    cluster = Watched()
+    leader, (full, down) = cluster.elect(), cluster.followers
+    cluster.crash(full)
+    for _ in range(10):
+        assert isinstance(write(cluster, 10_000), int)
+    snapshot = answer(cluster, leader.snapshots.take())
+    cluster.run(2)
+    cluster.start(full)
+    cluster.servers[full].disk.fill(but_for=snapshot.size // 2)
+    cluster.run(3)
+    assert cluster.node(full).status().snapshots.failure and not cluster.node(full).status().storage.full
+    cluster.crash(down)
+    cluster.run(1)
+    for _ in range(20):
+        assert isinstance(answer(cluster, leader.propose(b"refused")), DiskFull)
+        assert isinstance(answer(cluster, leader.read(b"")), int)
+        cluster.run(0.3)
+    assert cluster.verdict(cluster.leader_id).problems[0].code == "snapshot_not_received"
+    cluster.servers[full].disk.fill(False)
+    cluster.run(3)
+    assert isinstance(write(cluster), int)
 
 
 def test_a_new_leader_that_needs_a_full_follower_refuses_reads_too(cluster: Cluster) -> None:

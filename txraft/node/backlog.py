@@ -204,6 +204,11 @@ class Backlog:
             yield Reason(reason_codes.SLOW_MACHINE, sentence, grace_s=USUAL_WAIT_S)
 
 
+def misses_entries(raft: Raft) -> bool:
+    """Return whether the leader has committed entries that this follower hasn't received, as before a snapshot."""
+    return raft.commit_index < known_commit_index(raft)
+
+
 def known_commit_index(raft: Raft) -> int:
     """Return the highest commit index that this server has heard of. It may be beyond the end of the local log."""
     return max(raft.commit_index, raft.role.leader_commit if isinstance(raft.role, Follower) else 0)

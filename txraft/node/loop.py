@@ -33,6 +33,7 @@ from txraft.core.leader import Leader
 from txraft.core.messages import CLIENT_MESSAGES, ClientMessage, Message, Report
 from txraft.core.raft import Persist, Raft, Ready
 from txraft.errors import NoSpace, ProtocolError
+from txraft.node.backlog import misses_entries
 from txraft.node.diagnosis.disk_space import DiskSpace
 from txraft.node.diagnosis.log_lines import LogLines
 from txraft.node.leadership import Succession
@@ -358,7 +359,8 @@ class Loop:
         self._disk_space.update(raft)
         self._snapshots.update(raft, lacking)
         limit = self._snapshots.limit
-        is_refusing = limit.is_reached or self._disk_space.problem or not self._server.may_share_state
+        is_disk_full = self._disk_space.problem or (self._snapshots.receiver.failure and misses_entries(raft))
+        is_refusing = limit.is_reached or is_disk_full or not self._server.may_share_state
         raft.set_space(for_commands=not is_refusing, for_entries=not limit.is_held)
 
     def _write(self, raft: Raft, persist: Persist) -> bool:

@@ -20,6 +20,7 @@ from txraft.core.messages import Refusal, RefusalReason
 from txraft.core.progress import Progress, ReplicationState
 from txraft.core.quorum import VoteResult, majority_size, vote_result
 from txraft.core.raft import Raft
+from txraft.node.backlog import misses_entries
 from txraft.node.local_server import LocalServer
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.node.requests.admission import Admission
@@ -187,7 +188,7 @@ def _snapshot_problems(raft: Raft, snapshots: SnapshotsStatus, private: str) -> 
         yield Reason(reason_codes.LOG_FULL, sentence, is_out=True)
     if snapshots.failure:
         sentence = f"This server needs a snapshot and can't receive it: {snapshots.failure}."
-        yield Reason(reason_codes.SNAPSHOT_NOT_RECEIVED, sentence)
+        yield Reason(reason_codes.SNAPSHOT_NOT_RECEIVED, sentence, is_out=misses_entries(raft))
 
 
 def _full_log(snapshots: SnapshotsStatus, does: str, allowed: str) -> str:

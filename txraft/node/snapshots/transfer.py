@@ -148,7 +148,9 @@ class SnapshotSender:
         if not kept or kept[0].meta.last_index < leader.raft.log.base_index:
             return  # The newest snapshot was damaged and is gone. A new one is being taken.
         snapshot = kept[0]
-        outgoing = _Outgoing(leader, server_id, snapshot, self._clock.seconds())
+        # The start of a transfer counts as progress, unless the peer has no space, and may refuse each new offer.
+        offset = 0 if leader.snapshots.transfers[server_id].progress.lacks_space else -1
+        outgoing = _Outgoing(leader, server_id, snapshot, self._clock.seconds(), offset=offset)
         self._outgoing[server_id] = outgoing
         leader.snapshots.begun(server_id, snapshot.meta.last_index)
         opened = self._store.open(snapshot)
