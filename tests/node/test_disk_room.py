@@ -144,17 +144,17 @@ def test_a_follower_without_space_for_a_snapshot_counts_as_full() -> None:
     cluster.run(2)
     cluster.start(full)
     cluster.servers[full].disk.fill(but_for=snapshot.size // 2)
+    cluster.servers[full].snapshot_seconds = lambda: 0.03  # So each offer is pending for a few ticks.
     cluster.run(3)
     assert cluster.node(full).status().snapshots.failure and not cluster.node(full).status().storage.full
     cluster.crash(down)
     cluster.run(1)
-    for _ in range(20):
-        assert isinstance(answer(cluster, leader.propose(b"refused")), DiskFull)
-        assert isinstance(answer(cluster, leader.read(b"")), int)
-        cluster.run(0.3)
+    assert not cluster.run_until(lambda: raft(leader).leader().has_space, 60), "new offers are no progress"
+    assert isinstance(answer(cluster, leader.propose(b"refused")), DiskFull)
+    assert isinstance(answer(cluster, leader.read(b"")), int)
     assert cluster.verdict(cluster.leader_id).problems[0].code == "snapshot_not_received"
     cluster.servers[full].disk.fill(False)
-    cluster.run(3)
+    assert cluster.run_until(lambda: raft(leader).leader().has_space, 15)
     assert isinstance(write(cluster), int)
 
 
