@@ -331,7 +331,7 @@ class Reconfiguration:
         :raises ChangeRefused: the change isn't possible, or not now.
         """
         raft = self._raft
-        if full := raft.leader().full_voters:
+        if full := raft.role.full_voters:
             raise ChangeRefused(lack_of_space(full))
         if not raft.has_committed_own_term:
             # Otherwise the changes of two leaders could have quorums without a common server: Ongaro, "bug in

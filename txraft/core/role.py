@@ -35,6 +35,8 @@ class Role:
     name: ClassVar[str]
     HANDLERS: ClassVar[dict[type, Callable[[Any, str, Any], None]]]
     leader_id: str | None = None
+    full_voters: tuple[str, ...] = ()
+    """Always empty, unless this server leads. See `Leader.full_voters`."""
 
     def __init__(self, raft: Raft) -> None:
         self.raft = raft

@@ -230,9 +230,10 @@ class Loop:
         elif taker.replay_s > taker.limit_s:
             self._replay_limit.tick(raft)
         self._keyed.tick()
-        self._state.clock_floor_ms = advance_floor(raft, self._state.clock_floor_ms)
-        if isinstance(raft.role, Leader) and raft.role.full_voters:
-            self._intake.end_blocked(raft.role)
+        if self._state.clock_floor_ms or raft.commit_index < raft.log.last_index:
+            self._state.clock_floor_ms = advance_floor(raft, self._state.clock_floor_ms)
+        if raft.role.full_voters:
+            self._intake.end_blocked(raft.leader())
         self._succession.tick(raft)
         self._round_trips.tick(raft)
         if self._joining.has_work:

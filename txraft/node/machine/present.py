@@ -32,12 +32,13 @@ Reads can continue for hours without a commit, as with full disks, and tokens mu
 
 def advance_floor(raft: Raft, floor_ms: int) -> int:
     """
-    Return the `floor_ms` for `present`, given the previous one. Call this at each tick.
+    Return the `floor_ms` for `present`, given the previous one. Call this at each tick, unless the previous one is 0
+    and all entries are committed.
 
     The floor remains when the commits resume. Otherwise the clocks would jump back until the entries are applied. It
     falls with the elapsed time, which a restarted leader resumes from its log.
     """
-    log, limit_ms = raft.log, raft.elapsed_ms - MAX_STOP_MS
+    log, limit_ms = raft.log, max(0, raft.elapsed_ms - MAX_STOP_MS)
     is_overdue = raft.commit_index < log.last_index and log.elapsed_ms(raft.commit_index + 1) < limit_ms
     return limit_ms if is_overdue else min(floor_ms, limit_ms)
 

@@ -286,7 +286,7 @@ class Joining:
                 del self._applicants[key]
         # An operator's `cancel` or `remove` dismisses an applicant only when its entry is committed.
         is_busy = self._own_change is not None or raft.commit_index < raft.memberships.current_index
-        if is_busy or raft.leader().full_voters:
+        if is_busy or raft.role.full_voters:
             return
         change = rules.next_change(raft.membership, self._applicants.values(), self._silent_s(raft), now)
         if change is not None:

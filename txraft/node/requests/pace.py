@@ -126,7 +126,7 @@ class Pace:
         """
         server = self._server
         raft = self._server.live
-        if raft is None or (isinstance(raft.role, Leader) and raft.role.full_voters):
+        if raft is None or raft.role.full_voters:
             return False  # Commands are refused.
         if server.are_commands_held or server.refuses_commands:
             return True
