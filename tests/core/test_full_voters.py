@@ -105,6 +105,17 @@ def test_a_leaders_own_full_disk_counts_like_a_peers(members, peers, expected):
     assert full_voters(leader) == expected
 
 
+def test_a_full_leader_steps_down_although_a_silent_voter_once_lacked_space():
+    """Server 3 was only at the log's limit, and can now elect server 2."""
+    leader = leading()
+    run(leader, 1, s3="tight")
+    propose(leader, [b"a"])
+    flush(leader, persist=False)
+    leader.write_refused()
+    run(leader, LONG, s2="ok")
+    assert full_voters(leader) == "steps down"
+
+
 def test_a_short_lack_of_space_refuses_nothing():
     leader = leading()
     for _ in range(5):

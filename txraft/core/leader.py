@@ -266,7 +266,7 @@ class Leader(Role):
         But if such peers have no space, a new leader would probably need them too, and couldn't even answer reads
         without committing its first entry. So this leader stays, unless the other voters with space are a quorum. A
         silent voter is judged by its last answer, since it may only be cut off from this leader. This server's own full
-        disk counts like a peer's.
+        disk counts like a peer's, but then every silent voter is assumed to have space, since answers get outdated.
         """
         raft = self.raft
         settings = raft.settings
@@ -283,7 +283,9 @@ class Leader(Role):
                 working.append(server_id)
             elif progress.lacks_space and raft.membership.is_voter(server_id):
                 full.append(server_id)
-        with_space = (server_id for server_id, progress in self.progress.items() if not progress.lacks_space)
+        with_space = [server_id for server_id, progress in self.progress.items() if not progress.lacks_space]
+        if raft.server_id in full:
+            with_space += filter(self.is_silent, self.progress)
         if is_quorum(raft.membership, working):
             self.full_voters = ()
         elif is_quorum(raft.membership, working + full) and not is_quorum(raft.membership, with_space):
