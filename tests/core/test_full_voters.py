@@ -67,6 +67,7 @@ def run(leader, ticks, match_index=2, **peers):
         ("1,2,3,4,5", "full full - -", "2,3"),
         ("1,2,3,4,5", "ok full gone -", "3"),
         ("1,2,3,4,5", "full - - -", "steps down"),
+        ("1,2,3,4,5", "full gone gone -", "steps down"),
         # Servers 2, 4 and 5 may hear each other, and could commit.
         ("1,2,3,4,5", "ok full - -", "steps down"),
         ("1,4,5<1,2,3", "ok ok full full", "4,5"),
