@@ -32,11 +32,11 @@ Reads can continue for hours without a commit, as with full disks, and tokens mu
 
 def advance_floor(raft: Raft, floor_ms: int) -> int:
     """
-    Return the `floor_ms` for `present`, given the previous one. Call this at each tick, unless the previous one is 0
-    and all entries are committed.
+    Return the lowest elapsed time that queries may see (the *floor*), given its previous value. Call this each tick.
 
-    The floor remains when the commits resume. Otherwise the clocks would jump back until the entries are applied. It
-    falls with the elapsed time, which a restarted leader resumes from its log.
+    The floor rises while an entry has been uncommitted for over `MAX_STOP_MS`. It stays when commits resume, or the
+    clocks would jump back until those entries are applied. It drops only if the cluster's elapsed time does, as after a
+    leader's restart. A floor of 0 doesn't change while all entries are committed, so the caller may then skip this.
     """
     log, limit_ms = raft.log, max(0, raft.elapsed_ms - MAX_STOP_MS)
     is_overdue = raft.commit_index < log.last_index and log.elapsed_ms(raft.commit_index + 1) < limit_ms

@@ -125,7 +125,11 @@ class _Read(msgspec.Struct, eq=False):
 
 
 class _ReadBatch(msgspec.Struct, eq=False):
-    """The reads of one reactor turn, which share a read index. `deadline` applies unless this server can commit."""
+    """
+    The reads of one reactor turn, which share a read index.
+
+    `deadline` applies while this server doesn't lead, or leads but can't commit because of `Leader.full_voters`.
+    """
 
     reads: deque[_Read]
     deadline: float = 0.0
