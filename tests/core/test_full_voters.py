@@ -117,6 +117,14 @@ def test_a_full_leader_steps_down_although_a_silent_voter_once_lacked_space():
     assert full_voters(leader) == "steps down"
 
 
+def test_a_leader_steps_down_once_it_hears_no_quorum_even_with_the_full_voters():
+    leader = leading("1,2,3,4,5")
+    run(leader, LONG, s2="full", s3="full", s4="full", s5="full")
+    assert full_voters(leader) == "2,3,4,5"
+    run(leader, SETTINGS.full_disk_ticks + LONG, s2="full")
+    assert full_voters(leader) == "steps down"
+
+
 def test_a_short_lack_of_space_refuses_nothing():
     leader = leading()
     for _ in range(5):
