@@ -50,7 +50,7 @@ def other_modules():
 
 def test_no_other_module_writes_the_records():
     records = Provenance, OwnReplay, Probation, Comparison
-    fields = {"is_trusted", *(each.name for record in records for each in attrs.fields(record))}
+    fields = {"is_confirmed", "is_trusted", *(each.name for record in records for each in attrs.fields(record))}
     written = [
         f"{name}: {ast.unparse(node)}"
         for name, tree in other_modules()

@@ -25,7 +25,7 @@ from txraft.deploy.verification import (
 )
 
 UNCERTAIN = OverrideReason.NO_EVIDENCE, OverrideReason.SAME_OUTCOMES
-QUESTIONS = {"verdict", "worst_mismatch"}
+QUESTIONS = {"is_replay_check", "verdict", "worst_mismatch"}
 EVENTS = [name for name, each in vars(Verification).items() if inspect.isfunction(each) and name[0] != "_"]
 EVENTS = [name for name in EVENTS if name not in QUESTIONS]
 
@@ -44,6 +44,7 @@ def require_invariants(verification, state):
     """Check what the records' docstrings state."""
     known, replay, comparison = verification.provenance, verification.replay, verification.comparison
     recent, unsettled = known.since_equivalent, replay.unsettled
+    assert verification.is_confirmed == (not known.unconfirmed)
     assert verification.is_trusted == (not known.unconfirmed and not state.has_inactive_code)
     assert bool(known.unconfirmed) == bool(known.unconfirmed_index)
     assert bool(recent.cause) == bool(recent.first_index)

@@ -150,7 +150,7 @@ class Deployments:
         Whether to stop applying entries during a shutdown: the state is still confirmed, but this server's code isn't
         the active code, so further entries could make the state wrong.
         """
-        return self.hand_over.is_leaving and self._state.has_inactive_code and not self._state.provenance.unconfirmed
+        return self.hand_over.is_leaving and self._state.has_inactive_code and self._verification.is_confirmed
 
     @property
     def served_index(self) -> int:
@@ -220,7 +220,7 @@ class Deployments:
             has_failed=state.failure is not None,
             unconfirmed=state.provenance.unconfirmed,
             unconfirmed_index=state.provenance.unconfirmed_index,
-            verdict=self._verdict(raft) if state.provenance.unconfirmed else Verdict.UNVERIFIED,
+            verdict=Verdict.UNVERIFIED if self._verification.is_confirmed else self._verdict(raft),
             dispute=self._verification.replay.dispute,
             tentative_index=self._verification.tentative_index,
             changed_index=state.changed_index,
@@ -268,7 +268,7 @@ class Deployments:
         Whether a migration has just switched this server to the new class, while the log still has the old code as
         active.
         """
-        has_inactive_code = self._state.has_inactive_code and not self._state.provenance.unconfirmed
+        has_inactive_code = self._state.has_inactive_code and self._verification.is_confirmed
         return has_inactive_code and self._served_under is not None and self._served_under is self._table.code
 
     @property
@@ -452,7 +452,7 @@ class Deployments:
         self.needs_evaluation = False
         self._evaluated_trust = self._verification.trust_key
         self._fit_check.require_fit(raft, facts)
-        if not state.provenance.unconfirmed:
+        if self._verification.is_confirmed:
             self.replays.forget()
         if self._verification.is_trusted:
             if self._served_under is not None and self._served_under != facts.active:
@@ -576,7 +576,7 @@ class Deployments:
         raft = self._server.raft
         if raft is None or self._table.code is None:
             return None
-        return self.confirmed_peers(raft) + ([] if self._state.provenance.unconfirmed else [raft.server_id])
+        return self.confirmed_peers(raft) + ([raft.server_id] if self._verification.is_confirmed else [])
 
     def with_majority(self) -> Collection[str] | None:
         """

@@ -56,7 +56,7 @@ class FitCheck:
             return
         # New code may produce different rows from old commands, and an SQL script may fail on those. So wait for a
         # confirmed state.
-        is_unsure = self._state.provenance.unconfirmed and self._extras.has_failed_script
+        is_unsure = not self._state.verification.is_confirmed and self._extras.has_failed_script
         if not is_unsure or next_step(facts) is not Step.NOTHING:
             raise WrongVersion(self._refusal)
 

@@ -125,7 +125,7 @@ class Protection(Extension):
             self.replicas.applied(raft, run)
             self._gate.applied(raft)
             self._state.extras.check_variables()
-        elif self._state.provenance.unconfirmed_index:
+        elif not self._verification.is_confirmed:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
         if is_trusted and not is_check and not self.deployments.is_busy:
             return False
@@ -187,7 +187,7 @@ class Protection(Extension):
 
         return {
             rows.REBUILDING: lambda _: self.replicas.quarantine.rebuild_index,
-            rows.UNCONFIRMED: lambda _: state.provenance.unconfirmed_index,
+            rows.UNCONFIRMED: lambda _: not verification.is_confirmed,
             # While a replay is being verified, snapshots are refused anyway, so skip the search of the remaining log.
             rows.AWAITS_OTHER_CODE: lambda raft: not verification.is_verifying and awaits_other_code(raft, state),
             rows.OTHER_FORMAT: lambda raft: (

@@ -66,7 +66,7 @@ class Reporter:
             return Quarantined(None, why=why, advice="try again when it has restarted")
         leader = self._server.not_leader(raft)
         why = "this server is on standby during a deployment"
-        if self._state.provenance.unconfirmed and not self._state.has_inactive_code:
+        if not (self._state.verification.is_confirmed or self._state.has_inactive_code):
             why = "this server's state isn't confirmed yet"
         if leader.leader_id is None:
             return Quarantined(

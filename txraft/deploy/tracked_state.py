@@ -99,7 +99,7 @@ class TrackedState(State):
         Whether this server must get its snapshots from the leader: its code isn't the active code, and either its state
         may be wrong, or the active code may be unable to read its snapshots.
         """
-        return self.has_inactive_plugin or (self.has_inactive_code and bool(self.provenance.unconfirmed))
+        return self.has_inactive_plugin or (self.has_inactive_code and not self.verification.is_confirmed)
 
     @property
     def has_new_versions(self) -> bool:

@@ -257,15 +257,18 @@ class Verification:
     """
     Holds all that is known about the correctness of one server's state. Only its events change that.
 
-    :ivar is_trusted: whether the state is confirmed, and this server runs the active code. It is an attribute because
-        it is read for each command. Only this class assigns it.
+    These two questions are attributes, because they are read for each command. Only this class assigns them.
+
+    :ivar is_confirmed: whether the state is known to equal what the active code computes. If not, `provenance` has the
+        cause.
+    :ivar is_trusted: whether the state is confirmed, and this server runs the active code.
     """
 
     def __init__(self, state: AppliedState) -> None:
         self.provenance = Provenance()
         self.replay = OwnReplay()
         self.comparison = Comparison()
-        self.is_trusted = True
+        self.is_confirmed = self.is_trusted = True
         self._state = state
 
     # -- questions
@@ -314,7 +317,7 @@ class Verification:
         which also replays commands from before the deployment.
         """
         comparison = self.comparison
-        has_differed = bool(self.provenance.unconfirmed) and comparison.last.result is Result.DIFFERS
+        has_differed = not self.is_confirmed and comparison.last.result is Result.DIFFERS
         has_differed |= comparison.replaced is not None
         return has_differed and self._state.has_inactive_code and not comparison.is_new_member
 
@@ -326,6 +329,10 @@ class Verification:
         server avoids snapshots that would persist such data.
         """
         return self.comparison.outlier_origin not in (None, self._state.origin)
+
+    def is_replay_check(self, index: int) -> bool:
+        """Return whether the replay must pause at the check at `index`, and reproduce a digest."""
+        return index == self.replay.check_index
 
     def worst_mismatch(self, overlaps: Sequence[Overlap]) -> Mismatch | None:
         """
@@ -384,7 +391,7 @@ class Verification:
 
     def progressed(self, applied_index: int, is_current: bool) -> None:
         """A tick has passed. `is_current`: the server has applied an entry of its leader's term."""
-        if self.provenance.unconfirmed:
+        if not self.is_confirmed:
             self.replay.caught_up_index = NO_END
         elif is_current and self.replay.caught_up_index == NO_END:
             self.replay.caught_up_index = applied_index
@@ -405,7 +412,7 @@ class Verification:
         known.unconfirmed = max(known.unconfirmed, cause)
         known.unconfirmed_index = min(known.unconfirmed_index or first_index, first_index)
         known.since_equivalent = known.since_equivalent.including(first_index, cause)
-        self.is_trusted = False
+        self.is_confirmed = self.is_trusted = False
 
     def restored(self) -> list[BecameEquivalent]:
         """A snapshot has replaced the state. Only confirmed states are written to snapshots."""
@@ -445,7 +452,7 @@ class Verification:
             found = Confirmation(own.index, is_live=found.is_live)
         effects = self._verify_digest(own, found)
         self.advanced_to(own.index)
-        if self.provenance.unconfirmed:
+        if not self.is_confirmed:
             self.comparison.last = found
         elif found.result is Result.DIFFERS:
             # Ask for a new check rather than a snapshot. It shows whether the other servers have the same wrong state.
@@ -463,7 +470,7 @@ class Verification:
     def _verify_digest(self, own: DigestReport, found: Confirmation) -> list[Effect]:
         """Record whether `own` contradicts the digests in the log, or this server's digest from before its restart."""
         replay = self.replay
-        is_awaited = own.index == replay.check_index and self.is_computed_by_active_code
+        is_awaited = self.is_replay_check(own.index) and self.is_computed_by_active_code
         is_replay_check = is_awaited and not own.problem
         if is_replay_check and found.is_equivalent:
             self._verify_up_to(own.index)
@@ -575,15 +582,14 @@ class Verification:
     def standby_ticked(self, is_replaying: bool, can_compare: bool) -> None:
         """A tick has passed. A standby passes once it has caught up, unless a comparison differs or is pending."""
         comparison = self.comparison
-        is_confirmed = not self.provenance.unconfirmed
-        if is_confirmed and comparison.last.result is Result.DIFFERS:
+        if self.is_confirmed and comparison.last.result is Result.DIFFERS:
             comparison.last = Confirmation()
         comparison.is_new_member &= not comparison.has_passed
         if comparison.last.result is Result.DIFFERS:
             comparison.has_passed = False
         elif self._state.has_inactive_code and not is_replaying:
             is_live = comparison.last.is_live and comparison.last.result in (Result.EQUAL, Result.INCOMPARABLE)
-            comparison.has_passed |= is_live or is_confirmed or not can_compare
+            comparison.has_passed |= is_live or self.is_confirmed or not can_compare
 
     def comparison_expired(self) -> None:
         """The last comparison may be outdated, so only a new one counts."""
@@ -674,7 +680,8 @@ class Verification:
         self._update_trust()
 
     def _update_trust(self) -> None:
-        self.is_trusted = not (self._state.has_inactive_code or self.provenance.unconfirmed)
+        self.is_confirmed = not self.provenance.unconfirmed
+        self.is_trusted = self.is_confirmed and not self._state.has_inactive_code
 
     # -- the verification of the replay
 

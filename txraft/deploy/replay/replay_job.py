@@ -136,7 +136,7 @@ def replay(state: TrackedState, request: ReplayRequest, runs: Iterable[EntryRun]
             _require_digest(state, request.expected, alive)
         if state.checksums.stops[:1] == [run.last_index]:
             _require_checksums(state, request)
-    if state.provenance.unconfirmed_index:
+    if not state.verification.is_confirmed:
         raise WrongVersion(f"it doesn't hold the code that was active at entry {state.provenance.unconfirmed_index}")
 
 

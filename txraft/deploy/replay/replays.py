@@ -122,7 +122,7 @@ class Replays:
         state = self._state
         if self._child is not None or state.is_confirmed_by(self._snapshots.newest_index):
             return Replay.RUNNING
-        if not (state.provenance.unconfirmed and self._can_help) or self.archive is None:
+        if self._verification.is_confirmed or not self._can_help or self.archive is None:
             return Replay.NO
         if self._tolerance is not Tolerance.NONE:
             return Replay.OTHER_RESULTS if self._tolerance is Tolerance.RESULTS else Replay.LACKS_LIBRARIES
@@ -162,7 +162,7 @@ class Replays:
             return
         if state.has_inactive_code and active != self._probed[0]:
             self._begin_probe(active)
-        if not state.provenance.unconfirmed and self.archive is not None:
+        if self._verification.is_confirmed and self.archive is not None:
             self._prune(raft, self.archive, active)
 
     def forget(self) -> None:

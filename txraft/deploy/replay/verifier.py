@@ -137,9 +137,9 @@ class ReplayVerifier:
         self._checksums.prune(self._state.agreed_index(self._server.identity.server_id))
 
     def _write(self, term: int, index: int) -> None:
-        state = self._state
         is_tentative = self._replay.is_starting and self._verification.tentative_index
-        if state.provenance.unconfirmed or self._replay.check_index or is_tentative or not self._server.may_share_state:
+        may_be_wrong = not self._verification.is_confirmed or self._replay.check_index or is_tentative
+        if may_be_wrong or not self._server.may_share_state:
             self._checksums.remember(index)
             return
         record = self._checksums.export(self._server.identity.cluster_id, term, index)
@@ -170,9 +170,7 @@ class ReplayVerifier:
         Only the peers in `asking` are compared again. The others keep their old value, because each change of this
         result causes a status message to all peers.
         """
-        for sender, record in (
-            self._notices.fresh().items() if asking and not self._state.provenance.unconfirmed else ()
-        ):
+        for sender, record in self._notices.fresh().items() if asking and self._verification.is_confirmed else ():
             if sender in asking and self._checksums.agrees_with(record):
                 self._agrees = self._agrees | {sender: record.index}
         return self._agrees

@@ -90,7 +90,7 @@ class Replicas:
         Whether this server's state may be wrong, because changed code computed it, or its replay didn't match the
         original run.
         """
-        return bool(self._state.provenance.unconfirmed)
+        return not self._state.verification.is_confirmed
 
     @property
     def findings(self) -> Findings | None:
@@ -118,7 +118,7 @@ class Replicas:
         self.quarantine.update(raft)
         verification = self._state.verification
         # After a recovery, the cluster has a new id. The digests recorded under the old id can still confirm a replay.
-        needs_evidence = verification.provenance.unconfirmed or verification.replay.check_index
+        needs_evidence = not verification.is_confirmed or verification.replay.check_index
         findings = self._table.last if needs_evidence else self.findings
         if findings is not None:
             self.scans.applied(findings, is_check=findings.current.at.index >= run.first_index)
@@ -274,9 +274,7 @@ class Replicas:
             raft = self._server.leadership().raft
         except Refusal as refusal:
             return fail(refusal)
-        if why := self.checks.why_not(raft, self.findings) or (
-            _UNCONFIRMED_LEADER if self._state.provenance.unconfirmed_index else ""
-        ):
+        if why := self.checks.why_not(raft, self.findings) or (_UNCONFIRMED_LEADER if self.is_unconfirmed else ""):
             return fail(CheckRefused(f"the replicas can't be compared: {why}"))
         findings, active = self.findings, self._table.code
         is_of_switch = findings and active and findings.current.at.index <= active.first_index + 1
@@ -311,7 +309,7 @@ class Replicas:
         findings = self.findings
         if server_id not in members:
             raise CheckRefused(f"{server_id} is not a member of this cluster; the members are {', '.join(members)}")
-        if self._state.provenance.unconfirmed_index:
+        if self.is_unconfirmed:
             raise CheckRefused(_UNCONFIRMED_LEADER)
         if findings is not None and server_id in findings.changed:
             if keep:

@@ -139,7 +139,7 @@ class OwnDigest:
         can_hash = self._digester.machine is not None
         if verification.may_have_missed_check and can_hash and should_compute_digest(raft, findings):
             verification.missed_check_reached(index)
-        is_replayed = index == verification.replay.check_index and self._table.code is not None
+        is_replayed = verification.is_replay_check(index) and self._table.code is not None
         last = verification.comparison.last
         has_differed = verification.provenance.unconfirmed > Unconfirmed.DIGEST and last.result is Result.DIFFERS
         if findings.current.check.attempt:
@@ -152,7 +152,7 @@ class OwnDigest:
             # the transfer.
             self.report = self.new_report(index, problem=_UNCONFIRMED, changed_parts=last.parts)
         elif is_replayed or self._needs_digest(raft, findings):
-            if is_replayed or self._state.provenance.unconfirmed_index:
+            if is_replayed or not verification.is_confirmed:
                 self.confirming = Confirmation(index, is_live=not self._server.is_replaying)
             self._digest(raft, findings.current, self._must_scan(raft, findings.current))
             self.confirm(raft)
@@ -167,11 +167,11 @@ class OwnDigest:
         if self.confirming is None or not self._scans.has_running_sums:
             return round_.is_scan
         is_first = self._state.has_inactive_code and not self._has_scanned
-        is_live = self.confirming.is_live and round_.at.index != self._verification.replay.check_index
+        is_live = self.confirming.is_live and not self._verification.is_replay_check(round_.at.index)
         return (is_first or (round_.is_scan and is_live)) and not self._deployment.is_switch_near(raft)
 
     def _needs_digest(self, raft: Raft, findings: Findings) -> bool:
-        if self._state.provenance.unconfirmed_index:
+        if not self._verification.is_confirmed:
             return should_compute_digest(raft, findings)
         # Skip a check if a later one is in the log. Otherwise a server that is replaying or catching up would hash its
         # state many times.
@@ -289,7 +289,7 @@ class OwnDigest:
         # A leader doesn't wait for reports. While unconfirmed, it holds back all proposals, including those reports.
         is_waiting = self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S and not isinstance(raft.role, Leader)
         peers = self._deployment.confirmed_peers(raft)
-        found = confirm(raft, findings, own, peers, is_waiting and bool(self._state.provenance.unconfirmed))
+        found = confirm(raft, findings, own, peers, is_waiting and not self._verification.is_confirmed)
         if found is None:
             return
         may_be_wrong_sum = found.result is Result.DIFFERS and self.uses_sums and not self._has_scanned

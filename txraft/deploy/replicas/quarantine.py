@@ -46,6 +46,7 @@ class Quarantine:
         self.shared: Mapping[str, int] = {}
         self._server = server
         self._state = state
+        self._verification = state.verification
         self._table = state.sessions.comparisons
         # The restriction has no health reason, because each server already reports all differences from the comparison
         # table.
@@ -96,7 +97,7 @@ class Quarantine:
             # Record this separately, because a rebuild clears the difference in `findings`.
             is_outlier = bool(findings.outliers({raft.server_id: self._server.identity.incarnation}))
             agreed_index = 0 if self.rebuild_index else findings.agreed.get(raft.server_id, Point()).index
-            self._state.verification.snapshots_compared(is_outlier, agreed_index)
+            self._verification.snapshots_compared(is_outlier, agreed_index)
 
     def _is_cleared(self, raft: Raft) -> bool:
         """
@@ -147,9 +148,8 @@ class Quarantine:
         ]
         alarm = self._own_alarm
         # Don't save a state that is merely unconfirmed, since no client has seen it.
-        if (alarm is None and not indexes) or (
-            self._state.provenance.unconfirmed_index and not (alarm and alarm.parts)
-        ):
+        is_merely_unconfirmed = not (self._verification.is_confirmed or (alarm and alarm.parts))
+        if (alarm is None and not indexes) or is_merely_unconfirmed:
             return succeed(None)
         return self.rebuilder.save(offer, max(indexes, default=self.rebuild_index))
 
@@ -160,7 +160,7 @@ class Quarantine:
         """
         if not self.rebuild_index:
             self.rebuilder.advance(
-                raft, self._state.provenance.unconfirmed_index, lambda: bool(self._state.provenance.unconfirmed)
+                raft, self._state.provenance.unconfirmed_index, lambda: not self._verification.is_confirmed
             )
 
     def reasons(self) -> Iterator[Reason]:
@@ -175,7 +175,7 @@ class Quarantine:
             yield Reason(reason_codes.DIVERGED, f"The rebuild of this server has to wait: {self.rebuilder.problem}.")
         # Don't warn on a standby. It has already been restarted, and won't be the last old server, whose state is
         # copied to all others.
-        if self._state.verification.has_unchecked_rebuild and not self._state.has_inactive_code:
+        if self._verification.has_unchecked_rebuild and not self._state.has_inactive_code:
             server_id = self._server.identity.server_id
             yield Reason(reason_codes.DIVERGED, _UNCHECKED.format(server_id), server_id)
 
