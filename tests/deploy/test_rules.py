@@ -49,6 +49,33 @@ def test_only_a_confirmed_server_with_the_active_code_and_its_versions_serves_or
         assert may.serve == may.append == may.count_time == (fingerprint == "old" and not unconfirmed and not awaits)
 
 
+HELD = "must_not_append holds_time"
+REFUSING = f"{HELD} refuses_clients is_busy"
+LIMITS = {
+    # stage: as a follower, as a new leader, as a current leader, as one that can answer queries in a hand-over
+    Stage.SERVING: (HELD, f"{HELD} is_busy", "", ""),
+    Stage.TENTATIVE: (HELD, *[f"{HELD} is_busy"] * 3),
+    Stage.HANDING_OVER: (
+        REFUSING,
+        REFUSING,
+        "holds_time refuses_clients is_busy",
+        "holds_time refuses_commands is_busy",
+    ),
+    Stage.SWITCHING: [REFUSING] * 4,
+    Stage.STANDBY: [REFUSING] * 4,
+    Stage.UNCONFIRMED: [f"{REFUSING} must_not_lead"] * 4,
+    Stage.OVERRIDDEN: [REFUSING] * 4,
+}
+
+
+@pytest.mark.parametrize("stage", Stage)
+def test_the_limits_of_each_stage_and_role(stage):
+    for is_leader, is_current, answers_queries in itertools.product([False, True], repeat=3):
+        column = is_leader * (1 + is_current * (1 + answers_queries))
+        limits = switch.limits_of(stage, is_leader, is_current, answers_queries)
+        assert {name for name, is_set in limits._asdict().items() if is_set} == {*LIMITS[stage][column].split()}
+
+
 @pytest.mark.parametrize(
     ("facts", "step"),
     [

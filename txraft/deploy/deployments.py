@@ -25,7 +25,7 @@ from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, re
 from txraft.deploy.rules.facts import Facts, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.snapshots import CONFIRMATION, NEW_CODE
-from txraft.deploy.rules.switch import MAY, Step
+from txraft.deploy.rules.switch import Step
 from txraft.deploy.statuses import PeerStatuses
 from txraft.deploy.switch.hand_over import HandOver
 from txraft.deploy.switch.standby import HostFiles, SnapshotRequests
@@ -466,15 +466,16 @@ class Deployments:
             self._served_under = self._table.code
         if leader is not None and not self._awaits_own_entry(raft):
             self._take_step(switch.next_step(facts), leader, facts)
-        may = MAY[switch.stage_of(facts)]
+        answers_queries = facts.is_handing_over and self.hand_over.answers_queries
+        limits = switch.limits_of(switch.stage_of(facts), leader is not None, facts.is_current, answers_queries)
         was_held = server.must_not_append
         was_on_standby = server.refuses_clients
-        server.must_not_append = not (may.append and leader is not None and facts.is_current)
-        server.hold_time(raft, self, server.must_not_append or not may.count_time)
-        server.refuses_commands = not (may.serve or server.must_not_append) and self.hand_over.answers_queries
-        server.refuses_clients = not (may.serve or server.refuses_commands)
-        server.must_not_lead = not may.lead
-        self.is_busy = not may.serve or (server.must_not_append and leader is not None)
+        server.must_not_append = limits.must_not_append
+        server.must_not_lead = limits.must_not_lead
+        server.refuses_commands = limits.refuses_commands
+        server.refuses_clients = limits.refuses_clients
+        server.hold_time(raft, self, limits.holds_time)
+        self.is_busy = limits.is_busy
         # Don't take a snapshot after a replay that differs only in results, because a restart in the old environment
         # can still restore the original results.
         self._needs_snapshot |= state.has_inactive_code or not self._verification.is_undisputed_replay

@@ -90,6 +90,42 @@ def stage_of(facts: Facts) -> Stage:
     return Stage.TENTATIVE if awaits_evidence(facts, facts.knows_voters) else Stage.SERVING
 
 
+class Limits(NamedTuple):
+    """
+    The restrictions that a deployment puts on a server. `LocalServer` documents the first four.
+
+    :ivar holds_time: the replicated clock is paused.
+    :ivar is_busy: the server refuses or delays commands.
+    """
+
+    must_not_append: bool
+    must_not_lead: bool
+    refuses_commands: bool
+    refuses_clients: bool
+    holds_time: bool
+    is_busy: bool
+
+
+def limits_of(stage: Stage, is_leader: bool, is_current: bool, answers_queries: bool) -> Limits:
+    """
+    Return the restrictions of a server in `stage`.
+
+    :param is_current: see `Facts.is_current`. Until then, a leader doesn't know which code is active.
+    :param answers_queries: see `HandOver.answers_queries`. It matters only for a leader that is handing over.
+    """
+    may = MAY[stage]
+    appends = may.append and is_leader and is_current
+    serves_only_queries = not may.serve and appends and answers_queries
+    return Limits(
+        must_not_append=not appends,
+        must_not_lead=not may.lead,
+        refuses_commands=serves_only_queries,
+        refuses_clients=not (may.serve or serves_only_queries),
+        holds_time=not (appends and may.count_time),
+        is_busy=not may.serve or (is_leader and not appends),
+    )
+
+
 # -- the leader
 
 
