@@ -37,20 +37,24 @@ replay by the old code, because it would otherwise drop its writes to new fields
 
 These terms have one meaning each in this package:
 
-| term      | meaning                                                                                          |
-|-----------|--------------------------------------------------------------------------------------------------|
-| confirmed | the state is known to equal what the active code computes                                        |
-| trusted   | the state is confirmed, and this server runs the active code. Only then may clients see it       |
-| verified  | only for a replay: it has reproduced the recorded digests and checksums, its *evidence*          |
-| digest    | the hash of a state                                                                              |
-| mismatch  | a difference from the evidence. A *dispute* is one that proves the active code's state wrong     |
+| term        | meaning                                                                                        |
+|-------------|------------------------------------------------------------------------------------------------|
+| confirmed   | the state is known to equal what the active code computes                                      |
+| trusted     | the state is confirmed, and this server runs the active code                                   |
+| quarantined | a majority or an operator has chosen a different state than this server's                      |
+| verified    | only for a replay: it has reproduced the recorded digests and checksums, its *evidence*        |
+| digest      | the hash of a state                                                                            |
+| mismatch    | a difference from the evidence. A *dispute* is one that proves the active code's state wrong   |
+
+Clients see a state only if it is trusted and not quarantined. The two are independent: each process works out for
+itself whether it is trusted, whereas a quarantine is recorded in the log, and lasts until a rebuild or an equal digest.
 
 Read `verification` first: it alone records whether the state is confirmed, and why not. `tracked_state` passes it the
 events of the log. The pure functions in `rules` then decide which server answers clients, and when to switch.
 `deployments` collects their inputs, and executes their decisions and the effects of `verification`. `replicas` computes
-and exchanges digests, `replay` exchanges checksums and replays the log in child processes, and `switch` has the steps
-around a switch. `reporter` informs operators. `protection` connects all of this to a node's hooks, and `raft_node`
-combines the node and `protection` into the public class.
+and exchanges digests and enforces quarantines, `replay` exchanges checksums and replays the log in child processes, and
+`switch` has the steps around a switch. `reporter` informs operators. `protection` connects all of this to a node's
+hooks, and `raft_node` combines the node and `protection` into the public class.
 
 All loggers keep the names that they had in earlier releases.
 """

@@ -1,9 +1,16 @@
 """
-Decides whether this server's state is correct, and if not, why not. `txraft.deploy` defines the terms.
+Decides whether the right code has computed this server's state, and whether its replay was right. `txraft.deploy`
+defines the terms.
 
 `Verification` keeps three records, and only its events write them. It does no I/O: an event returns its effects, and
 the caller passes them to `Deployments.execute`. Whenever `trust_key` has changed, the `rules` are evaluated again. They
 read the records and decide what the server may do.
+
+**Quarantine is a separate decision**, and a server serves only if it is trusted and not quarantined. This class is one
+process's knowledge, and a restart resets it. A quarantine is the cluster's verdict in the log: a majority has reported
+a different digest than this server, whatever the cause (`replicas.quarantine`). So `is_trusted` stays true on a
+quarantined server. The two meet in `Deployments.status`, where a quarantined server tells its peers that it isn't
+confirmed. Conversely, an unconfirmed state's digest isn't reported, so it can neither be outvoted nor outvote another.
 
 Two states are *equivalent* if they are `==`. But a command can also observe the order of a dict. So digests include
 that order during a rollout, and it takes an *equal* digest to confirm a state.
@@ -255,13 +262,13 @@ class AppliedState(Protocol):
 
 class Verification:
     """
-    Holds all that is known about the correctness of one server's state. Only its events change that.
+    Holds what this process knows about the correctness of its state, apart from a quarantine. Only events change that.
 
     These two questions are attributes, because they are read for each command. Only this class assigns them.
 
     :ivar is_confirmed: whether the state is known to equal what the active code computes. If not, `provenance` has the
         cause.
-    :ivar is_trusted: whether the state is confirmed, and this server runs the active code.
+    :ivar is_trusted: whether the state is confirmed, and this server runs the active code. It may be quarantined.
     """
 
     def __init__(self, state: AppliedState) -> None:
