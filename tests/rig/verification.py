@@ -58,7 +58,7 @@ class Server:
         self.verification = CheckedVerification(self)
         self.is_reported, self.has_calls, self.ways, self.sent = False, False, set(), set()
         self.send("code_changed")
-        self.send("started", (1, OWN_CHECK_INDEX), own_report, own_report.index if own_report else 0, True)
+        self.send("started", (1, OWN_CHECK_INDEX), own_report, own_report.index if own_report else 0, True, 0)
 
     def copy(self):
         other = copy.copy(self)

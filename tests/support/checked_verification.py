@@ -53,7 +53,9 @@ def require_invariants(verification, state):
     assert not replay.check_index or replay.check_index > state.origin
     assert recent.cause or replay.digest_mismatch is None, "an equivalent state differs from a digest"
     assert recent.cause or replay.dispute is None, "an equivalent state is disputed"
-    assert not replay.dispute or (replay.dispute.is_of_state and replay.dispute.last_index <= state.changed_index)
+    assert not replay.dispute or (
+        replay.dispute.is_of_state and replay.dispute.last_index <= max(state.changed_index, state.origin)
+    )
     assert not unsettled or unsettled.origin is None or replay.has_differed
     assert not unsettled or unsettled.origin is not None or unsettled.checkpoints is None
     assert not comparison.replaced or comparison.replaced.result is Result.DIFFERS

@@ -32,6 +32,7 @@ from txraft.deploy.switch.standby import HostFiles, SnapshotRequests
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verification import Effect, LogMismatch, TakeSnapshot, WarnOperator, WithholdDigest
 from txraft.errors import ChangeRefused
+from txraft.node.backlog import known_commit_index
 from txraft.node.forking import IForker
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
@@ -181,11 +182,13 @@ class Deployments:
         self.verifier.start(raft)
         digest_index = own_report.index if own_report is not None else 0
         evidence_index = verifiable_index(self.verifier.expected(raft), raft.applied_index, digest_index)
+        unchecked_index = raft.log.first_command_after(max(raft.applied_index, digest_index))
         self._verification.started(
             (raft.log.last_term, raft.log.last_index),
             own_report,
             evidence_index if self._state.code is not None else None,
             self._state.has_users_code,
+            unchecked_index if unchecked_index and self.is_enabled else 0,
         )
         self.evaluate(raft)
 
@@ -222,6 +225,8 @@ class Deployments:
             unconfirmed_index=state.provenance.unconfirmed_index,
             verdict=Verdict.UNVERIFIED if self._verification.is_confirmed else self._verdict(raft),
             dispute=self._verification.replay.dispute,
+            suspect_index=self._verification.replay.suspect_index,
+            needs_witnesses=self._verification.needs_witnesses,
             tentative_index=self._verification.tentative_index,
             changed_index=state.changed_index,
             awaits_versions=state.awaits_versions,
@@ -298,11 +303,24 @@ class Deployments:
 
     def is_disputed(self, raft: Raft) -> bool:
         """
-        Return whether this server's replay was wrong, and its peers may have made the same mistake unnoticed.
-
-        See `recovery.is_disputed`.
+        Return whether this server's replay was wrong, and no peer's state may repair it. See `recovery.is_disputed`.
         """
         return recovery.is_disputed(self.facts(raft))
+
+    def witnesses_at_risk(self, raft: Raft) -> list[str] | None:
+        """
+        Return the witnesses that this suspect process could help to outvote; None until each connected peer's status
+        has arrived. See `recovery.lacks_witnesses`.
+        """
+        if not (self._verification.replay.suspect_index and self._state.activations):
+            return []
+        facts = self.facts(raft)
+        if not self._knows_connected(facts):
+            return None
+        return recovery.witnesses(facts) if recovery.lacks_witnesses(facts) else []
+
+    def _knows_connected(self, facts: Facts) -> bool:
+        return all(each in facts.others for each in self.statuses.connected())
 
     def awaits_evidence(self, raft: Raft) -> bool:
         """
@@ -310,7 +328,7 @@ class Deployments:
         wrong.
         """
         facts = self.facts(raft)
-        return recovery.awaits_evidence(facts, all(each in facts.others for each in self.statuses.connected()))
+        return recovery.awaits_evidence(facts, self._knows_connected(facts))
 
     def is_rolling(self, raft: Raft) -> bool:
         """
@@ -364,11 +382,12 @@ class Deployments:
             agrees=self.verifier.agreeing([name for name, each in facts.others.items() if not each.is_confirmed]),
             has_host_files=self._host_files.are_harmless(facts),
             is_verifying=self._verification.is_verifying,
-            dispute=facts.dispute if recovery.is_disputed(facts) else None,
+            dispute=facts.dispute if recovery.is_dispute_shared(facts) else None,
             has_failed=facts.has_failed,
             is_on_probation=replay.probation is not None,
             is_hashing=self.replicas.own.is_hashing,
             is_restoring=has_right_snapshot and not self.replicas.quarantine.rebuilder.problem,
+            overridden_index=replay.overridden_index,
         )
 
     def ask_for_snapshot(self, index: int) -> None:
@@ -454,6 +473,8 @@ class Deployments:
         self._fit_check.require_fit(raft, facts)
         if self._verification.is_confirmed:
             self.replays.forget()
+        elif facts.needs_witnesses and not recovery.is_disputed(facts):
+            self._verification.copy_allowed(not recovery.lacks_witnesses(facts))
         if self._verification.is_trusted:
             if self._served_under is not None and self._served_under != facts.active:
                 # More files may be tracked now than under txraft 0.6. Take a snapshot, because a replay of older
@@ -667,7 +688,7 @@ class Deployments:
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""
         status = self.status(raft, facts)
-        self._verification.progressed(raft.applied_index, facts.is_current)
+        self._verification.progressed(known_commit_index(raft), facts.is_current)
         self.verifier.tell(raft, [*self.statuses.connected(), *facts.others], self.is_rolling(raft))
         self.statuses.tell(raft, status)
         self.snapshot_requests.update(facts, status.wants)

@@ -313,7 +313,8 @@ def _refusal(facts: Facts, found: Found) -> Reason:
     value = facts.code.fingerprint + (f"@{index}" if (index := recovery.entry_to_accept(facts)) else "")
     flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
     if facts.dispute is not None and peer_codes.is_served(facts):
-        sentence = _peers_continued(facts.dispute, flag)
+        describe = _peers_continued if recovery.is_dispute_shared(facts) else _lacks_witnesses
+        sentence = describe(facts.dispute, flag)
     elif facts.unconfirmed >= Unconfirmed.FILES:
         sentence = _other_code(facts, found, others, flag)
     else:
@@ -330,18 +331,30 @@ def _peers_continued(dispute: Mismatch, flag: str) -> str:
     )
 
 
+def _lacks_witnesses(dispute: Mismatch, flag: str) -> str:
+    return (
+        f"In a replay of the log, {dispute}. This server may be in a wrong environment. It doesn't copy a peer's "
+        "state, because it could then outvote the servers that are right. It votes and keeps its log, but serves "
+        "nothing, until a restart replays correctly or has accept_changed_code. No data is lost. Restart it with the "
+        "environment, working directory, files and libraries from before the crash. If they are unchanged, as when a "
+        f"command reads the date, restart it with {flag}. It then copies the state of a running server. {_REFUSAL_PAGE}"
+    )
+
+
 def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     cause = f"The libraries have changed{found.changes}, so install the old ones. " if found.changes else ""
-    start = "Otherwise, stop" if _down(facts) and not cause else "Stop"
+    start = "Otherwise, restart" if _down(facts) and not cause else "Restart"
     if found.removable_snapshot and not cause:
         # A snapshot doesn't preserve the order of a set, but a replay from the previous snapshot may reproduce it.
         cause = f"If nothing has changed, move the timed snapshot {found.removable_snapshot} away, and restart. "
-        start = (
-            "If the server still refuses to serve, put that file back. In that case, or if something has changed, stop"
-        )
+        cause += "If the server still refuses to serve, put that file back. "
+        start = "In that case, or if something has changed, restart"
+    # A server with an earlier release would copy the first corrected server's state, and then compute wrongly.
+    has_old_peer = any(each.overridden_index is None for each in facts.others.values())
+    servers = "all servers together, stopping all of them first," if has_old_peer else "each server"
     return (
         f"In a replay of the log, {facts.dispute or found.difference}. This server serves nothing. No data is "
-        f"lost. {others}{cause}{start} all servers first, and then start each with the environment, working directory, "
+        f"lost. {others}{cause}{start} {servers} with the environment, working directory, "
         "files and libraries from before the crash. Stop it cleanly before you change them. If you can't restore them, "
         f"a command reads the date, or the previous start was the wrong one, restart with {flag}, which can change "
         f"acknowledged results. {_REFUSAL_PAGE}"

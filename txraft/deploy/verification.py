@@ -164,11 +164,16 @@ class OwnReplay:
         repair of the state, because the peer that provides the new state may not have the original results either.
     :ivar has_differed: whether this server's own replay has ever differed.
     :ivar probation: None once it has ended, or if commands don't run the user's code.
+    :ivar suspect_index: an entry that this process has replayed wrongly, or that no digest has verified yet; else 0.
+        The confirmed peers that have been running since then are its *witnesses*.
+    :ivar has_miscomputed: whether a digest has proved this process wrong. A snapshot doesn't reset it.
+    :ivar may_copy: whether the rules have allowed a peer's state to end the current dispute.
+    :ivar overridden_index: the last entry at which an `OverrideReason` has let this server keep its state; else 0.
 
     Invariants: a pending `check_index` lies after the restored snapshot. `digest_mismatch` and `dispute` are None while
-    the state is equivalent. A dispute is never about results alone, and ends at or before the last call. After the
-    start, `verified_index` falls only if the digest for `own_report` fails, `has_differed` stays set, and neither
-    `is_starting` nor the probation returns.
+    the state is equivalent. A dispute is never about results alone, and ends at or before the last call or the
+    restored snapshot. After the start, `verified_index` falls only if the digest for `own_report` fails, `has_differed`
+    stays set, and neither `is_starting` nor the probation returns. `has_miscomputed` implies a `suspect_index`.
     """
 
     last_entry: tuple[int, int] = 0, 0
@@ -182,6 +187,10 @@ class OwnReplay:
     unsettled: Unsettled | None = None
     has_differed: bool = False
     probation: Probation | None = None
+    suspect_index: int = 0
+    has_miscomputed: bool = False
+    may_copy: bool = False
+    overridden_index: int = 0
 
 
 @attrs.define
@@ -318,6 +327,12 @@ class Verification:
         return self.is_computed_by_active_code and self.replay.dispute is None
 
     @property
+    def needs_witnesses(self) -> bool:
+        """Whether a digest has proved the active code's state wrong in this process, and the state isn't repaired."""
+        replay = self.replay
+        return replay.has_miscomputed and replay.dispute is not None and self.is_computed_by_active_code
+
+    @property
     def code_differs(self) -> bool:
         """
         Whether this standby's code has computed a different state than the active code. Never true for a new member,
@@ -378,16 +393,19 @@ class Verification:
         own_report: DigestReport | None,
         evidence_index: int | None,
         has_users_code: bool,
+        unchecked_index: int,
     ) -> None:
         """
         The server has started, and is about to replay its log.
 
         :param evidence_index: the last entry up to which `own_report` and the stored checksums can verify the replay;
             None if the machine's source is unknown.
+        :param unchecked_index: the log's first command that neither the snapshot nor `own_report` covers; 0 if none.
         """
         replay = self.replay
         replay.last_entry = last_entry
         replay.own_report = own_report
+        replay.suspect_index = unchecked_index
         replay.check_index = own_report.index if own_report is not None else 0
         if evidence_index is not None:
             replay.is_starting = True
@@ -396,12 +414,16 @@ class Verification:
         replay.probation = Probation(replay.verified_index) if has_users_code else None
         self.comparison.is_new_member = last_entry[1] == 0
 
-    def progressed(self, applied_index: int, is_current: bool) -> None:
-        """A tick has passed. `is_current`: the server has applied an entry of its leader's term."""
+    def progressed(self, commit_index: int, is_current: bool) -> None:
+        """
+        A tick has passed. `is_current`: the server has applied an entry of its leader's term.
+
+        `commit_index` is the leader's, since a server that restarts within a term is current while it still replays.
+        """
         if not self.is_confirmed:
             self.replay.caught_up_index = NO_END
         elif is_current and self.replay.caught_up_index == NO_END:
-            self.replay.caught_up_index = applied_index
+            self.replay.caught_up_index = commit_index
 
     def start_ended(self) -> None:
         """The leader accepts commands again, or a snapshot begins. Either makes the tentative entries final."""
@@ -423,11 +445,14 @@ class Verification:
 
     def restored(self) -> list[BecameEquivalent]:
         """A snapshot has replaced the state. Only confirmed states are written to snapshots."""
-        # This also clears `SKIPPED`, which only a snapshot repairs.
-        self.provenance.since_equivalent = UnconfirmedRange()
         self.advanced_to(self._state.origin)
         self.comparison.last = Confirmation()
         self.comparison.agreed_index = 0
+        if self.needs_witnesses and not self.replay.may_copy:
+            # The server hasn't asked for this snapshot, but Raft sends one to any follower that has fallen behind.
+            return []
+        # This also clears `SKIPPED`, which only a snapshot repairs.
+        self.provenance.since_equivalent = UnconfirmedRange()
         return self._confirm(self._state.origin)
 
     def activated(self, index: int, code: Activate | None) -> list[BecameEquivalent]:
@@ -490,9 +515,31 @@ class Verification:
         # If no call was applied since the snapshot, the replay can't be at fault. The machine just hashes differently.
         if found.result is Result.DIFFERS and self._state.changed_index and replay.digest_mismatch is None:
             replay.digest_mismatch = mismatch
-            if is_replay_check:
-                self._dispute(mismatch)
+            if self.is_computed_by_active_code:
+                # If the checksums have differed first, name their entries. Those stay the same after another restart.
+                self._convict(mismatch._replace(last_index=self.provenance.unconfirmed_index or own.index))
         return self._differed(mismatch) if is_replay_check and changed_parts else []
+
+    def witnesses_differed(self, found: Confirmation, applied_index: int) -> list[Effect]:
+        """The digest of this trusted state differs from its witnesses', and could outvote them if it were reported."""
+        mismatch = Mismatch(False, self._state.origin + 1, found.index, found.parts)
+        self.replay.digest_mismatch = mismatch
+        self.replay.has_miscomputed = True
+        self._dispute(mismatch)
+        # The server hasn't paused, so its own snapshots may be wrong. Only a later snapshot can confirm the state.
+        self.applied_unconfirmed(applied_index + 1, Unconfirmed.DIGEST)
+        self.comparison.last = found
+        return [*self._differed(mismatch), WithholdDigest(found)]
+
+    def copy_allowed(self, has_witnesses: bool) -> None:
+        """
+        The rules allow a peer's state to end the dispute. Without enough witnesses, they have made an exception, such
+        as for `accept_changed_code`. The process then isn't suspect any more, or each check could undo that exception.
+        """
+        self.replay.may_copy = True
+        if not has_witnesses:
+            self.replay.has_miscomputed = False
+            self.replay.suspect_index = 0
 
     def checksums_differed(self, found: Mismatch) -> list[Effect]:
         """The replay has reached an entry with stored checksums, and hasn't reproduced them."""
@@ -571,15 +618,14 @@ class Verification:
 
     def overridden(self, index: int) -> list[Effect]:
         """An `OverrideReason` lets this leader keep its state at entry `index`, which the active source computed."""
-        # Count the state as verified, so that the followers adopt it even if their own checksums contradict it.
-        self._verify_up_to(index)
+        self._override(index)
         self.comparison.last = Confirmation()
         return [*self._warn(texts.CAUSES.get(self.provenance.unconfirmed, texts.OTHER_REPLAY)), *self._confirm(index)]
 
     def activation_claimed(self, index: int, reason: OverrideReason | None) -> list[Effect]:
         """`reason` lets this leader activate its changed code retroactively. `activated` then confirms its state."""
         if reason is not OverrideReason.UNSERVED:
-            self._verify_up_to(index)
+            self._override(index)
         if reason is OverrideReason.NO_EVIDENCE:
             return self._warn(texts.CAUSES.get(self.provenance.unconfirmed, texts.NO_REPLAY))
         return self._warn(texts.SAME_OUTCOMES) if reason is OverrideReason.SAME_OUTCOMES else []
@@ -610,6 +656,8 @@ class Verification:
     def majority_agreed(self, index: int) -> None:
         """At the check at `index`, a majority has reported the digest that this process has computed."""
         self.comparison.agreed_index = index
+        if index > self.replay.suspect_index and not self.replay.has_miscomputed:
+            self.replay.suspect_index = 0
 
     def snapshots_compared(self, is_outlier: bool, agreed_index: int) -> None:
         """
@@ -695,6 +743,18 @@ class Verification:
     def _verify_up_to(self, index: int) -> None:
         self.replay.verified_index = max(self.replay.verified_index, index)
 
+    def _override(self, index: int) -> None:
+        """Count the state as verified, so that the followers adopt it even if their own evidence contradicts it."""
+        self._verify_up_to(index)
+        self.replay.overridden_index = index
+
+    def _convict(self, found: Mismatch) -> None:
+        """Record that a digest has proved the active code's replay wrong, and with it this process."""
+        self._dispute(found)
+        if (dispute := self.replay.dispute) is not None:
+            self.replay.suspect_index = dispute.last_index
+            self.replay.has_miscomputed = True
+
     def _reject(self, found: Mismatch) -> list[Effect]:
         """Make the state unconfirmed, because the active code's replay contradicts the evidence."""
         self._dispute(found)
@@ -706,6 +766,7 @@ class Verification:
         if self.replay.dispute is None and found.is_of_state and changed_index and self._state.activations:
             # Limit the range to the last call, since later entries need no verification.
             self.replay.dispute = found._replace(last_index=min(found.last_index, changed_index))
+            self.replay.may_copy = False
 
     def _differed(self, found: Mismatch) -> list[Effect]:
         replay = self.replay

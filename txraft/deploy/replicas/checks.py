@@ -125,7 +125,8 @@ class Checks:
             own = self._own.new_report(current.at.index, problem="it has missed that entry", asks_again=True)
         if own is None or (known is not None and known.agrees_with(own) and not own.asks_again):
             return
-        if raft.server_id in raft.membership.members and self.may_propose(raft):
+        may_report = raft.server_id in raft.membership.members and self.may_propose(raft)
+        if may_report and not self._own.defers_to_witnesses(raft, current):
             self.propose_quietly(own)
 
     def ask_for_check(self, raft: Raft, findings: Findings) -> None:

@@ -109,6 +109,10 @@ def confirm(
     reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, DigestReport))]
     reports = [each for each in reports if each.index == own.index and not findings.is_quarantined(each.server_id)]
     comparable = [each for each in reports if not (each.problem or own.problem) and each.method == own.method]
+    for old in [each for each in comparable if each.server_id == own.server_id]:
+        # This server was in the majority before its restart, so a diverged peer with the new digest confirms nothing.
+        if sum(map(old.agrees_with, comparable)) > sum(map(own.agrees_with, comparable)):
+            comparable = [*filter(old.agrees_with, comparable)]
     exact = [each.exact for each in comparable if own.agrees_with(each) and each.exact]
     if is_equivalent := any(map(own.agrees_with, comparable)):
         if any(each.is_partial is True for each in (own, *comparable)):

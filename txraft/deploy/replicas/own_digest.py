@@ -6,7 +6,8 @@ it. See `txraft.deploy.replicas.confirmation`.
 
 After a restart, a server that runs the user's code also verifies its replay, because a command that reads the
 environment may behave differently than before. It pauses at the last check for which the log has its own digest, and at
-a later check on which only its peers have reported.
+a later check on which only its peers have reported. No earlier digest covers its last commands, so it may also wait for
+its witnesses' digests before it reports its next one.
 
 When an operator requests a check of a machine without digests, its snapshots are hashed instead, and a difference
 raises no alarm.
@@ -45,7 +46,7 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.node.local_server import LocalServer
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.sessions.active_code import Activate
-from txraft.sessions.comparisons import Check, DigestReport, Findings, Round
+from txraft.sessions.comparisons import Check, DigestReport, Findings, Round, differing_parts
 
 REPORT_TIMEOUT_S = 30.0
 """
@@ -305,6 +306,26 @@ class OwnDigest:
         found = attrs.evolve(found, is_live=begun.is_live or is_recent)
         is_disputed = self._deployment.is_disputed(raft)
         self._deployment.execute(self._verification.digest_compared(own, found, raft.applied_index, is_disputed))
+
+    def defers_to_witnesses(self, raft: Raft, round_: Round) -> bool:
+        """
+        Return whether to hold this server's digest back, because its process may be wrong, and could help to outvote
+        its witnesses. It waits for their reports, and rejects its own state if they differ. Clients aren't delayed.
+        """
+        own = self.report
+        if own is None or own.problem or not (round_.is_scan and self._verification.is_trusted):
+            return False
+        witnesses = self._deployment.witnesses_at_risk(raft) if self._state.changed_index else ()
+        theirs = [each for each in round_.compared if each.server_id in (witnesses or ()) and each.method == own.method]
+        if any(map(own.agrees_with, theirs)):
+            return False
+        is_pending = witnesses is None or not {*round_.missing}.isdisjoint(witnesses)
+        if is_pending and self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S:
+            return True
+        if theirs:
+            found = Confirmation(own.index, Result.DIFFERS, differing_parts(own, theirs))
+            self._deployment.execute(self._verification.witnesses_differed(found, raft.applied_index))
+        return bool(theirs)
 
     def withhold(self, found: Confirmation) -> None:
         """Remove the hashes that the comparison `found` hasn't confirmed from this server's report."""

@@ -46,6 +46,8 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar is_hashing: the sender is computing a slow digest, so its peers keep waiting for its report.
     :ivar is_restoring: the sender has stored a snapshot that includes the last command, and will be confirmed once it
         has restored it.
+    :ivar overridden_index: the last entry at which an `OverrideReason` has let the sender keep its state; 0 if none
+        has. None: the sender runs a release before 0.14, which doesn't know `recovery.lacks_witnesses`.
     :ivar needs_rebuild_entry: the sender lets a snapshot repair its state only after a `Rebuild` entry. This field
         isn't sent: `decode_status` sets it for txraft 0.4.
     """
@@ -70,6 +72,7 @@ class DeploymentStatus(Struct, frozen=True):
     is_on_probation: bool | None = None
     is_hashing: bool = False
     is_restoring: bool = False
+    overridden_index: int | None = None
     needs_rebuild_entry: bool = False
 
 
@@ -101,6 +104,7 @@ class _Sent(Struct, omit_defaults=True):
     is_on_probation: bool | None = None
     is_hashing: bool = False
     is_restoring: bool = False
+    overridden_index: int | None = None
 
 
 _decoder = msgpack.Decoder(_Sent)

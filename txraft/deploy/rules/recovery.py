@@ -4,16 +4,18 @@ Decides how to repair an unconfirmed state if no confirmed replica can provide t
 If possible, a child process replays the log with the source archive. If no state can be confirmed, the table
 `AFTER_REPLAY` decides whether the cluster continues with a warning, or waits for an operator. The cluster also waits
 while no code has a majority. A server that knows its replay to be wrong adopts a peer's state only if that peer has
-verified the same entries; see `is_disputed`.
+verified the same entries, and if wrong processes couldn't outvote the right ones afterwards; see `is_disputed`.
 """
 
 from __future__ import annotations
 
 from enum import Enum, auto
 
+from txraft.core.quorum import is_quorum
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed, Verdict
 from txraft.deploy.rules.own_code import collects_writes, lacks_evidence
 from txraft.deploy.rules.peer_codes import has_majority
+from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.sessions.active_code import Activate
 
 # -- replaying in a child process
@@ -39,16 +41,14 @@ def is_replay_due(facts: Facts) -> bool:
     """
     Return whether to replay the log with the archived old code now, because no running voter has the right state.
 
-    Each voter runs its own replay, so that none waits for the transfer of a snapshot.
+    Each voter runs its own replay, so that none waits for the transfer of a snapshot. In a dispute, any member does,
+    since the replays may show that its commands are random (`Verdict.RANDOM`).
     """
     if facts.replay is Replay.RUNNING or not may_replay(facts) or not facts.knows_voters or facts.is_leaving:
         return False
     is_coming = any(each.is_restoring and not each.lacks_room for each in facts.staying.values())
-    return (
-        (not (facts.has_confirmed_voter or is_coming) or is_disputed(facts))
-        and override_reason(facts) is None
-        and facts.membership.is_voter(facts.server_id)
-    )
+    is_needed = facts.membership.is_voter(facts.server_id) and not (facts.has_confirmed_voter or is_coming)
+    return (is_needed or is_disputed(facts)) and override_reason(facts) is None
 
 
 def is_replay_needless(facts: Facts) -> bool:
@@ -88,7 +88,7 @@ def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
 
     :param knows_peers: whether the statuses of the relevant peers have arrived. If not, this server waits for them.
     """
-    if not (facts.tentative_index and facts.active and facts.can_compare) or _has_peer_that_verified(
+    if not (facts.tentative_index and facts.active and facts.can_compare) or _peers_that_verified(
         facts, facts.changed_index
     ):
         return False
@@ -102,25 +102,58 @@ def awaits_evidence(facts: Facts, knows_peers: bool) -> bool:
 
 def is_disputed(facts: Facts) -> bool:
     """
-    Return whether this server's replay went wrong, and no peer's state may be used to repair it.
+    Return whether this server's replay went wrong, and no peer's state may be used to repair it. The server must then
+    keep its log, and must not ask for any peer's state.
 
-    That is the case if no running peer has verified those entries, since the peers may have made the same mistake
-    unnoticed. The server must then keep its log, and must not accept any peer's state.
+    Either the peers may have made the same mistake unnoticed (`is_dispute_shared`), or this process could make it again
+    and outvote them (`lacks_witnesses`). The second reason is waived if an operator has accepted the replay, here or
+    on a peer, and beside a peer that doesn't know this rule.
     """
-    if facts.dispute is None or after_replay(facts) or is_accepted(facts):
+    if (dispute := facts.dispute) is None or after_replay(facts) or is_accepted(facts):
         return False
-    return not _has_peer_that_verified(facts, facts.dispute.last_index)
+    if not (peers := _peers_that_verified(facts, dispute.last_index)):
+        return True
+    # Any accepted entry of this replay counts. The peers keep serving, so each restart may end at a later digest.
+    is_waived = dispute.first_index <= facts.accepted_entry <= facts.last_index
+    is_waived |= any(each.overridden_index is None or each.overridden_index >= dispute.first_index for each in peers)
+    return facts.needs_witnesses and lacks_witnesses(facts) and not is_waived
 
 
-def _has_peer_that_verified(facts: Facts, index: int) -> bool:
+def is_dispute_shared(facts: Facts) -> bool:
+    """Return whether `is_disputed` holds because no running peer has verified the entries, so all may be wrong."""
+    return is_disputed(facts) and not (facts.dispute and _peers_that_verified(facts, facts.dispute.last_index))
+
+
+def _peers_that_verified(facts: Facts, index: int) -> list[DeploymentStatus]:
     """
-    Return whether some peer is known to have the original result of the entry at `index`.
+    Return the peers that are known to have the original result of the entry at `index`.
 
-    The peer's state must be confirmed, and the peer must either have applied the entry when it was first committed, or
-    have verified its own replay of the entry.
+    Such a peer's state is confirmed, and the peer has either applied the entry when it was first committed, or has
+    verified its own replay of the entry.
     """
     peers = (each for each in facts.others.values() if each.is_confirmed and not each.is_verifying)
-    return any(not each.unverified[0] < index <= each.unverified[1] for each in peers)
+    return [each for each in peers if not each.unverified[0] < index <= each.unverified[1]]
+
+
+def witnesses(facts: Facts) -> list[str]:
+    """
+    Return the confirmed peers that have been running since the entry that this process may have replayed wrongly.
+
+    A peer that has restarted since then doesn't count, even if its replay was right: that only shows that the fault
+    lies in this process. Nor does a peer with a release before 0.14, which may understate what it has replayed.
+    """
+    peers = {name: each for name, each in facts.others.items() if each.overridden_index is not None}
+    return [name for name, each in peers.items() if each.is_confirmed and each.unverified[1] < facts.suspect_index]
+
+
+def lacks_witnesses(facts: Facts) -> bool:
+    """
+    Return whether the voters that aren't witnesses form a quorum, and so could outvote the witnesses at a check.
+
+    A snapshot repairs a state, but not the process that has computed it wrongly, such as in a wrong environment. Any
+    server that is down or has restarted may have the same fault.
+    """
+    return is_quorum(facts.membership, {*facts.membership.members} - {*witnesses(facts)})
 
 
 def is_verified_by_peer(facts: Facts, index: int, checkpoint_index: int) -> bool | None:
