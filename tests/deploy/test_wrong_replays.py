@@ -1,7 +1,5 @@
 """The rows of `recovery.AFTER_REPLAY` in a simulated cluster: a replay that is known to be wrong overwrites nothing."""
 
-import re
-
 import pytest
 from twisted.internet.task import deferLater
 
@@ -36,10 +34,6 @@ def tip(world):
     client = world.network.client(60, stamped.Till, servers=",".join(f"{name}:1" for name in world.up()))
     client.call(stamped.Till.tip, (), {}, answers.append)
     world.wait(lambda: answers)
-
-
-def override(world, name):
-    return {"accept_changed_code": re.search(r"--set accept_changed_code=([\w@]+)", world.refusal(name))[1]}
 
 
 def sell_unseen_by_followers(world):
@@ -112,7 +106,7 @@ def test_the_override_names_an_entry_and_excuses_no_later_crash(size):
     restart(world, DEARER, accept_changed_code=world.active("s1"))
     world.wait(world.all_refuse, 10)
     assert "doesn't cover these entries" in world.refusal("s1")
-    setting = override(world, "s1")
+    setting = world.override("s1")
     restart(world, DEARER, ["s1"], **setting)
     world.wait(lambda: world.all_serve(priced), 10)
     assert world.sell(20) == 80 and world.alarms()
@@ -143,7 +137,7 @@ def test_after_a_warning_of_other_results_a_proper_start_can_bring_them_back():
     digest(world)
     restart(world, {})
     world.wait(world.all_refuse, 10)
-    restart(world, {}, **override(world, "s1"))
+    restart(world, {}, **world.override("s1"))
     assert world.sell(0) == 20
 
 
@@ -156,7 +150,7 @@ def test_a_library_that_changes_the_replay_is_refused(environment):
     world.libraries["s1"] = {"rates": "2.0"}
     restart(world, environment)
     world.wait(lambda: "rates 2.0 instead of 1.0" in world.refusal("s1"), 10)
-    restart(world, environment, **override(world, "s1"))
+    restart(world, environment, **world.override("s1"))
     assert world.sell(0) == (40 if environment is DEARER else 0)
 
 
@@ -169,6 +163,10 @@ def test_the_right_replay_wins_although_only_the_leader_has_evidence(wrong):
     leader, followers = sell_unseen_by_followers(world)
     restart(world, RAISES if wrong == "followers" else {}, followers)
     restart(world, RAISES if wrong == "leader" else {}, [leader])
+    wrong_ids = followers if wrong == "followers" else [leader]
+    assert world.sell(0) == 21
+    world.wait(lambda: all("could then outvote" in world.refusal(name) for name in wrong_ids), 10)
+    restart(world, {}, wrong_ids)
     world.check(priced)
 
 
@@ -201,7 +199,7 @@ def test_a_late_server_with_the_only_evidence_keeps_its_log_until_the_operator_g
     world.sell(1)
     digest(world)
     assert world.refusal(leader) and not world.node(leader).snapshots.newest_index
-    restart(world, RAISES, [leader], **override(world, leader))
+    restart(world, RAISES, [leader], **world.override(leader))
     world.wait(lambda: world.all_serve(priced) and world.alarms(), 10)
 
 
@@ -215,7 +213,7 @@ def test_the_advice_of_a_late_server_brings_the_lost_sale_back():
     world.wait(lambda: "kill -9" in world.refusal(leader), 10)
     restart(world, {})
     world.wait(world.all_refuse, 10)
-    restart(world, {}, [leader], **override(world, leader))
+    restart(world, {}, [leader], **world.override(leader))
     assert world.sell(0) == 22
 
 

@@ -58,7 +58,7 @@ class Server:
         self.verification = CheckedVerification(self)
         self.is_reported, self.has_calls, self.ways, self.sent = False, False, set(), set()
         self.send("code_changed")
-        self.send("started", (1, OWN_CHECK_INDEX), own_report, own_report.index if own_report else 0, True, 0)
+        self.send("started", (1, OWN_CHECK_INDEX), own_report, own_report.index if own_report else 0, True, 1)
 
     def copy(self):
         other = copy.copy(self)
@@ -110,6 +110,10 @@ class Server:
             yield from [("checksums_differ", True), ("checksums_differ", False)]
         if verification.tentative_index:
             yield from (("peer_checksums", outcome) for outcome in ("agree", "differ", "are disputed"))
+        if verification.needs_witnesses:
+            yield from (("send", "copy_allowed", has_witnesses) for has_witnesses in (True, False))
+        if replay.suspect_index and verification.is_trusted and self.changed_index and self.activations:
+            yield ("contradict",)
         if replay.unsettled:
             yield from (("send", "peers_consulted", each) for each in [None, *[True, False] * (not known.unconfirmed)])
         if known.unconfirmed:
@@ -188,6 +192,12 @@ class Server:
         own = report(self.index, b"after" if is_changed else b"before")
         found = attrs.evolve(COMPARISONS[name], index=self.index)
         self.send("digest_compared", own, found, self.index, is_disputed)
+
+    def contradict(self):
+        """Apply a check without pausing at it, and find that the witnesses have a different digest."""
+        self.pass_check(False)
+        self.has_differed = True
+        self.send("witnesses_differed", attrs.evolve(COMPARISONS["differs"], index=self.index), self.index)
 
     def fail_check(self, is_missed):
         """Pause at a check, whose digest then fails."""

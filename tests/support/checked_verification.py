@@ -56,6 +56,7 @@ def require_invariants(verification, state):
     assert not replay.dispute or (
         replay.dispute.is_of_state and replay.dispute.last_index <= max(state.changed_index, state.origin)
     )
+    assert replay.suspect_index or not replay.has_miscomputed
     assert not unsettled or unsettled.origin is None or replay.has_differed
     assert not unsettled or unsettled.origin is not None or unsettled.checkpoints is None
     assert not comparison.replaced or comparison.replaced.result is Result.DIFFERS
@@ -140,6 +141,24 @@ def require_no_forgotten_mismatch(verification, state, step):
         assert unsettled.origin != state.origin, "a wrong replay is served without a warning"
 
 
+def require_no_forgiven_process(verification, state, step):
+    """A snapshot repairs a state, but not the process that has computed it wrongly."""
+    before, replay = step.replay, verification.replay
+    was_active = step.provenance.unconfirmed <= Unconfirmed.DIGEST
+    if replay.digest_mismatch and not before.digest_mismatch and was_active and state.activations:
+        assert verification.needs_witnesses, "a differing digest of the active code is no dispute"
+    if replay.has_miscomputed and not before.has_miscomputed:
+        assert replay.digest_mismatch, "checksums alone have convicted a process"
+    if before.has_miscomputed and not replay.has_miscomputed:
+        assert (step.name, step.arguments) == ("copy_allowed", (False,)), "a wrong process is forgiven"
+    if before.suspect_index and not replay.suspect_index and step.name != "copy_allowed":
+        assert step.name == "majority_agreed" and step.arguments[0] > before.suspect_index, "a suspect isn't checked"
+    if step.name == "restored" and before.has_miscomputed and before.dispute and was_active:
+        assert verification.is_confirmed == before.may_copy, "a snapshot ignores the rules' decision"
+    if replay.dispute and not before.dispute:
+        assert not replay.may_copy, "an earlier dispute's permission counts"
+
+
 class CheckedVerification(Verification):
     """:ivar last_step: the last event that a caller has sent."""
 
@@ -161,6 +180,7 @@ def _checked(event):
         require_no_way_back(self, step)
         require_evidence_for_trust(self, step)
         require_no_forgotten_mismatch(self, self._state, step)
+        require_no_forgiven_process(self, self._state, step)
         return effects
 
     return checked

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import itertools
 import random
+import re
 from unittest import mock
 
 import attrs
@@ -402,6 +403,10 @@ class World:
         """Return why this server waits for an operator, or has stopped; else an empty text."""
         found = self.reasons(name).get("past_unconfirmed")
         return str(self.node(name).failure or (found.sentence if found else ""))
+
+    def override(self, name):
+        """Return the setting that this server's refusal offers, as keywords for `start`."""
+        return {"accept_changed_code": re.search(r"--set accept_changed_code=([\w@]+)", self.refusal(name))[1]}
 
     def all_refuse(self):
         return all(map(self.refusal, self.up()))
