@@ -37,14 +37,16 @@ replay by the old code, because it would otherwise drop its writes to new fields
 
 These terms have one meaning each in this package:
 
-| term        | meaning                                                                                        |
-|-------------|------------------------------------------------------------------------------------------------|
-| confirmed   | the state is known to equal what the active code computes                                      |
-| trusted     | the state is confirmed, and this server runs the active code                                   |
-| quarantined | a majority or an operator has chosen a different state than this server's                      |
-| verified    | only for a replay: it has reproduced the recorded digests and checksums, its *evidence*        |
-| digest      | the hash of a state                                                                            |
-| mismatch    | a difference from the evidence. A *dispute* is one that proves the active code's state wrong   |
+| term        | meaning                                                                                         |
+|-------------|-------------------------------------------------------------------------------------------------|
+| confirmed   | the state is known to equal what the active code computes                                       |
+| trusted     | the state is confirmed, and this server runs the active code                                    |
+| quarantined | a majority or an operator has chosen a different state than this server's                       |
+| verified    | only for a replay: it has reproduced the recorded digests and checksums, its *evidence*         |
+| digest      | the hash of a state                                                                             |
+| mismatch    | a difference from the evidence. A *dispute* is one that proves the active code's state wrong    |
+| suspect     | a process whose replay was wrong, even if a snapshot has repaired its state, or is unverified   |
+| witness     | a confirmed peer that has been running since the entry that a suspect may have replayed wrongly |
 
 Clients see a state only if it is trusted and not quarantined. The two are independent: each process works out for
 itself whether it is trusted, whereas a quarantine is recorded in the log, and lasts until a rebuild or an equal digest.

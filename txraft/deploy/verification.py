@@ -30,17 +30,24 @@ that a peer counts only if it can't have made the same mistake (`recovery.is_dis
 keeps its state with a warning (`overridden`). Clients may have seen different results before the restart, so the
 mismatch stays `unsettled` until a peer turns out to have the original results, or the operator is warned.
 
+**A suspect process** may compute wrongly again, since a snapshot doesn't repair its environment. Once a digest has
+proved that (`needs_witnesses`), even a snapshot confirms the state only if the rules have allowed it (`copy_allowed`).
+The process stays suspect afterwards, as does one whose last commands no digest has verified yet (`majority_agreed`). If
+it could help to outvote its witnesses at a check, it rejects its own state instead (`witnesses_differed`).
+
 | event                     | the state (`Provenance`)           | the replay (`OwnReplay`)                            |
 |---------------------------|------------------------------------|-----------------------------------------------------|
 | started                   |                                    | awaits the evidence, and is on `Probation`          |
 | applied_unconfirmed       | unconfirmed                        |                                                     |
-| restored                  | confirmed                          | no longer awaits an earlier check                   |
+| restored                  | confirmed, unless a copy is barred | no longer awaits an earlier check                   |
 | activated                 | confirmed, if the entry covers it  |                                                     |
 | digest_compared: equal    | confirmed                          | verified *                                          |
 | ... equivalent            | equivalent, but not yet confirmed  | verified *                                          |
-| ... different             | unconfirmed                        | disputed *                                          |
+| ... different             | unconfirmed                        | disputed, and the process is proved wrong *         |
 | ... unlike its old report |                                    | unsettled mismatch *                                |
 | ... failed                |                                    | not verified, if it was to repeat the old report *  |
+| witnesses_differed        | unconfirmed                        | unsettled, disputed; the process is proved wrong    |
+| copy_allowed              |                                    | a snapshot may end the dispute                      |
 | checksums_differed        | unconfirmed *                      | unsettled mismatch; disputed if exceptions differ * |
 | peer_checksums_compared   | unconfirmed if proved wrong *      | verified; or an unsettled, disputed mismatch *      |
 | child_replayed            | confirmed, if the digest was equal | verified; reported if a difference was tolerated    |
@@ -57,12 +64,13 @@ unconfirmed state in the third record, `Comparison`, until `restored` or `overri
 in the table change neither what is confirmed nor what is verified. They track the code, the progress of the start, the
 other comparisons, and the probation.
 
-Two rules always hold. They and the invariants of the records are checked only in tests, where `tests.rig.verification`
+Three rules always hold. They and the invariants of the records are checked only in tests, where `tests.rig.verification`
 searches all short sequences of events:
 
 1. An unconfirmed state is confirmed only by an equal digest (or an equivalent one, as a last resort), a snapshot, an
    `Activate` that covers it, an `OverrideReason`, or the end of protection. Only a snapshot repairs skipped commands.
 2. A replay that has differed is repaired or reported, and never just forgotten.
+3. A process that a digest has proved wrong stays suspect, unless the rules make an exception for it.
 
 **A new kind of evidence** is a new event under "events: evidence". Its I/O stays with the caller. The event calls
 `_verify_up_to` if the replay has reproduced the evidence, and `_confirm` only if the evidence covers every change of
