@@ -6,8 +6,10 @@ import pytest
 from msgspec.structs import replace
 
 from txraft.core.membership import Membership
+from txraft.deploy.replay.checksums import Mismatch
+from txraft.deploy.replicas.confirmation import Result
 from txraft.deploy.rules import peer_codes, recovery, switch
-from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
+from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed, Verdict
 from txraft.deploy.rules.peer_status import SNAPSHOT, DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.rules.switch import MAY, Stage, Step
@@ -164,6 +166,67 @@ def test_the_failures_that_a_deployment_survives(codes, has_copy, survived):
 def test_a_peer_vouches_for_no_entry_that_it_has_replayed_without_evidence(index, is_verified):
     facts = leader("old", s2=peer("old", confirmed=True, unverified=(10, 15)))
     assert recovery.is_verified_by_peer(facts, index, 0) is is_verified
+
+
+PEERS = {
+    "running": peer("old", confirmed=True, unverified=(0, 9), overridden_index=0),
+    "restarted": peer("old", confirmed=True, unverified=(10, 10), overridden_index=0),
+    "unverified": peer("old", confirmed=True, unverified=(4, 12), overridden_index=0),
+    "unconfirmed": peer("old", unverified=(0, 9), overridden_index=0),
+    "overridden": peer("old", confirmed=True, unverified=(12, 12), overridden_index=5),
+    "overridden-earlier": peer("old", confirmed=True, unverified=(4, 4), overridden_index=4),
+    "of-0.13": peer("old", confirmed=True, unverified=(10, 10)),
+    "down": None,
+}
+
+
+def after_a_wrong_replay(peers, learners=(), outgoing=(), **facts):
+    """Return the facts of s1, whose replay of the entries 5 to 10 was wrong. `peers` describes s2, s3 and so on."""
+    others = {f"s{number}": PEERS[each] for number, each in enumerate(peers.split(), 2)}
+    voters = tuple(name for name in ("s1", *others) if name not in (*learners, *outgoing[1:]))
+    own = {"unconfirmed": Unconfirmed.DIGEST, "unconfirmed_index": 10, "verdict": Verdict.WRONG}
+    own |= {"dispute": Mismatch(False, 5, 10, ("total",)), "suspect_index": 10, "needs_witnesses": True}
+    found = leader("old", membership=Membership("c", voters, learners=learners, outgoing=outgoing), **own | facts)
+    return replace(found, others={name: each for name, each in others.items() if each})
+
+
+@pytest.mark.parametrize(
+    ("facts", "outcome"),
+    [
+        (after_a_wrong_replay("running running"), "copies"),
+        (after_a_wrong_replay("running restarted"), "lacks witnesses"),
+        (after_a_wrong_replay("running unconfirmed"), "lacks witnesses"),
+        (after_a_wrong_replay("running down"), "lacks witnesses"),
+        (after_a_wrong_replay("restarted restarted"), "lacks witnesses"),
+        (after_a_wrong_replay("unverified unconfirmed"), "shares the dispute"),
+        (after_a_wrong_replay("running"), "copies"),
+        (after_a_wrong_replay("running running down"), "copies"),
+        (after_a_wrong_replay("running running running unconfirmed"), "copies"),
+        (after_a_wrong_replay("running running restarted down"), "lacks witnesses"),
+        (after_a_wrong_replay("running down running", learners=("s4",)), "lacks witnesses"),
+        (after_a_wrong_replay("running running down", learners=("s1",)), "copies"),
+        (after_a_wrong_replay("running restarted down", learners=("s1",)), "lacks witnesses"),
+        (after_a_wrong_replay("running down running running", outgoing=("s1", "s4", "s5")), "copies"),
+        (after_a_wrong_replay("overridden down"), "copies"),
+        (after_a_wrong_replay("overridden-earlier down"), "lacks witnesses"),
+        (after_a_wrong_replay("of-0.13 down"), "copies"),
+        (after_a_wrong_replay("running down", accepted_entry=5), "copies"),
+        (after_a_wrong_replay("running down", accepted_entry=4), "lacks witnesses"),
+        (after_a_wrong_replay("running down", accepted_entry=21), "lacks witnesses"),
+        (after_a_wrong_replay("unverified down", accepted_entry=5), "shares the dispute"),
+        (after_a_wrong_replay("running down", needs_witnesses=False), "copies"),
+        (after_a_wrong_replay("running down", verdict=Verdict.RANDOM), "copies"),
+    ],
+)
+def test_a_wrong_process_copies_a_state_only_if_it_cannot_outvote_its_witnesses(facts, outcome):
+    assert recovery.is_disputed(facts) is (outcome != "copies")
+    assert recovery.is_dispute_shared(facts) is (outcome == "shares the dispute")
+    assert switch.request_of(facts, Result.DIFFERS, False, False) == (SNAPSHOT if outcome == "copies" else "")
+
+
+def test_a_peer_of_an_earlier_release_is_no_witness():
+    facts = after_a_wrong_replay("running of-0.13", suspect_index=11)
+    assert recovery.witnesses(facts) == ["s2"]
 
 
 @pytest.mark.parametrize(("snapshot_index", "sent"), [(19, {}), (20, {"s2": 20, "s3": 20})])

@@ -64,8 +64,8 @@ unconfirmed state in the third record, `Comparison`, until `restored` or `overri
 in the table change neither what is confirmed nor what is verified. They track the code, the progress of the start, the
 other comparisons, and the probation.
 
-Three rules always hold. They and the invariants of the records are checked only in tests, where `tests.rig.verification`
-searches all short sequences of events:
+Three rules always hold. They and the invariants of the records are checked only in tests, where
+`tests.rig.verification` searches all short sequences of events:
 
 1. An unconfirmed state is confirmed only by an equal digest (or an equivalent one, as a last resort), a snapshot, an
    `Activate` that covers it, an `OverrideReason`, or the end of protection. Only a snapshot repairs skipped commands.
