@@ -134,7 +134,9 @@ class Replays:
         state = self._state
         if state.provenance.unconfirmed is not Unconfirmed.DIGEST:
             return state.provenance.unconfirmed >= Unconfirmed.FILES
-        return self._verification.replay.digest_mismatch is not None and bool(state.activations) and not self._is_tested
+        found = self._verification.replay.digest_mismatch
+        is_in_log = found is not None and found.last_index > self._snapshots.newest_index
+        return is_in_log and bool(state.activations) and not self._is_tested
 
     @property
     def archive_error(self) -> str | None:
