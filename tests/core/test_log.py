@@ -18,6 +18,16 @@ class TestLog:
         log = make_log("1:a 1:b 2:c 4:d 4:e")
         assert [log.term(index) for index in range(7)] == [0, 1, 1, 2, 4, 4, None]
 
+    def test_the_last_command_is_the_end_of_the_last_run_of_a_client(self):
+        log, found = Log(), []
+        for kind in (EntryKind.NOOP, EntryKind.COMMAND, EntryKind.CHECK, EntryKind.SESSION, EntryKind.CHECK):
+            log.append(1, kind, 5, [b"a", b"b"])
+            found.append(log.last_command_index())
+        assert found == [0, 4, 4, 8, 8]
+        log.made_durable(10, 1)
+        log.compact(8)
+        assert log.last_command_index() == 0
+
     def test_any_range_of_a_run_can_be_taken(self):
         log = Log()
         log.append(1, 0, 5, [b"a", b"b", b"c", b"d"])

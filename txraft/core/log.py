@@ -224,6 +224,13 @@ class Log:
         found = (next(self.entries_of(kind, first_index), None) for kind in (EntryKind.COMMAND, EntryKind.SESSION))
         return min((each[0] for each in found if each), default=None)
 
+    def last_command_index(self) -> int:
+        """Return the index of the last client's command in memory; 0 if there is none. Cost: a search in C."""
+        at = max(self._kinds.rfind(EntryKind.COMMAND), self._kinds.rfind(EntryKind.SESSION))
+        if at < 0:
+            return 0
+        return self._firsts[at + 1] - 1 if at + 1 < len(self._firsts) else self.last_index
+
     def command(self, index: int) -> bytes:
         """Return the command of the entry at `index`, which must be here."""
         assert self.base_index < index <= self.last_index, (self.base_index, index, self.last_index)

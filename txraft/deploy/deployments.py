@@ -26,7 +26,7 @@ from txraft.deploy.rules.facts import Facts, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.rules.snapshots import CONFIRMATION, NEW_CODE
 from txraft.deploy.rules.switch import Step
-from txraft.deploy.statuses import PeerStatuses
+from txraft.deploy.statuses import STATUS_WAIT_S, PeerStatuses
 from txraft.deploy.switch.hand_over import HandOver
 from txraft.deploy.switch.standby import HostFiles, SnapshotRequests
 from txraft.deploy.tracked_state import TrackedState
@@ -182,13 +182,13 @@ class Deployments:
         self.verifier.start(raft)
         digest_index = own_report.index if own_report is not None else 0
         evidence_index = verifiable_index(self.verifier.expected(raft), raft.applied_index, digest_index)
-        unchecked_index = raft.log.first_command_after(max(raft.applied_index, digest_index))
+        command_index = raft.log.last_command_index() if self.is_enabled else 0
         self._verification.started(
             (raft.log.last_term, raft.log.last_index),
             own_report,
             evidence_index if self._state.code is not None else None,
             self._state.has_users_code,
-            unchecked_index if unchecked_index and self.is_enabled else 0,
+            command_index if command_index > max(raft.applied_index, digest_index) else 0,
         )
         self.evaluate(raft)
 
@@ -309,13 +309,13 @@ class Deployments:
 
     def witnesses_at_risk(self, raft: Raft) -> list[str] | None:
         """
-        Return the witnesses that this suspect process could help to outvote; None until each connected peer's status
-        has arrived. See `recovery.lacks_witnesses`.
+        Return the witnesses that this suspect process could help to outvote; None while a connected peer's status may
+        still arrive. See `recovery.lacks_witnesses`.
         """
         if not (self._verification.replay.suspect_index and self._state.activations):
             return []
         facts = self.facts(raft)
-        if not self._knows_connected(facts):
+        if not self._knows_connected(facts) and self._clock.seconds() < self.replicas.own.checked_at + STATUS_WAIT_S:
             return None
         return recovery.witnesses(facts) if recovery.lacks_witnesses(facts) else []
 

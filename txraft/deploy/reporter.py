@@ -16,15 +16,13 @@ from txraft.deploy.deployments import Deployments
 from txraft.deploy.replicas.confirmation import Result
 from txraft.deploy.rules import peer_codes, peer_status, recording
 from txraft.deploy.rules.facts import Facts
+from txraft.deploy.statuses import STATUS_WAIT_S
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import MachineError, Quarantined, WrongVersion
 from txraft.node.diagnosis.machine_status import MemberCode
 from txraft.node.local_server import LocalServer, Phase
 from txraft.node.reason import USUAL_WAIT_S, Reason
 from txraft.sessions.active_code import Activate, uncounted
-
-STATUS_WAIT_S = 2.0
-"""How long a membership change waits for a new member to report its plugin's configuration keys."""
 
 _log = Logger("txraft.node.deployments.reporter.Reporter")
 

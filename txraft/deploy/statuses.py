@@ -10,6 +10,9 @@ from txraft.node.local_server import LocalServer
 from txraft.node.notices import NoticeKind, Notices, peers_with
 from txraft.node.report_kinds import ReportKind
 
+STATUS_WAIT_S = 2.0
+"""How long to wait for the status of a connected member. A paused server stays connected, but sends none."""
+
 _KIND = NoticeKind(ReportKind.DEPLOYMENT, repeat_s=1.0, decode=decode_status, encode=encode_status)
 
 

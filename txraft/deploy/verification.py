@@ -408,7 +408,7 @@ class Verification:
 
         :param evidence_index: the last entry up to which `own_report` and the stored checksums can verify the replay;
             None if the machine's source is unknown.
-        :param unchecked_index: the log's first command that neither the snapshot nor `own_report` covers; 0 if none.
+        :param unchecked_index: the log's last command, unless the snapshot or `own_report` covers it; else 0.
         """
         replay = self.replay
         replay.last_entry = last_entry
@@ -431,7 +431,8 @@ class Verification:
         if not self.is_confirmed:
             self.replay.caught_up_index = NO_END
         elif is_current and self.replay.caught_up_index == NO_END:
-            self.replay.caught_up_index = commit_index
+            # The log's uncommitted end counts too, or two servers that crashed together could be each other's witness.
+            self.replay.caught_up_index = max(commit_index, self.replay.last_entry[1])
 
     def start_ended(self) -> None:
         """The leader accepts commands again, or a snapshot begins. Either makes the tentative entries final."""
