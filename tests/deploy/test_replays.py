@@ -3,13 +3,12 @@
 import pytest
 from twisted.logger import formatEvent
 
-from tests.support.simulated_deployments import World, visible_code  # noqa: F401
+from tests.support.simulated_deployments import World, verdict, visible_code  # noqa: F401
 from tests.support.tills import capped, first, listing, third, unguarded
 from txraft.core.change import Change
 from txraft.deploy.rules import recovery
 from txraft.deploy.rules.facts import Unconfirmed
 from txraft.errors import WrongVersion
-from txraft.monitoring.health import Health
 from txraft.user_code.fingerprint import code_of
 
 ACCEPT_CAPPED = {"accept_changed_code": code_of(capped.Till).fingerprint}
@@ -34,15 +33,6 @@ def before_the_last_restart(code=capped, **settings):
         world.deploy(name, code)
     assert world.sell(5000) == 10_020
     return world
-
-
-def verdict(world, name):
-    """Return what a server says about the cluster, with the reports of the others."""
-    healths = {each: Health(world.node(each), lambda: world.cluster.clock.now) for each in world.up()}
-    for each, health in healths.items():
-        health.look()
-        healths[name].notices.keep(each, health.own)
-    return healths[name].look().verdict
 
 
 # -- crashes

@@ -23,6 +23,7 @@ from txraft.deploy.replay.replay_job import ISourceArchive
 from txraft.deploy.replay.same_state import control_result
 from txraft.errors import ChildFailed, WrongVersion
 from txraft.interfaces import SnapshotWay
+from txraft.monitoring.health import Health
 from txraft.node import RaftNode
 from txraft.sessions.active_code import CodeId
 from txraft.testing.checks.machine_truth import Witness
@@ -48,6 +49,15 @@ def visible_code(monkeypatch):
     """Import this fixture into a test file to call `show_code`, and to turn off the random deaths of children."""
     show_code(monkeypatch)
     monkeypatch.setattr("txraft.testing.world.server.DEATHS", 0)
+
+
+def verdict(world, name):
+    """Return what a server says about the cluster, with the reports of the others."""
+    healths = {each: Health(world.node(each), lambda: world.cluster.clock.now) for each in world.up()}
+    for each, health in healths.items():
+        health.look()
+        healths[name].notices.keep(each, health.own)
+    return healths[name].look().verdict
 
 
 class Notes:

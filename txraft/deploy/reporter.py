@@ -140,7 +140,7 @@ class Reporter:
 
     def outlook(self, fault_tolerance: int) -> tuple[int, list[str]]:
         """
-        Return how many voters may fail without an outage during this deployment, and the voters that answer clients.
+        Return how many voters may fail without an outage while some don't answer clients, and the voters that do.
 
         :param fault_tolerance: the number of failures that Raft alone would tolerate.
         """
@@ -152,8 +152,10 @@ class Reporter:
         if raft.membership.is_voter(raft.server_id):
             up[raft.server_id] = self._deployments.status(raft, facts)
         serving = peer_status.serving(up.items())
-        if not serving or all(peer_codes.is_active(facts.active, each) for each in up.values()):
+        if len(serving) in (0, len(up)):
             return fault_tolerance, serving
+        if all(peer_codes.is_active(facts.active, each) for each in up.values()):
+            return min(fault_tolerance, len(serving) - 1), serving
         return peer_codes.failures_survived(raft.membership, self._table.code, up, fault_tolerance), serving
 
     def reasons(self) -> Iterator[Reason]:

@@ -9,7 +9,7 @@ from msgspec.structs import replace
 
 from txraft import reason_codes
 from txraft.deploy.replay.checksums import Mismatch
-from txraft.deploy.rules import own_code, peer_codes, recovery
+from txraft.deploy.rules import own_code, peer_codes, peer_status, recovery
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed
 from txraft.errors import MachineError
 from txraft.node.reason import Reason
@@ -50,7 +50,10 @@ OTHER_LIBRARIES = (
     "own versions."
 )
 OTHER_FILES = "No server could replay the commands with the old files and keys."
-OTHER_REPLAY = "A command may read the environment, a file or a clock. No other server is known to have the old state."
+OTHER_REPLAY = (
+    "A command may read the environment, a file or a clock. No other server is known to have the old state. If the "
+    "servers have started in a wrong environment, `kill -9` all of them now, and only then correct it."
+)
 NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
 SAME_OUTCOMES = f"{NO_REPLAY} Their results were the same, but nothing confirms the state."
 CHILD_DIFFERS = (
@@ -101,7 +104,8 @@ class Found(NamedTuple):
 def reason_of(facts: Facts, found: Found) -> Reason:
     """Return the message that tells operators why a deployment keeps this server from answering, and what to do."""
     is_final = facts.knows_voters and not any(each.is_verifying for each in facts.others.values())
-    if recovery.is_disputed(facts) and peer_codes.is_served(facts) and is_final and facts.replay is not Replay.RUNNING:
+    is_final &= facts.replay not in (Replay.POSSIBLE, Replay.RUNNING)
+    if recovery.is_disputed(facts) and peer_codes.is_served(facts) and is_final:
         return _refusal(facts, found)
     if found.can_take_over:
         code = reason_codes.STANDBY_DIFFERS if found.differs else reason_codes.CHANGED_CODE
@@ -313,8 +317,8 @@ def _refusal(facts: Facts, found: Found) -> Reason:
     value = facts.code.fingerprint + (f"@{index}" if (index := recovery.entry_to_accept(facts)) else "")
     flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
     if facts.dispute is not None and peer_codes.is_served(facts):
-        describe = _peers_continued if recovery.is_dispute_shared(facts) else _lacks_witnesses
-        sentence = describe(facts.dispute, flag)
+        is_shared = recovery.is_dispute_shared(facts)
+        sentence = _peers_continued(facts.dispute, flag) if is_shared else _lacks_witnesses(facts, flag)
     elif facts.unconfirmed >= Unconfirmed.FILES:
         sentence = _other_code(facts, found, others, flag)
     else:
@@ -331,13 +335,15 @@ def _peers_continued(dispute: Mismatch, flag: str) -> str:
     )
 
 
-def _lacks_witnesses(dispute: Mismatch, flag: str) -> str:
+def _lacks_witnesses(facts: Facts, flag: str) -> str:
+    serving = ", ".join(peer_status.serving(facts.voters.items()))
     return (
-        f"In a replay of the log, {dispute}. This server may be in a wrong environment. It doesn't copy a peer's "
-        "state, because it could then outvote the servers that are right. It votes and keeps its log, but serves "
-        "nothing, until a restart replays correctly or has accept_changed_code. No data is lost. Restart it with the "
-        "environment, working directory, files and libraries from before the crash. If they are unchanged, as when a "
-        f"command reads the date, restart it with {flag}. It then copies the state of a running server. {_REFUSAL_PAGE}"
+        f"In a replay of the log, {facts.dispute}. This server may be in a wrong environment, so it doesn't copy the "
+        f"state of {serving}, which it could then outvote. It votes and keeps its log, but serves nothing until a "
+        f"restart replays correctly or has accept_changed_code. No data is lost. Leave {serving} running, and restart "
+        "this server with the environment, working directory, files and libraries from before the crash. If they are "
+        f"unchanged, as when a command reads the date, restart it with {flag}, which lets it copy that state. "
+        "See docs/deploy-reference.md#if-only-some-servers-refuse."
     )
 
 

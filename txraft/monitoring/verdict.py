@@ -146,6 +146,9 @@ def judge(
         problems.sort(key=lambda each: not _is_hanging_disk(each))
     if spare < 0:
         problems.sort(key=lambda each: _repair_order(membership, each))
+        # A server that refuses its replay takes no snapshots, so that is why its log is full.
+        full = {server_id for each in problems if each.code == reason_codes.LOG_FULL for server_id in each.server_ids}
+        problems.sort(key=lambda each: each.code != reason_codes.PAST_UNCONFIRMED or full.isdisjoint(each.server_ids))
     is_held = any(meaning_of(each.code).holds_commands and leader_id in each.server_ids for each in problems)
     if leader_id is None or leader_id in out or spare < 0 or is_held:
         return _verdict(UNAVAILABLE, tuple(problems), "", spare)
@@ -157,7 +160,7 @@ def judge(
 
 
 def _needs(serving: list[str]) -> str:
-    return f"Until the deployment is finished, the cluster needs {', '.join(serving)}: if it fails, nothing is served."
+    return f"For now, the cluster needs {', '.join(serving)}: if it fails, nothing is served."
 
 
 def _healthy(voters: int, future: str, spare: int) -> Verdict:

@@ -56,7 +56,10 @@ def test_two_crashed_servers_leave_the_survivor_in_charge(tmp_path, stack):
     crash(crashed, WRONG)
     wait_until_refusing(crashed)
     assert cluster.order(8) == {"3"}
-    wait_until(lambda: survivor.raftctl("check").stdout, "a check has run")
+    wait_until(lambda: "its replay of the log differs" in survivor.raftctl("check").stdout, "a check has run")
+    verdict = survivor.view()["verdict"]
+    assert (verdict["state"], verdict["failures_survived"]) == ("degraded", 0)
+    assert f"Leave {survivor.server_id} running" in verdict["summary"]
     assert cluster.book_of(survivor) == [told for _, told in sorted(cluster.told.items())]
     crash(crashed, RIGHT)
     assert cluster.outcome() == KEPT

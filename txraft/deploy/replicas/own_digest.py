@@ -54,6 +54,7 @@ How long to wait for a running member's report, counted from the last time that 
 """
 
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
+_WRONG_REPLAY = "its replay of the log differs, and nothing has confirmed its state"
 _MAX_PROBLEM_CHARACTERS = 300
 
 
@@ -336,4 +337,5 @@ class OwnDigest:
             self.report = msgspec.structs.replace(own, exact=msgspec.UNSET)
         else:
             parts = found.parts or msgspec.UNSET
-            self.report = self.new_report(own.index, problem=_UNCONFIRMED, cost_ms=own.cost_ms, changed_parts=parts)
+            problem = _WRONG_REPLAY if self._verification.is_computed_by_active_code else _UNCONFIRMED
+            self.report = self.new_report(own.index, problem=problem, cost_ms=own.cost_ms, changed_parts=parts)

@@ -15,14 +15,18 @@ from txraft.node.snapshots.policy import Cause, Kind, Obstacle, OnFailure
 
 # -- obstacles to every snapshot
 
-_HINT = "ask a server with the active code, or finish the deployment"
-
 REBUILDING = Obstacle("this server is being rebuilt, and takes no snapshot until then")
 """A snapshot of the server's diverged state would be mistaken for the leader's snapshot, which is to replace it."""
-UNCONFIRMED = Obstacle(f"changed code has made this server's state, and nothing has confirmed it yet; {_HINT}")
+UNCONFIRMED = Obstacle(
+    "changed code or a differing replay has made this server's state, and nothing has confirmed it yet; ask a server "
+    "that answers clients, or see `raftctl health`"
+)
 AWAITS_OTHER_CODE = Obstacle(UNCONFIRMED.why)
 """An `Activate` entry that isn't applied yet will retroactively make the state unconfirmed."""
-OTHER_FORMAT = Obstacle(f"this server is on standby, and the active code may be unable to read its snapshots; {_HINT}")
+OTHER_FORMAT = Obstacle(
+    "this server is on standby, and the active code may be unable to read its snapshots; ask a server with the active "
+    "code, or finish the deployment"
+)
 """
 Applies only to plugins, which define their own snapshot format. It doesn't apply while the cluster needs this server's
 state (`switch.must_share_state`), or once this server has handed over, although its code is then inactive too.
