@@ -12,7 +12,8 @@ then, too. A server whose inactive code has raised counts for no code.
 
 The search is breadth-first. A forked process takes each step, since a simulated cluster can't be copied. Two orders
 count as one if they lead to the same `Trial.outline`, and the cluster runs for a while after each step. The random test
-in tests/deploy/test_deployments.py has the finer timings.
+in tests/deploy/test_deployments.py has the finer timings. `tests.rig.environments` searches starts in a wrong
+environment in the same way.
 """
 
 from __future__ import annotations
@@ -278,6 +279,11 @@ def _outlines_after(trial, path):
 
 
 def search(size, change, depth, begin=(), say=lambda line: None, is_slow=False):
+    """Search the deployment of one of `CHANGES`. See `search_orders`."""
+    return search_orders(lambda: (SlowTrial if is_slow else Trial)(size, change), depth, begin, say)
+
+
+def search_orders(new_trial, depth, begin=(), say=lambda line: None):
     """
     Take each order of up to `depth` steps after `begin`. Return the number of outlines, and whether that is all of
     them.
@@ -287,7 +293,7 @@ def search(size, change, depth, begin=(), say=lambda line: None, is_slow=False):
     with pytest.MonkeyPatch.context() as patch:
         show_code(patch)
         patch.setattr(simulated, "DEATHS", 0)
-        trial = (SlowTrial if is_slow else Trial)(size, change)
+        trial = new_trial()
         for step in begin:
             trial.take(*step.split())
         seen, paths = {trial.outline()}, [[]]

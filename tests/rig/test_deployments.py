@@ -2,6 +2,7 @@
 
 import pytest
 
+from tests.rig import environments
 from tests.rig.deployments import CHANGES, SlowTrial, search
 from tests.support.simulated_deployments import show_code
 from txraft.deploy.rules import recovery
@@ -68,3 +69,34 @@ def test_the_search_finds_a_result_that_a_kill_during_a_copy_changes(monkeypatch
 @pytest.mark.parametrize("passes", range(3))
 def test_orders_at_each_stage_of_a_copy_keep_the_results(passes, change):
     assert search(3, change, 2, COPYING + ["pass"] * passes, is_slow=True)[0] > 30
+
+
+# -- starts in a wrong environment
+
+
+def test_each_step_after_a_wrong_start_keeps_the_prices():
+    assert environments.search(3, "id", depth=1, begin=["sell", "wrong s1 s2"])[0] > 10
+
+
+@pytest.mark.parametrize(
+    "begin", [["sell", "wrong s1 s2"], pytest.param(["sell", "wait", "wrong s1 s2", "sell"], marks=pytest.mark.long)]
+)
+def test_the_search_finds_wrong_processes_that_outvote_their_witness(begin, monkeypatch):
+    monkeypatch.setattr(recovery, "lacks_witnesses", lambda facts: False)
+    with pytest.raises(AssertionError, match=r"has replayed wrongly, and has helped to outvote s3"):
+        environments.search(3, "id", depth=1, begin=begin)
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shop", ["price", "id", "exception", "plugin"])
+@pytest.mark.parametrize("begin", ["sell", "sell,wait,wrong s1", "sell,wait,wrong s1 s2 s3"])
+def test_longer_orders_of_wrong_starts_keep_the_prices(begin, shop):
+    assert environments.search(3, shop, 2, begin.split(","))[0] > 30
+
+
+@pytest.mark.long
+@pytest.mark.parametrize("shop", environments.SHOPS)
+@pytest.mark.parametrize(("size", "walks"), [(3, 20), (5, 5)])
+def test_random_orders_of_wrong_starts_keep_the_prices(size, walks, shop):
+    for seed in range(walks):
+        environments.walk(size, shop, 10, seed, begin=["sell", *["wait"] * (seed % 2)])
