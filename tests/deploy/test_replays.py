@@ -429,13 +429,16 @@ def with_a_limit_from_the_environment(monkeypatch, size):
     return world, changed
 
 
-def test_a_replay_that_differs_takes_the_state_of_a_server_whose_replay_does_not(monkeypatch, logged):
+def test_servers_whose_replays_differ_leave_the_clients_to_one_whose_replay_does_not(monkeypatch, logged):
     world, changed = with_a_limit_from_the_environment(monkeypatch, size=3)
     world.kill(*world.ids)
     changed |= {"s1", "s2"}
     restart(world, world.ids, capped)
     assert world.sell(0, "s1") == 20
     assert sum("the state differs from before the restart" in formatEvent(event) for event in logged) == 2
+    world.wait(lambda: world.refusal("s1") and world.refusal("s2"))
+    changed.clear()
+    world.start_again("s1", "s2")
     world.check(capped)
     assert verdict(world, "s1").state == "healthy"
 

@@ -224,11 +224,6 @@ def test_a_wrong_process_copies_a_state_only_if_it_cannot_outvote_its_witnesses(
     assert switch.request_of(facts, Result.DIFFERS, False, False) == (SNAPSHOT if outcome == "copies" else "")
 
 
-def test_a_peer_of_an_earlier_release_is_no_witness():
-    facts = after_a_wrong_replay("running of-0.13", suspect_index=11)
-    assert recovery.witnesses(facts) == ["s2"]
-
-
 @pytest.mark.parametrize(("snapshot_index", "sent"), [(19, {}), (20, {"s2": 20, "s3": 20})])
 def test_a_copying_leader_sends_nothing_before_its_final_snapshot(snapshot_index, sent):
     asking = replace(peer(wanted_index=12), wants=SNAPSHOT)

@@ -111,7 +111,7 @@ class Server:
         if verification.tentative_index:
             yield from (("peer_checksums", outcome) for outcome in ("agree", "differ", "are disputed"))
         if verification.needs_witnesses:
-            yield from (("send", "copy_allowed", has_witnesses) for has_witnesses in (True, False))
+            yield from (("send", "copy_allowed", is_random) for is_random in (True, False))
         if replay.suspect_index and verification.is_trusted and self.changed_index and self.activations:
             yield ("contradict",)
         if replay.unsettled:
@@ -177,7 +177,7 @@ class Server:
         if has_agreed:
             self.send("snapshots_compared", False, self.index)
             self.send("reports_agreed", 2, self.index, ("s2",))
-            self.send("majority_agreed", self.index)
+            self.send("majority_agreed", self.index, True)
             self.send("leader_elected", 2, True, self.index)
 
     def check(self, name, is_missed, is_changed, is_disputed=False):

@@ -150,7 +150,7 @@ def require_no_forgiven_process(verification, state, step):
     if replay.has_miscomputed and not before.has_miscomputed:
         assert replay.digest_mismatch, "checksums alone have convicted a process"
     if before.has_miscomputed and not replay.has_miscomputed:
-        assert (step.name, step.arguments) == ("copy_allowed", (False,)), "a wrong process is forgiven"
+        assert (step.name, step.arguments) == ("copy_allowed", (True,)), "a wrong process is forgiven"
     if before.suspect_index and not replay.suspect_index and step.name != "copy_allowed":
         assert step.name == "majority_agreed" and step.arguments[0] > before.suspect_index, "a suspect isn't checked"
     if step.name == "restored" and before.has_miscomputed and before.dispute and was_active:

@@ -474,7 +474,7 @@ class Deployments:
         if self._verification.is_confirmed:
             self.replays.forget()
         elif facts.needs_witnesses and not recovery.is_disputed(facts):
-            self._verification.copy_allowed(not recovery.lacks_witnesses(facts))
+            self._verification.copy_allowed(facts.verdict is Verdict.RANDOM)
         if self._verification.is_trusted:
             if self._served_under is not None and self._served_under != facts.active:
                 # More files may be tracked now than under txraft 0.6. Take a snapshot, because a replay of older

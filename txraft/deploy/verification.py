@@ -70,7 +70,7 @@ Three rules always hold. They and the invariants of the records are checked only
 1. An unconfirmed state is confirmed only by an equal digest (or an equivalent one, as a last resort), a snapshot, an
    `Activate` that covers it, an `OverrideReason`, or the end of protection. Only a snapshot repairs skipped commands.
 2. A replay that has differed is repaired or reported, and never just forgotten.
-3. A process that a digest has proved wrong stays suspect, unless the rules make an exception for it.
+3. A process that a digest has proved wrong stays suspect, unless its commands turn out to be random.
 
 **A new kind of evidence** is a new event under "events: evidence". Its I/O stays with the caller. The event calls
 `_verify_up_to` if the replay has reproduced the evidence, and `_confirm` only if the evidence covers every change of
@@ -540,13 +540,14 @@ class Verification:
         self.comparison.last = found
         return [*self._differed(mismatch), WithholdDigest(found)]
 
-    def copy_allowed(self, has_witnesses: bool) -> None:
+    def copy_allowed(self, is_random: bool) -> None:
         """
-        The rules allow a peer's state to end the dispute. Without enough witnesses, they have made an exception, such
-        as for `accept_changed_code`. The process then isn't suspect any more, or each check could undo that exception.
+        The rules allow a peer's state to end the dispute.
+
+        :param is_random: whether the commands have turned out to be random. The process then isn't at fault.
         """
         self.replay.may_copy = True
-        if not has_witnesses:
+        if is_random:
             self.replay.has_miscomputed = False
             self.replay.suspect_index = 0
 
@@ -662,10 +663,14 @@ class Verification:
         """An operator's request will replace this standby's differing state. The difference must stay visible."""
         self.comparison.replaced = self.comparison.replaced or self.comparison.last
 
-    def majority_agreed(self, index: int) -> None:
-        """At the check at `index`, a majority has reported the digest that this process has computed."""
+    def majority_agreed(self, index: int, is_conclusive: bool) -> None:
+        """
+        At the check at `index`, a majority has reported the digest that this process has computed.
+
+        :param is_conclusive: false if a witness may still differ, since a check of running sums doesn't wait for it.
+        """
         self.comparison.agreed_index = index
-        if index > self.replay.suspect_index and not self.replay.has_miscomputed:
+        if is_conclusive and index > self.replay.suspect_index and not self.replay.has_miscomputed:
             self.replay.suspect_index = 0
 
     def snapshots_compared(self, is_outlier: bool, agreed_index: int) -> None:

@@ -107,7 +107,7 @@ def is_disputed(facts: Facts) -> bool:
 
     Either the peers may have made the same mistake unnoticed (`is_dispute_shared`), or this process could make it again
     and outvote them (`lacks_witnesses`). The second reason is waived if an operator has accepted the replay, here or
-    on a peer, and beside a peer that doesn't know this rule.
+    on a peer.
     """
     if (dispute := facts.dispute) is None or after_replay(facts) or is_accepted(facts):
         return False
@@ -115,7 +115,7 @@ def is_disputed(facts: Facts) -> bool:
         return True
     # Any accepted entry of this replay counts. The peers keep serving, so each restart may end at a later digest.
     is_waived = dispute.first_index <= facts.accepted_entry <= facts.last_index
-    is_waived |= any(each.overridden_index is None or each.overridden_index >= dispute.first_index for each in peers)
+    is_waived |= any((each.overridden_index or 0) >= dispute.first_index for each in peers)
     return facts.needs_witnesses and lacks_witnesses(facts) and not is_waived
 
 
@@ -140,10 +140,10 @@ def witnesses(facts: Facts) -> list[str]:
     Return the confirmed peers that have been running since the entry that this process may have replayed wrongly.
 
     A peer that has restarted since then doesn't count, even if its replay was right: that only shows that the fault
-    lies in this process. Nor does a peer with a release before 0.14, which may understate what it has replayed.
+    lies in this process.
     """
-    peers = {name: each for name, each in facts.others.items() if each.overridden_index is not None}
-    return [name for name, each in peers.items() if each.is_confirmed and each.unverified[1] < facts.suspect_index]
+    peers = facts.others.items()
+    return [name for name, each in peers if each.is_confirmed and each.unverified[1] < facts.suspect_index]
 
 
 def lacks_witnesses(facts: Facts) -> bool:
@@ -152,7 +152,11 @@ def lacks_witnesses(facts: Facts) -> bool:
 
     A snapshot repairs a state, but not the process that has computed it wrongly, such as in a wrong environment. Any
     server that is down or has restarted may have the same fault.
+
+    Always False beside a confirmed peer with a release before 0.14, which doesn't follow this rule.
     """
+    if any(each.is_confirmed and each.overridden_index is None for each in facts.others.values()):
+        return False
     return is_quorum(facts.membership, {*facts.membership.members} - {*witnesses(facts)})
 
 
