@@ -58,7 +58,15 @@ class Server:
         self.verification = CheckedVerification(self)
         self.is_reported, self.has_calls, self.ways, self.sent = False, False, set(), set()
         self.send("code_changed")
-        self.send("started", (1, OWN_CHECK_INDEX), own_report, own_report.index if own_report else 0, True, 1)
+        self.send(
+            "started",
+            (1, OWN_CHECK_INDEX),
+            own_report,
+            own_report.index if own_report else 0,
+            True,
+            1,
+            own_report is None,
+        )
 
     def copy(self):
         other = copy.copy(self)
@@ -106,6 +114,8 @@ class Server:
         yield from self._checks()
         if replay.is_starting:
             yield "send", "start_ended"
+        if self.changed_index and not replay.suspect_index:
+            yield "send", "added", self.index
         if replay.is_starting and self.has_calls:
             yield from [("checksums_differ", True), ("checksums_differ", False)]
         if verification.tentative_index:
@@ -177,7 +187,7 @@ class Server:
         if has_agreed:
             self.send("snapshots_compared", False, self.index)
             self.send("reports_agreed", 2, self.index, ("s2",))
-            self.send("majority_agreed", self.index, True)
+            self.send("majority_agreed", self.index)
             self.send("leader_elected", 2, True, self.index)
 
     def check(self, name, is_missed, is_changed, is_disputed=False):

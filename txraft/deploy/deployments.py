@@ -21,6 +21,7 @@ from txraft.deploy.replay.replays import Replays
 from txraft.deploy.replay.verifier import ReplayVerifier, log_mismatch
 from txraft.deploy.replicas.comparison import Replicas
 from txraft.deploy.replicas.confirmation import Result, last_own_digest, unapplied
+from txraft.deploy.replicas.own_digest import was_refusing
 from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, recovery, switch
 from txraft.deploy.rules.facts import Facts, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
@@ -189,6 +190,7 @@ class Deployments:
             evidence_index if self._state.code is not None else None,
             self._state.has_users_code,
             command_index if command_index > max(raft.applied_index, digest_index) else 0,
+            self.is_enabled and was_refusing(raft),
         )
         self.evaluate(raft)
 
@@ -471,6 +473,7 @@ class Deployments:
         self.needs_evaluation = False
         self._evaluated_trust = self._verification.trust_key
         self._fit_check.require_fit(raft, facts)
+        self._verification.progressed(known_commit_index(raft), facts.is_current)
         if self._verification.is_confirmed:
             self.replays.forget()
         elif facts.needs_witnesses and not recovery.is_disputed(facts):
@@ -688,7 +691,6 @@ class Deployments:
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""
         status = self.status(raft, facts)
-        self._verification.progressed(known_commit_index(raft), facts.is_current)
         self.verifier.tell(raft, [*self.statuses.connected(), *facts.others], self.is_rolling(raft))
         self.statuses.tell(raft, status)
         self.snapshot_requests.update(facts, status.wants)

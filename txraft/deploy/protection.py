@@ -42,6 +42,7 @@ if TYPE_CHECKING:
     from txraft.deploy.switch.plugin_relay import PluginRelay
 
 _CHECK = EntryKind.CHECK
+_CONFIGURATION = EntryKind.CONFIGURATION
 _RUNNING = hand_over.State.RUNNING
 
 
@@ -127,6 +128,8 @@ class Protection(Extension):
             self._state.extras.check_variables()
         elif not self._verification.is_confirmed:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
+        elif run.kind is _CONFIGURATION and _adds_this_server(raft, run):
+            self._verification.added(run.last_index)
         if is_trusted and not is_check and not self.deployments.is_busy:
             return False
         # The new leader's first entry is the last chance to verify tentative entries against the peers' checksums.
@@ -273,6 +276,11 @@ class Protection(Extension):
         self._state.extras.check_variables()
         Deferred.fromCoroutine(self.stopping.record_served())
         self.verifier.stop()
+
+
+def _adds_this_server(raft: Raft, run: EntryRun) -> bool:
+    before, after = raft.memberships.at(run.first_index - 1), raft.memberships.at(run.last_index)
+    return raft.server_id in after.members and raft.server_id not in before.members
 
 
 def awaits_other_code(raft: Raft, state: TrackedState) -> bool:

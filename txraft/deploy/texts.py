@@ -314,16 +314,20 @@ def _refusal(facts: Facts, found: Found) -> Reason:
     others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
     if (facts.may_accept or facts.accepted_entry) and not recovery.is_accepted(facts):
         others += "The current value of accept_changed_code doesn't cover these entries. "
-    value = facts.code.fingerprint + (f"@{index}" if (index := recovery.entry_to_accept(facts)) else "")
-    flag = f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
+    flag = _accept_flag(facts, recovery.entry_to_accept(facts))
     if facts.dispute is not None and peer_codes.is_served(facts):
         is_shared = recovery.is_dispute_shared(facts)
-        sentence = _peers_continued(facts.dispute, flag) if is_shared else _lacks_witnesses(facts, flag)
+        sentence = _peers_continued(facts.dispute, flag) if is_shared else _lacks_witnesses(facts, facts.dispute)
     elif facts.unconfirmed >= Unconfirmed.FILES:
         sentence = _other_code(facts, found, others, flag)
     else:
         sentence = _wrong_replay(facts, found, others, flag)
     return Reason(reason_codes.PAST_UNCONFIRMED, sentence, is_out=True, private=found.replay_error.rstrip("."))
+
+
+def _accept_flag(facts: Facts, index: int) -> str:
+    value = facts.code.fingerprint + (f"@{index}" if index else "")
+    return f'`--set accept_changed_code={value}` (embedded: `accept_changed_code="{value}"`)'
 
 
 def _peers_continued(dispute: Mismatch, flag: str) -> str:
@@ -335,14 +339,15 @@ def _peers_continued(dispute: Mismatch, flag: str) -> str:
     )
 
 
-def _lacks_witnesses(facts: Facts, flag: str) -> str:
+def _lacks_witnesses(facts: Facts, dispute: Mismatch) -> str:
+    flag = _accept_flag(facts, recovery.entry_to_copy(dispute))
     serving = ", ".join(peer_status.serving(facts.voters.items()))
     return (
-        f"In a replay of the log, {facts.dispute}. This server may be in a wrong environment, so it doesn't copy the "
+        f"In a replay of the log, {dispute}. This server may be in a wrong environment, so it doesn't copy the "
         f"state of {serving}, which it could then outvote. It votes and keeps its log, but serves nothing until a "
         f"restart replays correctly or has accept_changed_code. No data is lost. Leave {serving} running, and restart "
         "this server with the environment, working directory, files and libraries from before the crash. If they are "
-        f"unchanged, as when a command reads the date, restart it with {flag}, which lets it copy that state. "
+        f"unchanged, as when a command reads the date, restart it with {flag}, which only lets it copy that state. "
         "See docs/deploy-reference.md#if-only-some-servers-refuse."
     )
 
@@ -361,9 +366,9 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     return (
         f"In a replay of the log, {facts.dispute or found.difference}. This server serves nothing. No data is "
         f"lost. {others}{cause}{start} {servers} with the environment, working directory, "
-        "files and libraries from before the crash. Stop it cleanly before you change them. If you can't restore them, "
-        f"a command reads the date, or the previous start was the wrong one, restart with {flag}, which can change "
-        f"acknowledged results. {_REFUSAL_PAGE}"
+        "files and libraries from before the crash. To change them later, first stop the server cleanly. If you can't "
+        f"restore them, a command reads the date, or the previous start was the wrong one, restart with {flag}, which "
+        f"can change acknowledged results. {_REFUSAL_PAGE}"
     )
 
 

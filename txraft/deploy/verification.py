@@ -32,8 +32,9 @@ mismatch stays `unsettled` until a peer turns out to have the original results, 
 
 **A suspect process** may compute wrongly again, since a snapshot doesn't repair its environment. Once a digest has
 proved that (`needs_witnesses`), even a snapshot confirms the state only if the rules have allowed it (`copy_allowed`).
-The process stays suspect afterwards, as does one whose last commands no digest has verified yet (`majority_agreed`). If
-it could help to outvote its witnesses at a check, it rejects its own state instead (`witnesses_differed`).
+The process stays suspect afterwards. One that has replayed commands without a digest of its own (`started`, `added`) is
+suspect until `majority_agreed`. If a suspect could help to outvote its witnesses at a check, it rejects its own state
+instead (`witnesses_differed`).
 
 | event                     | the state (`Provenance`)           | the replay (`OwnReplay`)                            |
 |---------------------------|------------------------------------|-----------------------------------------------------|
@@ -161,6 +162,8 @@ class OwnReplay:
     :ivar last_entry: the term and the index of the log's last entry at startup.
     :ivar own_report: this server's last digest from before its start, if the log has one.
     :ivar is_starting: whether the server hasn't yet seen the current leader append a command or a check.
+    :ivar was_refusing: whether the previous process had a wrong replay, and this one hasn't yet been compared with a
+        peer. The wrong digest was withheld, so `own_report` may not cover the entries that differed.
     :ivar check_index: the check at which the replay must pause and reproduce a digest; 0 if none is pending.
     :ivar verified_index: the last entry up to which the replay is verified, or will be once `is_verifying` ends.
     :ivar caught_up_index: the entry at which the server had caught up with a confirmed state; `NO_END` until then. It
@@ -187,6 +190,7 @@ class OwnReplay:
     last_entry: tuple[int, int] = 0, 0
     own_report: DigestReport | None = None
     is_starting: bool = False
+    was_refusing: bool = False
     check_index: int = 0
     verified_index: int = 0
     caught_up_index: int = 0
@@ -321,7 +325,7 @@ class Verification:
     @property
     def may_have_missed_check(self) -> bool:
         """Whether the replay should be verified at a check that it reaches now, even without a digest of its own."""
-        has_replayed = self.replay.is_starting and self._state.changed_index > 0
+        has_replayed = (self.replay.is_starting or self.replay.was_refusing) and self._state.changed_index > 0
         return has_replayed and not self.replay.check_index and self.is_undisputed_replay
 
     @property
@@ -402,6 +406,7 @@ class Verification:
         evidence_index: int | None,
         has_users_code: bool,
         unchecked_index: int,
+        was_refusing: bool,
     ) -> None:
         """
         The server has started, and is about to replay its log.
@@ -414,6 +419,7 @@ class Verification:
         replay.last_entry = last_entry
         replay.own_report = own_report
         replay.suspect_index = unchecked_index
+        replay.was_refusing = was_refusing
         replay.check_index = own_report.index if own_report is not None else 0
         if evidence_index is not None:
             replay.is_starting = True
@@ -424,7 +430,7 @@ class Verification:
 
     def progressed(self, commit_index: int, is_current: bool) -> None:
         """
-        A tick has passed. `is_current`: the server has applied an entry of its leader's term.
+        The rules are being evaluated. `is_current`: the server has applied an entry of its leader's term.
 
         `commit_index` is the leader's, since a server that restarts within a term is current while it still replays.
         """
@@ -433,6 +439,11 @@ class Verification:
         elif is_current and self.replay.caught_up_index == NO_END:
             # The log's uncommitted end counts too, or two servers that crashed together could be each other's witness.
             self.replay.caught_up_index = max(commit_index, self.replay.last_entry[1])
+
+    def added(self, index: int) -> None:
+        """Entry `index` has made this server a member. No digest of its own verifies its replay of earlier commands."""
+        if index > self.replay.last_entry[1] and not self.replay.suspect_index:
+            self.replay.suspect_index = self._state.changed_index
 
     def start_ended(self) -> None:
         """The leader accepts commands again, or a snapshot begins. Either makes the tentative entries final."""
@@ -473,6 +484,7 @@ class Verification:
     def missed_check_reached(self, index: int) -> None:
         """The replay has reached a check that the server missed before its restart, and will compare with its peers."""
         self.replay.check_index = index
+        self.replay.was_refusing = False
 
     def advanced_to(self, index: int) -> None:
         """The server has moved on to entry `index`, so no earlier check can be compared any more."""
@@ -663,14 +675,10 @@ class Verification:
         """An operator's request will replace this standby's differing state. The difference must stay visible."""
         self.comparison.replaced = self.comparison.replaced or self.comparison.last
 
-    def majority_agreed(self, index: int, is_conclusive: bool) -> None:
-        """
-        At the check at `index`, a majority has reported the digest that this process has computed.
-
-        :param is_conclusive: false if a witness may still differ, since a check of running sums doesn't wait for it.
-        """
+    def majority_agreed(self, index: int) -> None:
+        """At the check at `index`, a majority has reported the digest that this process has computed."""
         self.comparison.agreed_index = index
-        if is_conclusive and index > self.replay.suspect_index and not self.replay.has_miscomputed:
+        if index > self.replay.suspect_index and not self.replay.has_miscomputed:
             self.replay.suspect_index = 0
 
     def snapshots_compared(self, is_outlier: bool, agreed_index: int) -> None:

@@ -58,6 +58,12 @@ _WRONG_REPLAY = "its replay of the log differs, and nothing has confirmed its st
 _MAX_PROBLEM_CHARACTERS = 300
 
 
+def was_refusing(raft: Raft) -> bool:
+    """Return whether this server's last report in the unapplied log withholds the digest of a wrong replay."""
+    own = [each for _, each in unapplied(raft) if isinstance(each, DigestReport) and each.server_id == raft.server_id]
+    return bool(own) and own[-1].problem == _WRONG_REPLAY
+
+
 class OwnDigest:
     """
     Hashes this server's state at each *check*, the log entry at which replicas are compared. If the state may be wrong,
@@ -314,7 +320,7 @@ class OwnDigest:
         its witnesses. It waits for their reports, and rejects its own state if they differ. Clients aren't delayed.
         """
         own = self.report
-        if own is None or own.problem or not (round_.is_scan and self._verification.is_trusted):
+        if own is None or own.problem or not self._verification.is_trusted:
             return False
         witnesses = self._deployment.witnesses_at_risk(raft) if self._state.changed_index else ()
         theirs = [each for each in round_.compared if each.server_id in (witnesses or ()) and each.method == own.method]

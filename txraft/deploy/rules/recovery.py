@@ -12,6 +12,7 @@ from __future__ import annotations
 from enum import Enum, auto
 
 from txraft.core.quorum import is_quorum
+from txraft.deploy.replay.checksums import Mismatch
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed, Verdict
 from txraft.deploy.rules.own_code import collects_writes, lacks_evidence
 from txraft.deploy.rules.peer_codes import has_majority
@@ -113,8 +114,7 @@ def is_disputed(facts: Facts) -> bool:
         return False
     if not (peers := _peers_that_verified(facts, dispute.last_index)):
         return True
-    # Any accepted entry of this replay counts. The peers keep serving, so each restart may end at a later digest.
-    is_waived = dispute.first_index <= facts.accepted_entry <= facts.last_index
+    is_waived = entry_to_copy(dispute) <= facts.accepted_entry <= facts.last_index
     is_waived |= any((each.overridden_index or 0) >= dispute.first_index for each in peers)
     return facts.needs_witnesses and lacks_witnesses(facts) and not is_waived
 
@@ -330,6 +330,16 @@ def entry_to_accept(facts: Facts) -> int:
     if facts.dispute is not None and facts.unconfirmed is Unconfirmed.DIGEST:
         return facts.dispute.last_index
     return 0 if facts.unconfirmed is Unconfirmed.SOURCE or after_replay(facts) else facts.changed_index
+
+
+def entry_to_copy(dispute: Mismatch) -> int:
+    """
+    Return the lowest log index in `accept_changed_code` that lets a server copy a state without enough witnesses.
+
+    It precedes the disputed entries, so it never approves this server's own replay, even if that peer is down at the
+    restart. And it stays the same while the peers serve, whereas each restart may end its dispute at a later digest.
+    """
+    return max(1, dispute.first_index - 1)
 
 
 def is_accepted(facts: Facts) -> bool:
