@@ -8,7 +8,7 @@ Searches the orders of crash, stop, start in the right or a wrong environment, c
 A *witness* of a sale is a right process that has been running since that sale, and isn't cut off. A sale is *provable*
 while it has a witness, and forever once a right server has reported a digest that covers it. A wrong process is
 *exposed* if it has replayed a provable sale from its own log. Otherwise it is *hidden*, and no rule can detect it; see
-"What a replay can hide" in docs/deploy-reference.md. So is a wrong process that the operator has accepted.
+"What a replay can hide" in docs/deploy-reference.md.
 
 1. No exposed process is part of a majority that quarantines a witness of what it has replayed.
 2. Each serving server has the right price of each provable sale. A wrong process may have a different one only until
@@ -17,8 +17,9 @@ while it has a witness, and forever once a right server has reported a digest th
 4. A connected majority answers a command without an operator if all its servers are right, or if one of them is a
    witness of all sales. Once all servers are right and connected, each of them serves.
 
-Two things outlast a right restart, and are exempt: the wrong prices that a clean stop has saved, and the result
-checksums of a sale that only wrong processes have served.
+Two things outlast a right restart. A clean stop saves a wrong process's prices, so rules 2 and 4 exempt that server.
+And if only such servers have been serving, or only wrong processes have been running since a sale that no digest
+covers, their checksums and digests contradict a right replay. Rule 4 then doesn't promise that no operator is needed.
 
 An order ends where these promises do: when a majority of the servers has had a hidden process, or when the operator
 accepts a replay while no right server is serving. `tests.rig.deployments` explains the search itself.
@@ -99,7 +100,7 @@ class Trial:
     :ivar covered: the sales that a right server's digest covers.
     :ivar hidden: the servers that have had a hidden process.
     :ivar spoiled: the servers whose clean stop has saved wrong prices. They count as hidden.
-    :ivar has_wrong_answer: whether only wrong processes have served at some sale. No right replay can repeat that sale.
+    :ivar has_only_wrong_evidence: whether a right replay may find only wrong checksums or digests to compare with.
     """
 
     def __init__(self, size, shop, seed=0):
@@ -108,7 +109,7 @@ class Trial:
         self.processes = {name: Process() for name in self.world.ids}
         self.sales, self.covered, self.hidden, self.when_down = {}, set(), set(), {}
         self.cut, self.quarantined, self.spoiled = "", set(), set()
-        self.has_been_wrong = self.has_wrong_answer = self.is_over = False
+        self.has_been_wrong = self.has_only_wrong_evidence = self.is_over = False
         self.world.run(SETTLE_S)
 
     def steps(self):
@@ -190,7 +191,6 @@ class Trial:
             self.sales[number] = max(world.node(name)._state.changed_index for name in world.up())
             for name in filter(world.serves, self._connected()):
                 self.processes[name].seen.add(number)
-            self.has_wrong_answer |= number not in self._provable()
 
     # -- what follows from those steps
 
@@ -217,8 +217,11 @@ class Trial:
     def _find_hidden(self):
         for name in self.world.up():
             process = self.processes[name]
-            if process.is_wrong and (process.is_accepted or not process.replayed & self._provable()):
+            if process.is_wrong and not process.replayed & self._provable():
                 self.hidden.add(name)
+            self.has_only_wrong_evidence |= process.is_wrong and not process.seen <= self._provable()
+        serving = {*filter(self.world.serves, self._connected())}
+        self.has_only_wrong_evidence |= bool(serving) and serving <= self.spoiled
         self.hidden |= self.spoiled
         self.is_over |= self._is_majority(self.hidden)
 
@@ -227,7 +230,8 @@ class Trial:
         if self.is_over or not self._is_majority(connected):
             return False
         has_witness = any(self._witnessed(name) >= self.sales.keys() for name in connected if self._witnessed(name))
-        return has_witness or not (self.has_wrong_answer or any(self.processes[name].is_wrong for name in connected))
+        are_right = not any(self.processes[name].is_wrong for name in connected)
+        return has_witness or (are_right and not self.has_only_wrong_evidence)
 
     # -- the rules
 
@@ -267,14 +271,14 @@ class Trial:
         if not self.has_been_wrong:
             assert not (self.quarantined or world.alarms() or any(map(world.refusal, world.up()))), self._waiting()
         are_right = self._connected() == [*world.ids] and not any(each.is_wrong for each in self.processes.values())
-        if are_right and has_waited and not self.has_wrong_answer:
+        if are_right and has_waited and not self.has_only_wrong_evidence:
             assert all(map(world.serves, {*world.ids} - self.spoiled)), f"a right server is out: {self._waiting()}"
 
     # -- the outline
 
     def outline(self):
         """Return what decides the further course, without the servers' names."""
-        past = self.has_been_wrong, self.has_wrong_answer
+        past = self.has_been_wrong, self.has_only_wrong_evidence
         return json.dumps("over" if self.is_over else [sorted(self._outlines().values()), past])
 
     def _outlines(self):
