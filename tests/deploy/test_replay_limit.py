@@ -52,7 +52,8 @@ def test_the_restart_is_short_however_long_the_cluster_has_worked(kind, size):
     world = working_world(kind, size=size)
     for _ in range(16):
         work(world, 1)
-        assert replay_s(world) < 5.5
+        # The limit is 3 s. The snapshot then waits up to 2 s for a check, and up to 1 s for its reports and the disk.
+        assert replay_s(world) < 6
     assert 3 <= world.node("s1").status().snapshots.taking.taken <= 5
     world.start_again(*world.ids)
     wait_for_service(world, 9)
