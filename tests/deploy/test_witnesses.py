@@ -5,7 +5,7 @@ import pytest
 
 from tests.rig.environments import DEARER, PRICE, SHOPS
 from tests.support.machine_kinds import HASHED, TYPED, Plugin
-from tests.support.scanned_worlds import database_as_on_disk, scanned_world  # noqa: F401
+from tests.support.scanned_worlds import database_as_on_disk, plant_wrong_sum, scanned_world  # noqa: F401
 from tests.support.simulated_deployments import World
 from tests.support.tills import booked, capped, first, plain_quoted
 from tests.support.working_worlds import roles
@@ -395,6 +395,17 @@ def test_a_random_command_causes_neither_a_refusal_nor_endless_copying(crashed, 
     await_prices(world, *[PRICE] * 5)
 
 
+def test_a_random_value_in_the_snapshots_causes_no_refusal():
+    world = open_shop(environment=STAMPS)
+    for node in world.cluster.running():
+        node.take_snapshot()
+    world.run(1)
+    world.sell(0)
+    world.start_again("s1", "s2", **STAMPS)
+    world.run(5)
+    assert all(map(world.serves, world.ids))
+
+
 # -- an earlier release
 
 
@@ -534,6 +545,66 @@ def test_a_restart_in_the_same_wrong_environment_does_not_end_the_refusal_of_an_
     has_served = lambda: world.serves("s1") and not world.node("s1")._server.is_replaying  # noqa: E731
     assert not world.cluster.run_until(has_served, 5)
     await_refusals(world, "s1", "s2")
+
+
+@pytest.mark.parametrize(("has_check", "is_busy"), [(False, False), (True, False), long(False, True), long(True, True)])
+def test_a_wrong_state_in_a_suspects_own_snapshot_does_not_outvote_the_witness_after_a_restart(has_check, is_busy):
+    world = open_shop("id", is_covered=False, slow=True)
+    world.set_times("s3", digest_s=1)
+    world.start_again("s1", "s2", **DEARER)
+    world.wait(lambda: world.serves("s1") and world.serves("s2"))
+    world.run(0.2)
+    suspects = world.node("s1"), world.node("s2")
+    world.wait(lambda: not has_check or all(node.sessions.comparisons.last for node in suspects))
+    for node in suspects:
+        node.take_snapshot()
+    await_refusals(world, "s1", "s2")
+    if is_busy:
+        world.sell(0)
+        compare(world)
+    world.run(1.5)
+    world.start_again("s1", "s2")
+    world.run(3)
+    compare(world)
+    world.run(3)
+    for name in [*filter(world.refusal, world.ids)]:
+        accept(world, name)
+    await_prices(world, PRICE, *[0] * is_busy)
+
+
+def test_suspects_stay_suspect_after_a_check_at_which_their_witness_has_no_digest(monkeypatch):
+    world = open_shop("plugin", is_covered=False)
+    world.start_again("s1", "s2", **DEARER)
+    with monkeypatch.context() as patch:
+        patch.setattr(world.cluster.servers["s3"].machine, "digest", lambda part: 1 / 0)
+        world.run(5)
+    world.sell(PRICE)
+    await_refusals(world, "s1", "s2")
+
+
+def test_a_wrong_running_sum_on_the_witness_causes_no_refusal():
+    world = scanned_world(scan_s=0.5)
+    world.sell(PRICE)
+    world.run(0.2)
+    plant_wrong_sum(world, "s3")
+    world.start_again("s1", "s2")
+    assert not world.cluster.run_until(lambda: any(map(world.refusal, world.ids)), 15)
+    world.check(booked)
+
+
+@pytest.mark.long
+def test_a_lagging_witness_does_not_prevent_a_majority_at_each_check():
+    world = open_shop("id", is_covered=False, seed=1, log_keep_entries=100_000)
+    *crashed, witness = roles(world)
+    world.start_again(*crashed)
+    world.wait(lambda: all(map(world.serves, crashed)))
+    assert world.leader() != witness
+    world.cluster.servers[witness].apply_seconds = 0.3
+    for _ in range(150):
+        world.sell(1, *crashed)
+    world.keep_selling([1], pause_s=0.5)
+    table = world.node(crashed[0]).sessions.comparisons
+    world.wait(lambda: table.last and table.last.agreed, 25)
 
 
 def test_a_server_is_a_witness_of_the_first_command_of_a_new_cluster():

@@ -65,7 +65,7 @@ class Server:
             own_report.index if own_report else 0,
             True,
             1,
-            own_report is None,
+            0 if own_report else 1,
         )
 
     def copy(self):
@@ -122,7 +122,7 @@ class Server:
             yield from (("peer_checksums", outcome) for outcome in ("agree", "differ", "are disputed"))
         if verification.needs_witnesses:
             yield from (("send", "copy_allowed", is_random) for is_random in (True, False))
-        if replay.suspect_index and verification.is_trusted and self.changed_index and self.activations:
+        if replay.suspect_index and verification.is_trusted and self.activations:
             yield ("contradict",)
         if replay.unsettled:
             yield from (("send", "peers_consulted", each) for each in [None, *[True, False] * (not known.unconfirmed)])
@@ -187,7 +187,7 @@ class Server:
         if has_agreed:
             self.send("snapshots_compared", False, self.index)
             self.send("reports_agreed", 2, self.index, ("s2",))
-            self.send("majority_agreed", self.index)
+            self.send("majority_agreed", self.index, True)
             self.send("leader_elected", 2, True, self.index)
 
     def check(self, name, is_missed, is_changed, is_disputed=False):

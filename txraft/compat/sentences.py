@@ -54,6 +54,9 @@ TIMED_SNAPSHOT_FAILED = "a timed snapshot has failed; see its log"
 NO_CHILD = "no child process writes its snapshots"
 """This and `TIMED_SNAPSHOT_FAILED` are the stored problems of a timed check that won't resolve themselves."""
 
+WRONG_REPLAY = "its replay of the log differs, and nothing has confirmed its state"
+"""The problem stored in place of a wrong replay's digest. The server looks for it after a restart."""
+
 DIGEST_FAILED = "its digest failed: "
 """The prefix of the exception text in a comparison's stored problem."""
 

@@ -20,8 +20,7 @@ from txraft.deploy.replay.checksums import verifiable_index
 from txraft.deploy.replay.replays import Replays
 from txraft.deploy.replay.verifier import ReplayVerifier, log_mismatch
 from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.replicas.confirmation import Result, last_own_digest, unapplied
-from txraft.deploy.replicas.own_digest import was_refusing
+from txraft.deploy.replicas.confirmation import Result, last_own_digest, refused_check, unapplied
 from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, recovery, switch
 from txraft.deploy.rules.facts import Facts, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
@@ -190,7 +189,7 @@ class Deployments:
             evidence_index if self._state.code is not None else None,
             self._state.has_users_code,
             command_index if command_index > max(raft.applied_index, digest_index) else 0,
-            self.is_enabled and was_refusing(raft),
+            refused_check(raft) if self.is_enabled else 0,
         )
         self.evaluate(raft)
 

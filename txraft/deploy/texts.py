@@ -346,8 +346,8 @@ def _lacks_witnesses(facts: Facts, dispute: Mismatch) -> str:
         f"In a replay of the log, {dispute}. This server may be in a wrong environment, so it doesn't copy the "
         f"state of {serving}, which it could then outvote. It votes and keeps its log, but serves nothing until a "
         f"restart replays correctly or has accept_changed_code. No data is lost. Leave {serving} running, and restart "
-        "this server with the environment, working directory, files and libraries from before the crash. If they are "
-        f"unchanged, as when a command reads the date, restart it with {flag}, which only lets it copy that state. "
+        "this server with the same environment, working directory, files and libraries. If that doesn't help, as when "
+        f"a command reads the date, restart it with {flag}, which only lets it copy that state. "
         "See docs/deploy-reference.md#if-only-some-servers-refuse."
     )
 

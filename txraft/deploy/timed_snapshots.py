@@ -75,7 +75,8 @@ class TimedSnapshotGate:
         if raft.log.term(own.index) == raft.term:
             self._verification.reports_agreed(raft.term, own.index, agreeing)
         if findings.agreed.get(raft.server_id) == current.at or self._is_last_with_active_code(raft):
-            self._verification.majority_agreed(own.index)
+            witnesses = self._deployments.witnesses_at_risk(raft)
+            self._verification.majority_agreed(own.index, witnesses == [] or bool({*agreeing} & {*(witnesses or ())}))
 
     def _is_last_with_active_code(self, raft: Raft) -> bool:
         peers = self._deployments.statuses.others(raft).values()

@@ -163,7 +163,7 @@ class OwnReplay:
     :ivar own_report: this server's last digest from before its start, if the log has one.
     :ivar is_starting: whether the server hasn't yet seen the current leader append a command or a check.
     :ivar was_refusing: whether the previous process had a wrong replay, and this one hasn't yet been compared with a
-        peer. The wrong digest was withheld, so `own_report` may not cover the entries that differed.
+        peer. The wrong digest was withheld, so `own_report` may not cover the mistake, and a snapshot may include it.
     :ivar check_index: the check at which the replay must pause and reproduce a digest; 0 if none is pending.
     :ivar verified_index: the last entry up to which the replay is verified, or will be once `is_verifying` ends.
     :ivar caught_up_index: the entry at which the server had caught up with a confirmed state; `NO_END` until then. It
@@ -325,7 +325,7 @@ class Verification:
     @property
     def may_have_missed_check(self) -> bool:
         """Whether the replay should be verified at a check that it reaches now, even without a digest of its own."""
-        has_replayed = (self.replay.is_starting or self.replay.was_refusing) and self._state.changed_index > 0
+        has_replayed = self.replay.was_refusing or (self.replay.is_starting and self._state.changed_index > 0)
         return has_replayed and not self.replay.check_index and self.is_undisputed_replay
 
     @property
@@ -406,7 +406,7 @@ class Verification:
         evidence_index: int | None,
         has_users_code: bool,
         unchecked_index: int,
-        was_refusing: bool,
+        refused_index: int,
     ) -> None:
         """
         The server has started, and is about to replay its log.
@@ -414,12 +414,13 @@ class Verification:
         :param evidence_index: the last entry up to which `own_report` and the stored checksums can verify the replay;
             None if the machine's source is unknown.
         :param unchecked_index: the log's last command, unless the snapshot or `own_report` covers it; else 0.
+        :param refused_index: the check at which the previous process has last withheld a wrong digest; 0 if none.
         """
         replay = self.replay
         replay.last_entry = last_entry
         replay.own_report = own_report
-        replay.suspect_index = unchecked_index
-        replay.was_refusing = was_refusing
+        replay.suspect_index = unchecked_index or refused_index
+        replay.was_refusing = bool(refused_index)
         replay.check_index = own_report.index if own_report is not None else 0
         if evidence_index is not None:
             replay.is_starting = True
@@ -544,9 +545,11 @@ class Verification:
     def witnesses_differed(self, found: Confirmation, applied_index: int) -> list[Effect]:
         """The digest of this trusted state differs from its witnesses', and could outvote them if it were reported."""
         mismatch = Mismatch(False, self._state.origin + 1, found.index, found.parts)
-        self.replay.digest_mismatch = mismatch
-        self.replay.has_miscomputed = True
-        self._dispute(mismatch)
+        # Without a call since the snapshot, the mistake is an earlier process's, and a copy repairs it.
+        if self._state.changed_index:
+            self.replay.digest_mismatch = mismatch
+            self.replay.has_miscomputed = True
+            self._dispute(mismatch)
         # The server hasn't paused, so its own snapshots may be wrong. Only a later snapshot can confirm the state.
         self.applied_unconfirmed(applied_index + 1, Unconfirmed.DIGEST)
         self.comparison.last = found
@@ -675,10 +678,14 @@ class Verification:
         """An operator's request will replace this standby's differing state. The difference must stay visible."""
         self.comparison.replaced = self.comparison.replaced or self.comparison.last
 
-    def majority_agreed(self, index: int) -> None:
-        """At the check at `index`, a majority has reported the digest that this process has computed."""
+    def majority_agreed(self, index: int, is_witnessed: bool) -> None:
+        """
+        At the check at `index`, a majority has reported the digest that this process has computed.
+
+        :param is_witnessed: false if this process has witnesses, and that majority may consist only of other suspects.
+        """
         self.comparison.agreed_index = index
-        if index > self.replay.suspect_index and not self.replay.has_miscomputed:
+        if is_witnessed and index > self.replay.suspect_index and not self.replay.has_miscomputed:
             self.replay.suspect_index = 0
 
     def snapshots_compared(self, is_outlier: bool, agreed_index: int) -> None:
@@ -728,8 +735,8 @@ class Verification:
         if probation.ends_at is None:
             probation.ends_at = now + delay_s
         agreeing = (peers[name] for name in probation.agreeing if name in peers)
-        has_witness = any(_is_past_probation(each, probation.evidence_index) for each in agreeing)
-        if now >= probation.ends_at or probation.was_standby or has_witness:
+        has_settled_peer = any(_is_past_probation(each, probation.evidence_index) for each in agreeing)
+        if now >= probation.ends_at or probation.was_standby or has_settled_peer:
             self.replay.probation = None
 
     # -- the only ways in which a state becomes confirmed

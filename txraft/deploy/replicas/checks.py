@@ -126,7 +126,7 @@ class Checks:
         if own is None or (known is not None and known.agrees_with(own) and not own.asks_again):
             return
         may_report = raft.server_id in raft.membership.members and self.may_propose(raft)
-        if may_report and not self._own.defers_to_witnesses(raft, current):
+        if may_report and not self._own.compare_with_witnesses(raft, findings):
             self.propose_quietly(own)
 
     def ask_for_check(self, raft: Raft, findings: Findings) -> None:

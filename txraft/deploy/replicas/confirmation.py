@@ -18,7 +18,7 @@ from enum import Enum
 
 import attrs
 
-from txraft.compat.sentences import NO_DIGEST, UNKNOWN_FIELDS
+from txraft.compat.sentences import NO_DIGEST, UNKNOWN_FIELDS, WRONG_REPLAY
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
 from txraft.sessions.active_code import Activate
@@ -109,8 +109,9 @@ def confirm(
     reports = [*findings.current.reports.values(), *(each for each in later if isinstance(each, DigestReport))]
     reports = [each for each in reports if each.index == own.index and not findings.is_quarantined(each.server_id)]
     comparable = [each for each in reports if not (each.problem or own.problem) and each.method == own.method]
-    for old in [each for each in comparable if each.server_id == own.server_id]:
+    for old in [each for each in comparable if each.server_id == own.server_id and findings.current.is_scan]:
         # This server was in the majority before its restart, so a diverged peer with the new digest confirms nothing.
+        # At a check of running sums, a majority proves nothing, since suspects report without their witnesses.
         if sum(map(old.agrees_with, comparable)) > sum(map(own.agrees_with, comparable)):
             comparable = [*filter(old.agrees_with, comparable)]
     exact = [each.exact for each in comparable if own.agrees_with(each) and each.exact]
@@ -140,6 +141,16 @@ def last_own_digest(raft: Raft) -> DigestReport | None:
     logged = _digests(raft, raft.applied_index + 1, raft.log.last_index)
     own = [each for each in logged if each.server_id == raft.server_id]
     return own[-1] if own else None
+
+
+def refused_check(raft: Raft) -> int:
+    """
+    Return the check at which this server has withheld the digest of a wrong replay, if that is its newest report in the
+    unapplied part of the log; else 0. A mere request for another check doesn't count as a report.
+    """
+    reports = (each for _, each in unapplied(raft) if isinstance(each, DigestReport))
+    own = [each for each in reports if each.server_id == raft.server_id and not each.asks_again]
+    return own[-1].index if own and own[-1].problem == WRONG_REPLAY else 0
 
 
 def last_digest(raft: Raft, first_index: int, last_index: int, findings: Findings | None) -> DigestReport | None:

@@ -24,7 +24,7 @@ import msgspec
 from twisted.internet.defer import CancelledError, Deferred
 from twisted.python.failure import Failure
 
-from txraft.compat.sentences import DIGEST_FAILED, NO_DIGEST
+from txraft.compat.sentences import DIGEST_FAILED, NO_DIGEST, WRONG_REPLAY
 from txraft.core.leader import Leader
 from txraft.core.raft import Raft
 from txraft.deploy.replicas.confirmation import (
@@ -54,14 +54,7 @@ How long to wait for a running member's report, counted from the last time that 
 """
 
 _UNCONFIRMED = "its code has changed, and nothing has confirmed its state"
-_WRONG_REPLAY = "its replay of the log differs, and nothing has confirmed its state"
 _MAX_PROBLEM_CHARACTERS = 300
-
-
-def was_refusing(raft: Raft) -> bool:
-    """Return whether this server's last report in the unapplied log withholds the digest of a wrong replay."""
-    own = [each for _, each in unapplied(raft) if isinstance(each, DigestReport) and each.server_id == raft.server_id]
-    return bool(own) and own[-1].problem == _WRONG_REPLAY
 
 
 class OwnDigest:
@@ -314,20 +307,27 @@ class OwnDigest:
         is_disputed = self._deployment.is_disputed(raft)
         self._deployment.execute(self._verification.digest_compared(own, found, raft.applied_index, is_disputed))
 
-    def defers_to_witnesses(self, raft: Raft, round_: Round) -> bool:
+    def compare_with_witnesses(self, raft: Raft, findings: Findings) -> bool:
         """
-        Return whether to hold this server's digest back, because its process may be wrong, and could help to outvote
-        its witnesses. It waits for their reports, and rejects its own state if they differ. Clients aren't delayed.
+        If this process is suspect, and could help to outvote its witnesses, wait for their digests, and reject this
+        server's state if they differ. Clients aren't delayed. Return whether the report must be held back for now.
         """
-        own = self.report
-        if own is None or own.problem or not self._verification.is_trusted:
+        own, round_ = self.report, findings.current
+        if own is None or own.problem or not (round_.is_scan and self._verification.is_trusted):
             return False
-        witnesses = self._deployment.witnesses_at_risk(raft) if self._state.changed_index else ()
+        if raft.server_id in findings.alarms:
+            # The state is already known to differ, as with random commands. A difference says nothing about the replay.
+            return False
+        if self._verification.replay.has_differed and not self._state.changed_index:
+            # This is a peer's state, so the machine hashes it differently after `restore`. Another copy wouldn't help.
+            return False
+        witnesses = self._deployment.witnesses_at_risk(raft)
         theirs = [each for each in round_.compared if each.server_id in (witnesses or ()) and each.method == own.method]
         if any(map(own.agrees_with, theirs)):
             return False
         is_pending = witnesses is None or not {*round_.missing}.isdisjoint(witnesses)
-        if is_pending and self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S:
+        # Report well before the leader stops waiting, or a lagging witness would prevent a majority at every check.
+        if is_pending and self._clock.seconds() < self.hashed_at + REPORT_TIMEOUT_S / 2:
             return True
         if theirs:
             found = Confirmation(own.index, Result.DIFFERS, differing_parts(own, theirs))
@@ -343,5 +343,5 @@ class OwnDigest:
             self.report = msgspec.structs.replace(own, exact=msgspec.UNSET)
         else:
             parts = found.parts or msgspec.UNSET
-            problem = _WRONG_REPLAY if self._verification.is_computed_by_active_code else _UNCONFIRMED
+            problem = WRONG_REPLAY if self._verification.is_computed_by_active_code else _UNCONFIRMED
             self.report = self.new_report(own.index, problem=problem, cost_ms=own.cost_ms, changed_parts=parts)

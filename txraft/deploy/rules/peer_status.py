@@ -39,7 +39,7 @@ class DeploymentStatus(Struct, frozen=True):
     :ivar agrees: for each peer, the index up to which the sender has reproduced that peer's result checksums.
     :ivar has_host_files: the sender differs from the active code only in files that seem specific to its host.
     :ivar is_verifying: the sender's replay hasn't yet reached the last digest or checksums from before its restart.
-    :ivar dispute: how the sender's replay went wrong, as long as no peer's state can repair it (`is_disputed`).
+    :ivar dispute: how the sender's replay went wrong, as long as no peer has verified it (`is_dispute_shared`).
     :ivar has_failed: the sender's code raised an exception while it wasn't active, so the sender doesn't count toward a
         majority for that code.
     :ivar is_on_probation: see `verification.Probation`. None: the sender runs a release before 0.10.

@@ -107,8 +107,8 @@ def is_disputed(facts: Facts) -> bool:
     keep its log, and must not ask for any peer's state.
 
     Either the peers may have made the same mistake unnoticed (`is_dispute_shared`), or this process could make it again
-    and outvote them (`lacks_witnesses`). The second reason is waived if an operator has accepted the replay, here or
-    on a peer.
+    and outvote them (`lacks_witnesses`). The second reason is waived by `accept_changed_code`, and if a peer has kept
+    its own replay of those entries for an `OverrideReason`.
     """
     if (dispute := facts.dispute) is None or after_replay(facts) or is_accepted(facts):
         return False
