@@ -203,7 +203,6 @@ class Deployments:
 
     def facts(self, raft: Raft) -> Facts:
         """Collect what deployment decisions depend on: this server's code and state, and its peers' reports."""
-        server = self._server
         state = self._state
         others = self.statuses.others(raft)
         level = next(filter(self._upgrades.all_know, _LEVELS), 0) if isinstance(raft.role, Leader) else 0
@@ -235,7 +234,7 @@ class Deployments:
             served_index=self.served_index,
             replay=self.replays.progress,
             has_migrated=self._has_migrated,
-            is_quarantined=server.is_quarantined,
+            is_quarantined=self._server.is_quarantined,
             lacks_snapshot=self.snapshot_requests.lacks_snapshot,
             is_log_full=self._snapshots.limit.is_held,
             is_paused=self.replicas.holds_state,
