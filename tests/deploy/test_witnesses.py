@@ -223,17 +223,21 @@ def join(world, name, **environment):
     world.run(0.2)
 
 
-@pytest.mark.parametrize("is_covered", [True, False], ids=["covered", "uncovered"])
-@pytest.mark.parametrize("shop", shops("id"))
-def test_two_new_members_that_replay_wrongly_do_not_outvote_the_founder(shop, is_covered):
-    world = open_shop(shop, is_covered, size=1, passive=2)
+@pytest.mark.parametrize("history", ["covered", "uncovered", "restarted"])
+@pytest.mark.parametrize("shop", shops("price"))
+def test_two_new_members_that_replay_wrongly_do_not_outvote_the_founder(shop, history):
+    world = open_shop(shop, history != "uncovered", size=1, passive=2, log_keep_entries=1000)
+    if history == "restarted":
+        world.deploy("s1", world.codes["s1"])
     join(world, "s2", **SHOPS[shop][1])
     join(world, "s3", **SHOPS[shop][1])
     world.sell(PRICE, "s1")
     compare(world)
     await_refusals(world, "s2", "s3")
+    world.run(0.5)
     world.start_again("s2", "s3")
     await_prices(world, PRICE, PRICE)
+    assert not world.alarms()
 
 
 @pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "idle"])
@@ -299,6 +303,7 @@ def test_two_crashed_servers_each_need_the_offered_setting_once(shop, is_covered
     world.sell(PRICE)
     world.run(1)
     await_prices(world, PRICE, *[2 * PRICE] * (len(world.told) - 1))
+    assert not world.alarms()
 
 
 @pytest.mark.parametrize("is_covered", [True, False], ids=["covered", "uncovered"])
@@ -314,9 +319,10 @@ def test_the_setting_that_allows_a_copy_changes_no_price_while_the_survivor_is_d
     for name, setting in settings.items():
         world.start(name, **setting)
     world.wait(world.all_refuse, 30)
-    assert "doesn't cover these entries" in world.refusal("s1")
+    assert "as soon as another server serves" in world.refusal("s1") and "first try to start s3" in world.refusal("s1")
     world.start("s3")
     await_prices(world, PRICE)
+    assert not world.alarms()
 
 
 @pytest.mark.parametrize("is_late", [False, True])

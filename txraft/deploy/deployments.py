@@ -206,7 +206,7 @@ class Deployments:
         state = self._state
         others = self.statuses.others(raft)
         level = next(filter(self._upgrades.all_know, _LEVELS), 0) if isinstance(raft.role, Leader) else 0
-        waited_s = self._override.waited_s
+        waited_s, progress = self._override.waited_s, self.replays.progress
         return Facts(
             server_id=raft.server_id,
             membership=raft.membership,
@@ -227,12 +227,13 @@ class Deployments:
             dispute=self._verification.replay.dispute,
             suspect_index=self._verification.replay.suspect_index,
             needs_witnesses=self._verification.needs_witnesses,
+            is_new_member=self._verification.comparison.is_new_member,
             tentative_index=self._verification.tentative_index,
             changed_index=state.changed_index,
             awaits_versions=state.awaits_versions,
             has_new_versions=state.has_new_versions,
             served_index=self.served_index,
-            replay=self.replays.progress,
+            replay=progress,
             has_migrated=self._has_migrated,
             is_quarantined=self._server.is_quarantined,
             lacks_snapshot=self.snapshot_requests.lacks_snapshot,
@@ -243,8 +244,7 @@ class Deployments:
             is_copying=self.hand_over.is_copying,
             may_accept=self._override.may_accept,
             accepted_entry=self._override.accepted_entry,
-            has_waited=waited_s
-            >= recovery.wait_s(self.replays.progress, state.provenance.unconfirmed, self._table.code),
+            has_waited=waited_s >= recovery.wait_s(progress, state.provenance.unconfirmed, self._table.code),
             has_short_wait_expired=waited_s >= recovery.RESULTS_WAIT_S,
             has_digests=self._has_digests,
             can_compare=self._can_compare,
@@ -681,8 +681,9 @@ class Deployments:
 
     def _settle_mismatch(self, facts: Facts) -> None:
         """Find out from the peers' statuses whether the last mismatch is repaired, or must be reported."""
-        if (unsettled := self._verification.replay.unsettled) is not None:
-            checkpoint_index = unsettled.checkpoints.index if unsettled.checkpoints is not None else 0
+        replay = self._verification.replay
+        if (unsettled := replay.unsettled) is not None:
+            checkpoint_index = unsettled.checkpoints.index if unsettled.checkpoints and not replay.was_refusing else 0
             has_original = recovery.is_verified_by_peer(facts, unsettled.mismatch.last_index, checkpoint_index)
             self.execute(self._verification.peers_consulted(has_original))
 

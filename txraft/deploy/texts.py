@@ -312,7 +312,9 @@ def _awaiting_libraries(facts: Facts, found: Found) -> str:
 
 def _refusal(facts: Facts, found: Found) -> Reason:
     others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
-    if (facts.may_accept or facts.accepted_entry) and not recovery.is_accepted(facts):
+    if facts.dispute is not None and facts.accepted_entry == recovery.entry_to_copy(facts.dispute):
+        others += "The current value of accept_changed_code lets it copy a state as soon as another server serves. "
+    elif (facts.may_accept or facts.accepted_entry) and not recovery.is_accepted(facts):
         others += "The current value of accept_changed_code doesn't cover these entries. "
     flag = _accept_flag(facts, recovery.entry_to_accept(facts))
     if facts.dispute is not None and peer_codes.is_served(facts):
@@ -346,8 +348,8 @@ def _lacks_witnesses(facts: Facts, dispute: Mismatch) -> str:
         f"In a replay of the log, {dispute}. This server may be in a wrong environment, so it doesn't copy the "
         f"state of {serving}, which it could then outvote. It votes and keeps its log, but serves nothing until a "
         f"restart replays correctly or has accept_changed_code. No data is lost. Leave {serving} running, and restart "
-        "this server with the same environment, working directory, files and libraries. If that doesn't help, as when "
-        f"a command reads the date, restart it with {flag}, which only lets it copy that state. "
+        f"this server with the environment, working directory, files and libraries of {serving}. If that doesn't help, "
+        f"as when a command reads the date, restart it with {flag}, which only lets it copy that state. "
         "See docs/deploy-reference.md#if-only-some-servers-refuse."
     )
 
@@ -363,12 +365,13 @@ def _wrong_replay(facts: Facts, found: Found, others: str, flag: str) -> str:
     # A server with an earlier release would copy the first corrected server's state, and then compute wrongly.
     has_old_peer = any(each.overridden_index is None for each in facts.others.values())
     servers = "all servers together, stopping all of them first," if has_old_peer else "each server"
+    caution = f", so first try to start {', '.join(_down(facts))}" if _down(facts) else ""
     return (
         f"In a replay of the log, {facts.dispute or found.difference}. This server serves nothing. No data is "
         f"lost. {others}{cause}{start} {servers} with the environment, working directory, "
         "files and libraries from before the crash. To change them later, first stop the server cleanly. If you can't "
         f"restore them, a command reads the date, or the previous start was the wrong one, restart with {flag}, which "
-        f"can change acknowledged results. {_REFUSAL_PAGE}"
+        f"can change acknowledged results{caution}. {_REFUSAL_PAGE}"
     )
 
 

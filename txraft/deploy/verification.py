@@ -162,8 +162,9 @@ class OwnReplay:
     :ivar last_entry: the term and the index of the log's last entry at startup.
     :ivar own_report: this server's last digest from before its start, if the log has one.
     :ivar is_starting: whether the server hasn't yet seen the current leader append a command or a check.
-    :ivar was_refusing: whether the previous process had a wrong replay, and this one hasn't yet been compared with a
-        peer. The wrong digest was withheld, so `own_report` may not cover the mistake, and a snapshot may include it.
+    :ivar was_refusing: whether the previous process had a wrong replay. Its checksums may then be wrong, too.
+    :ivar needs_peers_digest: whether the replay must still be compared with a peer's digest after that refusal. The
+        wrong digest was withheld, so `own_report` may not cover the mistake, and a snapshot may include it.
     :ivar check_index: the check at which the replay must pause and reproduce a digest; 0 if none is pending.
     :ivar verified_index: the last entry up to which the replay is verified, or will be once `is_verifying` ends.
     :ivar caught_up_index: the entry at which the server had caught up with a confirmed state; `NO_END` until then. It
@@ -191,6 +192,7 @@ class OwnReplay:
     own_report: DigestReport | None = None
     is_starting: bool = False
     was_refusing: bool = False
+    needs_peers_digest: bool = False
     check_index: int = 0
     verified_index: int = 0
     caught_up_index: int = 0
@@ -325,7 +327,7 @@ class Verification:
     @property
     def may_have_missed_check(self) -> bool:
         """Whether the replay should be verified at a check that it reaches now, even without a digest of its own."""
-        has_replayed = self.replay.was_refusing or (self.replay.is_starting and self._state.changed_index > 0)
+        has_replayed = self.replay.needs_peers_digest or (self.replay.is_starting and self._state.changed_index > 0)
         return has_replayed and not self.replay.check_index and self.is_undisputed_replay
 
     @property
@@ -420,7 +422,7 @@ class Verification:
         replay.last_entry = last_entry
         replay.own_report = own_report
         replay.suspect_index = unchecked_index or refused_index
-        replay.was_refusing = bool(refused_index)
+        replay.was_refusing = replay.needs_peers_digest = bool(refused_index)
         replay.check_index = own_report.index if own_report is not None else 0
         if evidence_index is not None:
             replay.is_starting = True
@@ -485,7 +487,7 @@ class Verification:
     def missed_check_reached(self, index: int) -> None:
         """The replay has reached a check that the server missed before its restart, and will compare with its peers."""
         self.replay.check_index = index
-        self.replay.was_refusing = False
+        self.replay.needs_peers_digest = False
 
     def advanced_to(self, index: int) -> None:
         """The server has moved on to entry `index`, so no earlier check can be compared any more."""
@@ -628,7 +630,8 @@ class Verification:
         if (unsettled := self.replay.unsettled) is None:
             return []
         is_wrong_state_kept = unsettled.origin == self._state.origin and not self.provenance.since_equivalent.cause
-        if is_wrong_state_kept or has_original is False:
+        # After a refusal, the earlier results were the wrong ones, so it is enough that a peer has the originals.
+        if (is_wrong_state_kept and not self.replay.was_refusing) or has_original is False:
             return self._warn(texts.OTHER_REPLAY)
         if has_original:
             self.replay.unsettled = None

@@ -140,10 +140,12 @@ def witnesses(facts: Facts) -> list[str]:
     Return the confirmed peers that have been running since the entry that this process may have replayed wrongly.
 
     A peer that has restarted since then doesn't count, even if its replay was right: that only shows that the fault
-    lies in this process.
+    lies in this process. But a new member may replay entries of any age, so it also counts a peer that has verified
+    the entry.
     """
-    peers = facts.others.items()
-    return [name for name, each in peers if each.is_confirmed and each.unverified[1] < facts.suspect_index]
+    index = facts.suspect_index
+    ranges = {name: each.unverified for name, each in facts.others.items() if each.is_confirmed}
+    return [name for name, (after, last) in ranges.items() if last < index or (facts.is_new_member and index <= after)]
 
 
 def lacks_witnesses(facts: Facts) -> bool:
