@@ -345,11 +345,12 @@ def _lacks_witnesses(facts: Facts, dispute: Mismatch) -> str:
     flag = _accept_flag(facts, recovery.entry_to_copy(dispute))
     serving = ", ".join(peer_status.serving(facts.voters.items()))
     return (
-        f"In a replay of the log, {dispute}. This server may be in a wrong environment, so it doesn't copy the "
-        f"state of {serving}, which it could then outvote. It votes and keeps its log, but serves nothing until a "
-        f"restart replays correctly or has accept_changed_code. No data is lost. Leave {serving} running, and restart "
-        f"this server with the environment, working directory, files and libraries of {serving}. If that doesn't help, "
-        f"as when a command reads the date, restart it with {flag}, which only lets it copy that state. "
+        f"In a replay of the log, {dispute}. This server may be in a wrong environment, so it doesn't copy the state "
+        f"of {serving}, which it could then outvote. It votes and keeps its log, but serves nothing until a restart "
+        "replays correctly or has accept_changed_code. No data is lost, but any results that it has returned since its "
+        f"start may be wrong. Leave {serving} running, and restart this server with the environment, working "
+        f"directory, files and libraries of {serving}. If that doesn't help, as when a command reads the date, restart "
+        f"it with {flag}, which only lets it copy that state. "
         "See docs/deploy-reference.md#if-only-some-servers-refuse."
     )
 
