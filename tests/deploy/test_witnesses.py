@@ -223,9 +223,10 @@ def join(world, name, **environment):
     world.run(0.2)
 
 
+@pytest.mark.parametrize("pause_s", [long(0), 3])
 @pytest.mark.parametrize("history", ["covered", "uncovered", "restarted"])
 @pytest.mark.parametrize("shop", shops("price"))
-def test_two_new_members_that_replay_wrongly_do_not_outvote_the_founder(shop, history):
+def test_two_new_members_that_replay_wrongly_do_not_outvote_the_founder(shop, history, pause_s):
     world = open_shop(shop, history != "uncovered", size=1, passive=2, log_keep_entries=1000)
     if history == "restarted":
         world.deploy("s1", world.codes["s1"])
@@ -235,7 +236,9 @@ def test_two_new_members_that_replay_wrongly_do_not_outvote_the_founder(shop, hi
     compare(world)
     await_refusals(world, "s2", "s3")
     world.run(0.5)
-    world.start_again("s2", "s3")
+    world.start_again("s2")
+    world.run(pause_s)
+    world.start_again("s3")
     await_prices(world, PRICE, PRICE)
     assert not world.alarms()
 
@@ -322,7 +325,8 @@ def test_the_setting_that_allows_a_copy_changes_no_price_while_the_survivor_is_d
     assert "as soon as another server serves" in world.refusal("s1") and "first try to start s3" in world.refusal("s1")
     world.start("s3")
     await_prices(world, PRICE)
-    assert not world.alarms()
+    # If only checksums cover the results that differed, a restarted survivor can't show that it had the same ones.
+    assert bool(world.alarms()) == (shop == "price" and not is_covered)
 
 
 @pytest.mark.parametrize("is_late", [False, True])

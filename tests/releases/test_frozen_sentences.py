@@ -17,6 +17,7 @@ def test_each_compared_sentence_has_the_words_of_the_releases():
         "TIMED_SNAPSHOT_FAILED": "a timed snapshot has failed; see its log",
         "TRY_ANOTHER": ". If the cluster compares its replicas, try a server other than",
         "UNKNOWN_FIELDS": "the active version doesn't say which fields",
+        "WRONG_REPLAY": "its replay of the log differs, and nothing has confirmed its state",
     }
 
 

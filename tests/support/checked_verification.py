@@ -126,8 +126,7 @@ def require_no_forgotten_mismatch(verification, state, step):
         assert unsettled, "a mismatch isn't recorded"
     if before and not unsettled:
         is_reported = any(isinstance(each, WarnOperator) and each.mismatch == before.mismatch for each in step.effects)
-        # After a refusal, the restart itself may be the repair: it is the earlier process's results that were wrong.
-        is_replaced = (before.origin != state.origin or step.replay.was_refusing) and verification.is_confirmed
+        is_replaced = before.origin != state.origin and verification.is_confirmed
         is_repaired = is_replaced and (step.name, step.arguments) == ("peers_consulted", (True,))
         assert is_reported or is_repaired, "a mismatch is forgotten"
     has_warned = any(isinstance(each, WarnOperator) for each in step.effects)
@@ -138,7 +137,7 @@ def require_no_forgotten_mismatch(verification, state, step):
     is_rejected = "checksums" in step.name and any(each.mismatch.is_of_state for each in step.effects)
     if is_rejected and state.changed_index and state.activations:
         assert verification.replay.dispute, "a wrong state isn't disputed"
-    if step.name == "peers_consulted" and unsettled and verification.is_trusted and not step.replay.was_refusing:
+    if step.name == "peers_consulted" and unsettled and verification.is_trusted:
         assert unsettled.origin != state.origin, "a wrong replay is served without a warning"
 
 

@@ -30,7 +30,7 @@ from txraft.deploy.statuses import STATUS_WAIT_S, PeerStatuses
 from txraft.deploy.switch.hand_over import HandOver
 from txraft.deploy.switch.standby import HostFiles, SnapshotRequests
 from txraft.deploy.tracked_state import TrackedState
-from txraft.deploy.verification import Effect, LogMismatch, TakeSnapshot, WarnOperator, WithholdDigest
+from txraft.deploy.verification import DiscardChecksums, Effect, LogMismatch, TakeSnapshot, WarnOperator, WithholdDigest
 from txraft.errors import ChangeRefused
 from txraft.node.backlog import known_commit_index
 from txraft.node.forking import IForker
@@ -415,6 +415,8 @@ class Deployments:
                     self._snapshots.begin(CONFIRMATION)
                 case WithholdDigest(found):
                     self.replicas.own.withhold(found)
+                case DiscardChecksums():
+                    self.verifier.discard()
                 case LogMismatch(mismatch):
                     log_mismatch(mismatch)
                 case WarnOperator(cause, mismatch):
@@ -681,16 +683,16 @@ class Deployments:
 
     def _settle_mismatch(self, facts: Facts) -> None:
         """Find out from the peers' statuses whether the last mismatch is repaired, or must be reported."""
-        replay = self._verification.replay
-        if (unsettled := replay.unsettled) is not None:
-            checkpoint_index = unsettled.checkpoints.index if unsettled.checkpoints and not replay.was_refusing else 0
+        if (unsettled := self._verification.replay.unsettled) is not None:
+            checkpoint_index = unsettled.checkpoints.index if unsettled.checkpoints is not None else 0
             has_original = recovery.is_verified_by_peer(facts, unsettled.mismatch.last_index, checkpoint_index)
             self.execute(self._verification.peers_consulted(has_original))
 
     def _exchange(self, raft: Raft, facts: Facts) -> None:
         """Send the deployment status to peers. As the leader, start the state comparisons and snapshots they need."""
         status = self.status(raft, facts)
-        self.verifier.tell(raft, [*self.statuses.connected(), *facts.others], self.is_rolling(raft))
+        peers = [*self.statuses.connected(), *facts.others]
+        self.verifier.tell(raft, peers, self.is_rolling(raft), peer_codes.is_served(facts))
         self.statuses.tell(raft, status)
         self.snapshot_requests.update(facts, status.wants)
         if any(each.is_hashing for each in facts.others.values()):

@@ -162,9 +162,9 @@ class OwnReplay:
     :ivar last_entry: the term and the index of the log's last entry at startup.
     :ivar own_report: this server's last digest from before its start, if the log has one.
     :ivar is_starting: whether the server hasn't yet seen the current leader append a command or a check.
-    :ivar was_refusing: whether the previous process had a wrong replay. Its checksums may then be wrong, too.
-    :ivar needs_peers_digest: whether the replay must still be compared with a peer's digest after that refusal. The
-        wrong digest was withheld, so `own_report` may not cover the mistake, and a snapshot may include it.
+    :ivar needs_peers_digest: whether the previous process had a wrong replay, and this one must still be compared with
+        a peer's digest. The wrong digest was withheld, so `own_report` may not cover the mistake, and a snapshot may
+        include it.
     :ivar check_index: the check at which the replay must pause and reproduce a digest; 0 if none is pending.
     :ivar verified_index: the last entry up to which the replay is verified, or will be once `is_verifying` ends.
     :ivar caught_up_index: the entry at which the server had caught up with a confirmed state; `NO_END` until then. It
@@ -191,7 +191,6 @@ class OwnReplay:
     last_entry: tuple[int, int] = 0, 0
     own_report: DigestReport | None = None
     is_starting: bool = False
-    was_refusing: bool = False
     needs_peers_digest: bool = False
     check_index: int = 0
     verified_index: int = 0
@@ -256,6 +255,11 @@ class WithholdDigest:
 
 
 @attrs.frozen
+class DiscardChecksums:
+    """Erase the stored checksums. A wrong process has computed them, so they would contradict a correct replay."""
+
+
+@attrs.frozen
 class LogMismatch:
     """Log that this server's replay differs from what it computed before its restart."""
 
@@ -270,7 +274,7 @@ class WarnOperator:
     mismatch: Mismatch | None
 
 
-Effect = BecameEquivalent | TakeSnapshot | WithholdDigest | LogMismatch | WarnOperator
+Effect = BecameEquivalent | TakeSnapshot | WithholdDigest | DiscardChecksums | LogMismatch | WarnOperator
 
 
 class AppliedState(Protocol):
@@ -422,7 +426,7 @@ class Verification:
         replay.last_entry = last_entry
         replay.own_report = own_report
         replay.suspect_index = unchecked_index or refused_index
-        replay.was_refusing = replay.needs_peers_digest = bool(refused_index)
+        replay.needs_peers_digest = bool(refused_index)
         replay.check_index = own_report.index if own_report is not None else 0
         if evidence_index is not None:
             replay.is_starting = True
@@ -555,7 +559,7 @@ class Verification:
         # The server hasn't paused, so its own snapshots may be wrong. Only a later snapshot can confirm the state.
         self.applied_unconfirmed(applied_index + 1, Unconfirmed.DIGEST)
         self.comparison.last = found
-        return [*self._differed(mismatch), WithholdDigest(found)]
+        return [*self._differed(mismatch), WithholdDigest(found), DiscardChecksums()]
 
     def copy_allowed(self, is_random: bool) -> None:
         """
@@ -630,8 +634,7 @@ class Verification:
         if (unsettled := self.replay.unsettled) is None:
             return []
         is_wrong_state_kept = unsettled.origin == self._state.origin and not self.provenance.since_equivalent.cause
-        # After a refusal, the earlier results were the wrong ones, so it is enough that a peer has the originals.
-        if (is_wrong_state_kept and not self.replay.was_refusing) or has_original is False:
+        if is_wrong_state_kept or has_original is False:
             return self._warn(texts.OTHER_REPLAY)
         if has_original:
             self.replay.unsettled = None

@@ -53,13 +53,13 @@ class ReplayVerifier:
 
     :ivar store: keeps the checksums on disk; set it before `start`. None: they are kept only in memory.
     :ivar is_enabled: whether the machine has result checksums and known source. Only then call `applied`.
-    :ivar is_rolling: whether a rollout is under way. New checksums are then sent to the peers, too.
+    :ivar is_sharing: whether new checksums are sent to the peers, too, as they are during a rollout.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, execute: Callable[[Sequence[Effect]], None]) -> None:
         self.store: ChecksumStore | None = None
         self.is_enabled = state.checksums.is_kept and state.code is not None
-        self.is_rolling = False
+        self.is_sharing = False
         self._server = server
         self._state = state
         self._verification = state.verification
@@ -82,6 +82,13 @@ class ReplayVerifier:
         if self.store is not None:
             self.store.close()
         self.store = None
+
+    def discard(self) -> None:
+        """Erase this server's checksums, and the received ones, which may come from a peer with the same fault."""
+        self._checksums.stored = self._received = None
+        if self.store is not None:
+            self.store.write(OWN, b"")
+            self.store.write(RECEIVED, b"")
 
     def expected(self, raft: Raft) -> tuple[Checkpoints, ...]:
         """
@@ -145,20 +152,23 @@ class ReplayVerifier:
         record = self._checksums.export(self._server.identity.cluster_id, term, index)
         if self.store is not None:
             self.store.write(OWN, encode(record))
-        if self.is_rolling and self._verification.is_trusted:
+        if self.is_sharing and self._verification.is_trusted:
             self._notices.send(record)
 
-    def tell(self, raft: Raft, peers: Collection[str], is_rolling: bool) -> None:
+    def tell(self, raft: Raft, peers: Collection[str], is_rolling: bool, is_served: bool) -> None:
         """
         Send peers the newest checksums of the commands' results, so that they can verify their own states with them.
 
         That is needed after startup, during a rollout, and if this server's replay has differed.
 
         :param peers: the members that are connected or up. The message is sent again whenever this list changes.
+        :param is_served: whether another voter serves, and therefore sends its own checksums.
         """
-        self.is_rolling = is_rolling
+        self.is_sharing = is_rolling
         unsettled = self._replay.unsettled
         if unsettled is not None and unsettled.checkpoints is not None:
+            # A peer answers only for the last record that it got, so a newer one would hide its answer for this one.
+            self.is_sharing &= not is_served
             self._notices.tell(unsettled.checkpoints, [unsettled.checkpoints.index, *peers])
         elif (is_rolling or self._replay.is_starting) and self._server.may_share_state and (records := self._known()):
             self._notices.tell(max(records, key=lambda each: each.index), [raft.term, *peers])
