@@ -171,6 +171,7 @@ def test_a_peer_vouches_for_no_entry_that_it_has_replayed_without_evidence(index
 PEERS = {
     "running": peer("old", confirmed=True, unverified=(0, 9), overridden_index=0),
     "restarted": peer("old", confirmed=True, unverified=(10, 10), overridden_index=0),
+    "suspect": peer("old", confirmed=True, unverified=(10, 10), overridden_index=0, is_suspect=True),
     "unverified": peer("old", confirmed=True, unverified=(4, 12), overridden_index=0),
     "unconfirmed": peer("old", unverified=(0, 9), overridden_index=0),
     "overridden": peer("old", confirmed=True, unverified=(12, 12), overridden_index=5),
@@ -198,6 +199,8 @@ def after_a_wrong_replay(peers, learners=(), outgoing=(), **facts):
         (after_a_wrong_replay("running unconfirmed"), "lacks witnesses"),
         (after_a_wrong_replay("running down"), "lacks witnesses"),
         (after_a_wrong_replay("restarted restarted"), "lacks witnesses"),
+        (after_a_wrong_replay("running restarted", had_empty_log=True), "copies"),
+        (after_a_wrong_replay("running suspect", had_empty_log=True), "lacks witnesses"),
         (after_a_wrong_replay("unverified unconfirmed"), "shares the dispute"),
         (after_a_wrong_replay("running"), "copies"),
         (after_a_wrong_replay("running running down"), "copies"),

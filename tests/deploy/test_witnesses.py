@@ -240,7 +240,8 @@ def test_two_new_members_that_replay_wrongly_do_not_outvote_the_founder(shop, hi
     world.run(pause_s)
     world.start_again("s3")
     await_prices(world, PRICE, PRICE)
-    assert not world.alarms()
+    assert "past_changed" not in world.reasons("s1")
+    assert all("It has their state now" in each for each in world.alarms())
 
 
 @pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "idle"])
@@ -255,6 +256,19 @@ def test_a_new_member_beside_refusing_ones_copies_with_the_offered_setting(is_bu
     world.wait(lambda: world.serves("s4") and prices(world, "s4")[:1] == [PRICE], 10)
     world.run(5)
     await_refusals(world, "s1", "s2")
+
+
+def test_a_new_member_that_has_only_copied_the_state_is_no_witness_for_another():
+    world = open_shop(size=1, passive=2, log_keep_entries=1000)
+    join(world, "s2", **DEARER)
+    join(world, "s3", **DEARER)
+    world.sell(PRICE, "s1")
+    compare(world)
+    await_refusals(world, "s2", "s3")
+    world.run(0.5)
+    accept(world, "s2")
+    world.run(5)
+    await_refusals(world, "s3")
 
 
 # -- a command that reads the date
@@ -325,8 +339,8 @@ def test_the_setting_that_allows_a_copy_changes_no_price_while_the_survivor_is_d
     assert "as soon as another server serves" in world.refusal("s1") and "first try to start s3" in world.refusal("s1")
     world.start("s3")
     await_prices(world, PRICE)
-    # If only checksums cover the results that differed, a restarted survivor can't show that it had the same ones.
-    assert bool(world.alarms()) == (shop == "price" and not is_covered)
+    # If only a typed class's checksums cover the sale, a restarted survivor can't show that it had the same result.
+    assert bool(world.alarms()) == (shop != "plugin" and not is_covered)
 
 
 @pytest.mark.parametrize("is_late", [False, True])
@@ -460,6 +474,33 @@ def test_wrong_checksums_do_not_bar_a_right_restart_that_lacks_witnesses(shop):
     await_prices(world, PRICE, PRICE)
 
 
+@pytest.mark.parametrize("is_accepted", [False, True])
+def test_a_refusal_does_not_silence_the_warning_if_only_this_server_had_the_acknowledged_result(is_accepted):
+    world = open_shop()
+    for node in world.cluster.running():
+        node.take_snapshot()
+    world.run(1)
+    leader, *followers = roles(world)
+    for name in followers:
+        world.environment[name].update(DEARER)
+    world.sell(PRICE, leader)
+    world.run(0.1)
+    world.kill(leader)
+    world.run(5)
+    world.stop(followers[1])
+    world.start(followers[1])
+    world.run(3)
+    world.start(leader)
+    await_refusals(world, leader)
+    world.run(1)
+    if is_accepted:
+        accept(world, leader)
+    else:
+        world.start_again(leader, **DEARER)
+    await_prices(world, PRICE, 2 * PRICE)
+    assert "clients may have received different results" in world.reasons(leader)["past_changed"].sentence
+
+
 def test_a_diverged_peer_does_not_confirm_the_same_mistake():
     world = open_shop()
     leader, diverged, crashed = roles(world)
@@ -580,6 +621,47 @@ def test_a_wrong_state_in_a_suspects_own_snapshot_does_not_outvote_the_witness_a
     for name in [*filter(world.refusal, world.ids)]:
         accept(world, name)
     await_prices(world, PRICE, *[0] * is_busy)
+
+
+@pytest.mark.parametrize("shop", ["id", long("plugin")])
+def test_processes_that_start_from_a_wrong_snapshot_in_the_same_environment_stay_suspect(shop):
+    world = open_shop(shop, is_covered=False)
+    world.start_again("s1", "s2", **DEARER)
+    world.wait(lambda: world.serves("s1") and world.serves("s2"))
+    world.run(0.2)
+    for name in "s1", "s2":
+        world.node(name).take_snapshot()
+    await_refusals(world, "s1", "s2")
+    world.run(1.5)
+    world.start_again("s1", "s2", **DEARER)
+    world.run(8)
+    await_prices(world, PRICE)
+    world.sell(PRICE, "s3")
+    await_refusals(world, "s1", "s2")
+
+
+def test_suspects_that_crash_after_reporting_wrong_running_sums_stay_suspect():
+    world = scanned_world(scan_s=5)
+    world.sell(PRICE)
+    world.run(0.2)
+    world.start_again("s1", "s2", **DEARER)
+    table = world.node("s3").sessions.comparisons
+    before = table.last.current.at
+    world.wait(lambda: table.last.current.at != before and not table.last.current.missing)
+    world.run(0.3)
+    world.start_again("s1", "s2", **DEARER)
+    world.run(40)
+    await_refusals(world, "s1", "s2")
+
+
+def test_quarantined_suspects_do_not_outvote_their_witness_after_other_voters_are_removed():
+    world = open_shop("id", size=5, is_covered=False)
+    world.start_again("s1", "s2", **DEARER)
+    world.wait(lambda: quarantined(world) == {"s1", "s2"})
+    leader = world.leader()
+    world.cluster.elect().change_membership(Change(removed=tuple(sorted({"s3", "s4", "s5"} - {leader}))))
+    world.run(8)
+    assert world.serves(leader) and not (world.serves("s1") or world.serves("s2"))
 
 
 def test_suspects_stay_suspect_after_a_check_at_which_their_witness_has_no_digest(monkeypatch):

@@ -20,7 +20,7 @@ from txraft.deploy.replay.checksums import verifiable_index
 from txraft.deploy.replay.replays import Replays
 from txraft.deploy.replay.verifier import ReplayVerifier, log_mismatch
 from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.replicas.confirmation import Result, last_own_digest, refused_check, unapplied
+from txraft.deploy.replicas.confirmation import Result, is_contested, last_own_digest, unapplied, withheld_check
 from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, recovery, switch
 from txraft.deploy.rules.facts import Facts, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
@@ -30,7 +30,7 @@ from txraft.deploy.statuses import STATUS_WAIT_S, PeerStatuses
 from txraft.deploy.switch.hand_over import HandOver
 from txraft.deploy.switch.standby import HostFiles, SnapshotRequests
 from txraft.deploy.tracked_state import TrackedState
-from txraft.deploy.verification import DiscardChecksums, Effect, LogMismatch, TakeSnapshot, WarnOperator, WithholdDigest
+from txraft.deploy.verification import Effect, LogMismatch, TakeSnapshot, WarnOperator, WithholdDigest
 from txraft.errors import ChangeRefused
 from txraft.node.backlog import known_commit_index
 from txraft.node.forking import IForker
@@ -183,13 +183,14 @@ class Deployments:
         digest_index = own_report.index if own_report is not None else 0
         evidence_index = verifiable_index(self.verifier.expected(raft), raft.applied_index, digest_index)
         command_index = raft.log.last_command_index() if self.is_enabled else 0
+        covered_index = digest_index if own_report is not None and not is_contested(raft, own_report) else 0
         self._verification.started(
             (raft.log.last_term, raft.log.last_index),
             own_report,
             evidence_index if self._state.code is not None else None,
             self._state.has_users_code,
-            command_index if command_index > max(raft.applied_index, digest_index) else 0,
-            refused_check(raft) if self.is_enabled else 0,
+            command_index if command_index > max(raft.applied_index, covered_index) else 0,
+            withheld_check(raft) if self.is_enabled else 0,
         )
         self.evaluate(raft)
 
@@ -227,7 +228,7 @@ class Deployments:
             dispute=self._verification.replay.dispute,
             suspect_index=self._verification.replay.suspect_index,
             needs_witnesses=self._verification.needs_witnesses,
-            is_new_member=self._verification.comparison.is_new_member,
+            had_empty_log=not self._verification.replay.last_entry[1],
             tentative_index=self._verification.tentative_index,
             changed_index=state.changed_index,
             awaits_versions=state.awaits_versions,
@@ -388,6 +389,7 @@ class Deployments:
             is_hashing=self.replicas.own.is_hashing,
             is_restoring=has_right_snapshot and not self.replicas.quarantine.rebuilder.problem,
             overridden_index=replay.overridden_index,
+            is_suspect=bool(replay.suspect_index),
         )
 
     def ask_for_snapshot(self, index: int) -> None:
@@ -415,8 +417,6 @@ class Deployments:
                     self._snapshots.begin(CONFIRMATION)
                 case WithholdDigest(found):
                     self.replicas.own.withhold(found)
-                case DiscardChecksums():
-                    self.verifier.discard()
                 case LogMismatch(mismatch):
                     log_mismatch(mismatch)
                 case WarnOperator(cause, mismatch):

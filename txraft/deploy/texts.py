@@ -54,6 +54,10 @@ OTHER_REPLAY = (
     "A command may read the environment, a file or a clock. No other server is known to have the old state. If the "
     "servers have started in a wrong environment, `kill -9` all of them now, and only then correct it."
 )
+EARLIER_RESULTS = (
+    "This server's state differed from its peers' before its restart. It has their state now, but clients may have "
+    "received different results from it."
+)
 NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
 SAME_OUTCOMES = f"{NO_REPLAY} Their results were the same, but nothing confirms the state."
 CHILD_DIFFERS = (
@@ -312,7 +316,7 @@ def _awaiting_libraries(facts: Facts, found: Found) -> str:
 
 def _refusal(facts: Facts, found: Found) -> Reason:
     others = f"Starting {', '.join(_down(facts))} may be enough. " if _down(facts) else ""
-    if facts.dispute is not None and facts.accepted_entry == recovery.entry_to_copy(facts.dispute):
+    if recovery.is_copy_accepted(facts) and not recovery.is_accepted(facts):
         others += "The current value of accept_changed_code lets it copy a state as soon as another server serves. "
     elif (facts.may_accept or facts.accepted_entry) and not recovery.is_accepted(facts):
         others += "The current value of accept_changed_code doesn't cover these entries. "

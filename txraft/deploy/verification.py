@@ -32,9 +32,9 @@ mismatch stays `unsettled` until a peer turns out to have the original results, 
 
 **A suspect process** may compute wrongly again, since a snapshot doesn't repair its environment. Once a digest has
 proved that (`needs_witnesses`), even a snapshot confirms the state only if the rules have allowed it (`copy_allowed`).
-The process stays suspect afterwards. One that has replayed commands without a digest of its own (`started`, `added`) is
-suspect until `majority_agreed`. If a suspect could help to outvote its witnesses at a check, it rejects its own state
-instead (`witnesses_differed`).
+The process stays suspect afterwards, and so does the next one if the state wasn't repaired. One that has replayed
+commands without an uncontested digest of its own (`started`, `added`) is suspect until `majority_agreed`. If a suspect
+could help to outvote its witnesses at a check, it rejects its own state instead (`witnesses_differed`).
 
 | event                     | the state (`Provenance`)           | the replay (`OwnReplay`)                            |
 |---------------------------|------------------------------------|-----------------------------------------------------|
@@ -162,9 +162,10 @@ class OwnReplay:
     :ivar last_entry: the term and the index of the log's last entry at startup.
     :ivar own_report: this server's last digest from before its start, if the log has one.
     :ivar is_starting: whether the server hasn't yet seen the current leader append a command or a check.
-    :ivar needs_peers_digest: whether the previous process had a wrong replay, and this one must still be compared with
-        a peer's digest. The wrong digest was withheld, so `own_report` may not cover the mistake, and a snapshot may
-        include it.
+    :ivar was_wrong: whether the previous process had a wrong replay. This one stays suspect, since it may have the same
+        environment, and a snapshot may spare it the commands that would show that.
+    :ivar needs_peers_digest: whether the replay must still be compared with a peer's digest for that reason. The wrong
+        digest was withheld, so `own_report` may not cover the mistake, and a snapshot may include it.
     :ivar check_index: the check at which the replay must pause and reproduce a digest; 0 if none is pending.
     :ivar verified_index: the last entry up to which the replay is verified, or will be once `is_verifying` ends.
     :ivar caught_up_index: the entry at which the server had caught up with a confirmed state; `NO_END` until then. It
@@ -191,6 +192,7 @@ class OwnReplay:
     last_entry: tuple[int, int] = 0, 0
     own_report: DigestReport | None = None
     is_starting: bool = False
+    was_wrong: bool = False
     needs_peers_digest: bool = False
     check_index: int = 0
     verified_index: int = 0
@@ -255,11 +257,6 @@ class WithholdDigest:
 
 
 @attrs.frozen
-class DiscardChecksums:
-    """Erase the stored checksums. A wrong process has computed them, so they would contradict a correct replay."""
-
-
-@attrs.frozen
 class LogMismatch:
     """Log that this server's replay differs from what it computed before its restart."""
 
@@ -274,7 +271,7 @@ class WarnOperator:
     mismatch: Mismatch | None
 
 
-Effect = BecameEquivalent | TakeSnapshot | WithholdDigest | DiscardChecksums | LogMismatch | WarnOperator
+Effect = BecameEquivalent | TakeSnapshot | WithholdDigest | LogMismatch | WarnOperator
 
 
 class AppliedState(Protocol):
@@ -412,21 +409,21 @@ class Verification:
         evidence_index: int | None,
         has_users_code: bool,
         unchecked_index: int,
-        refused_index: int,
+        withheld_index: int,
     ) -> None:
         """
         The server has started, and is about to replay its log.
 
         :param evidence_index: the last entry up to which `own_report` and the stored checksums can verify the replay;
             None if the machine's source is unknown.
-        :param unchecked_index: the log's last command, unless the snapshot or `own_report` covers it; else 0.
-        :param refused_index: the check at which the previous process has last withheld a wrong digest; 0 if none.
+        :param unchecked_index: the log's last command, unless the snapshot or an uncontested digest covers it; else 0.
+        :param withheld_index: the check at which the previous process has last withheld a wrong digest; 0 if none.
         """
         replay = self.replay
         replay.last_entry = last_entry
         replay.own_report = own_report
-        replay.suspect_index = unchecked_index or refused_index
-        replay.needs_peers_digest = bool(refused_index)
+        replay.suspect_index = unchecked_index or withheld_index
+        replay.was_wrong = replay.needs_peers_digest = bool(withheld_index)
         replay.check_index = own_report.index if own_report is not None else 0
         if evidence_index is not None:
             replay.is_starting = True
@@ -559,7 +556,7 @@ class Verification:
         # The server hasn't paused, so its own snapshots may be wrong. Only a later snapshot can confirm the state.
         self.applied_unconfirmed(applied_index + 1, Unconfirmed.DIGEST)
         self.comparison.last = found
-        return [*self._differed(mismatch), WithholdDigest(found), DiscardChecksums()]
+        return [*self._differed(mismatch), WithholdDigest(found)]
 
     def copy_allowed(self, is_random: bool) -> None:
         """
@@ -635,7 +632,7 @@ class Verification:
             return []
         is_wrong_state_kept = unsettled.origin == self._state.origin and not self.provenance.since_equivalent.cause
         if is_wrong_state_kept or has_original is False:
-            return self._warn(texts.OTHER_REPLAY)
+            return self._warn(texts.EARLIER_RESULTS if self.replay.was_wrong else texts.OTHER_REPLAY)
         if has_original:
             self.replay.unsettled = None
         return []
@@ -691,8 +688,9 @@ class Verification:
         :param is_witnessed: false if this process has witnesses, and that majority may consist only of other suspects.
         """
         self.comparison.agreed_index = index
-        if is_witnessed and index > self.replay.suspect_index and not self.replay.has_miscomputed:
-            self.replay.suspect_index = 0
+        replay = self.replay
+        if is_witnessed and index > replay.suspect_index and not (replay.has_miscomputed or replay.was_wrong):
+            replay.suspect_index = 0
 
     def snapshots_compared(self, is_outlier: bool, agreed_index: int) -> None:
         """

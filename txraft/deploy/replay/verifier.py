@@ -83,13 +83,6 @@ class ReplayVerifier:
             self.store.close()
         self.store = None
 
-    def discard(self) -> None:
-        """Erase this server's checksums, and the received ones, which may come from a peer with the same fault."""
-        self._checksums.stored = self._received = None
-        if self.store is not None:
-            self.store.write(OWN, b"")
-            self.store.write(RECEIVED, b"")
-
     def expected(self, raft: Raft) -> tuple[Checkpoints, ...]:
         """
         Return the checksums that a replay of this log must reproduce: this server's, and a peer's if they are newer.

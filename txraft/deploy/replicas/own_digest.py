@@ -315,8 +315,8 @@ class OwnDigest:
         own, round_ = self.report, findings.current
         if own is None or own.problem or not (round_.is_scan and self._verification.is_trusted):
             return False
-        if raft.server_id in findings.alarms:
-            # The state is already known to differ, as with random commands. A difference says nothing about the replay.
+        if raft.server_id in findings.alarms and not findings.is_quarantined(raft.server_id):
+            # No majority has agreed, as with random commands. Another difference says nothing about the replay.
             return False
         if self._verification.replay.has_differed and not self._state.changed_index:
             # This is a peer's state, so the machine hashes it differently after `restore`. Another copy wouldn't help.

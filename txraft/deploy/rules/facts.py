@@ -90,7 +90,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     :ivar dispute: how a replay by the active code differed from the first execution; else None.
     :ivar suspect_index: an entry that this process has replayed wrongly, or that no digest has verified yet; else 0.
     :ivar needs_witnesses: a digest has proved the active code's state wrong in this process, and it isn't repaired yet.
-    :ivar is_new_member: see `Comparison.is_new_member`.
+    :ivar had_empty_log: this process started with an empty log, as a new member does.
     :ivar tentative_index: the first entry applied after a crash without a checksum to verify it, or 0. See
         `Verification.tentative_index`.
     :ivar changed_index: the last entry that may have changed the state.
@@ -137,7 +137,7 @@ class Facts(Struct, frozen=True, kw_only=True):
     dispute: Mismatch | None = None
     suspect_index: int = 0
     needs_witnesses: bool = False
-    is_new_member: bool = False
+    had_empty_log: bool = False
     tentative_index: int = 0
     changed_index: int = 0
     awaits_versions: bool = False

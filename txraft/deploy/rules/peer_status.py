@@ -48,6 +48,7 @@ class DeploymentStatus(Struct, frozen=True):
         has restored it.
     :ivar overridden_index: the last entry at which an `OverrideReason` has let the sender keep its state; 0 if none
         has. None: the sender runs a release before 0.14, which doesn't know `recovery.lacks_witnesses`.
+    :ivar is_suspect: the sender's process may compute wrongly, even if its state is confirmed.
     :ivar needs_rebuild_entry: the sender lets a snapshot repair its state only after a `Rebuild` entry. This field
         isn't sent: `decode_status` sets it for txraft 0.4.
     """
@@ -73,6 +74,7 @@ class DeploymentStatus(Struct, frozen=True):
     is_hashing: bool = False
     is_restoring: bool = False
     overridden_index: int | None = None
+    is_suspect: bool = False
     needs_rebuild_entry: bool = False
 
 
@@ -105,6 +107,7 @@ class _Sent(Struct, omit_defaults=True):
     is_hashing: bool = False
     is_restoring: bool = False
     overridden_index: int | None = None
+    is_suspect: bool = False
 
 
 _decoder = msgpack.Decoder(_Sent)

@@ -114,8 +114,7 @@ def is_disputed(facts: Facts) -> bool:
         return False
     if not (peers := _peers_that_verified(facts, dispute.last_index)):
         return True
-    is_waived = entry_to_copy(dispute) <= facts.accepted_entry <= facts.last_index
-    is_waived |= any((each.overridden_index or 0) >= dispute.first_index for each in peers)
+    is_waived = is_copy_accepted(facts) or any((each.overridden_index or 0) >= dispute.first_index for each in peers)
     return facts.needs_witnesses and lacks_witnesses(facts) and not is_waived
 
 
@@ -140,12 +139,16 @@ def witnesses(facts: Facts) -> list[str]:
     Return the confirmed peers that have been running since the entry that this process may have replayed wrongly.
 
     A peer that has restarted since then doesn't count, even if its replay was right: that only shows that the fault
-    lies in this process. But a new member may replay entries of any age, so it also counts a peer that has verified
-    the entry.
+    lies in this process. But a new member may replay entries of any age, so it also counts a peer that isn't
+    suspect, and has the entry from a snapshot or a verified replay.
     """
+
+    def is_witness(peer: DeploymentStatus) -> bool:
+        after, last = peer.unverified
+        return last < index or (facts.had_empty_log and index <= after and not peer.is_suspect)
+
     index = facts.suspect_index
-    ranges = {name: each.unverified for name, each in facts.others.items() if each.is_confirmed}
-    return [name for name, (after, last) in ranges.items() if last < index or (facts.is_new_member and index <= after)]
+    return [name for name, each in facts.others.items() if each.is_confirmed and is_witness(each)]
 
 
 def lacks_witnesses(facts: Facts) -> bool:
@@ -342,6 +345,11 @@ def entry_to_copy(dispute: Mismatch) -> int:
     restart. And it stays the same while the peers serve, whereas each restart may end its dispute at a later digest.
     """
     return max(1, dispute.first_index - 1)
+
+
+def is_copy_accepted(facts: Facts) -> bool:
+    """Return whether `accept_changed_code` lets this server end its dispute by a copy, without enough witnesses."""
+    return facts.dispute is not None and entry_to_copy(facts.dispute) <= facts.accepted_entry <= facts.last_index
 
 
 def is_accepted(facts: Facts) -> bool:
