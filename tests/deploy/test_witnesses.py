@@ -241,7 +241,7 @@ def test_two_new_members_that_replay_wrongly_do_not_outvote_the_founder(shop, hi
     world.start_again("s3")
     await_prices(world, PRICE, PRICE)
     assert "past_changed" not in world.reasons("s1")
-    assert all("It has their state now" in each for each in world.alarms())
+    assert all("differed from its peers' before its restart" in each for each in world.alarms())
 
 
 @pytest.mark.parametrize("is_busy", [True, False], ids=["busy", "idle"])
@@ -640,20 +640,6 @@ def test_processes_that_start_from_a_wrong_snapshot_in_the_same_environment_stay
     await_refusals(world, "s1", "s2")
 
 
-def test_suspects_that_crash_after_reporting_wrong_running_sums_stay_suspect():
-    world = scanned_world(scan_s=5)
-    world.sell(PRICE)
-    world.run(0.2)
-    world.start_again("s1", "s2", **DEARER)
-    table = world.node("s3").sessions.comparisons
-    before = table.last.current.at
-    world.wait(lambda: table.last.current.at != before and not table.last.current.missing)
-    world.run(0.3)
-    world.start_again("s1", "s2", **DEARER)
-    world.run(40)
-    await_refusals(world, "s1", "s2")
-
-
 def test_quarantined_suspects_do_not_outvote_their_witness_after_other_voters_are_removed():
     world = open_shop("id", size=5, is_covered=False)
     world.start_again("s1", "s2", **DEARER)
@@ -662,6 +648,43 @@ def test_quarantined_suspects_do_not_outvote_their_witness_after_other_voters_ar
     world.cluster.elect().change_membership(Change(removed=tuple(sorted({"s3", "s4", "s5"} - {leader}))))
     world.run(8)
     assert world.serves(leader) and not (world.serves("s1") or world.serves("s2"))
+
+
+def corrupt(world, name):
+    receipts = world.cluster.servers[name].machine.machine.receipts
+    receipts[min(receipts)] = 666
+
+
+@pytest.mark.parametrize("shop", ["price", long("plugin")])
+def test_a_rebuild_brings_back_a_quarantined_suspect_while_a_peer_is_down(shop):
+    world = open_shop(shop, is_covered=False)
+    leader, peer, suspect = roles(world)
+    world.start_again(suspect)
+    world.wait(lambda: world.serves(suspect) and prices(world, suspect))
+    corrupt(world, suspect)
+    world.wait(lambda: quarantined(world) == {suspect}, 10)
+    world.kill(peer)
+    world.sell(PRICE, leader)
+    world.run(8)
+    assert quarantined(world) == {suspect}
+    world.cluster.elect().replicas.rebuild(suspect)
+    await_prices(world, PRICE, PRICE)
+
+
+@pytest.mark.parametrize("shop", ["price", long("plugin")])
+def test_corrected_servers_outvote_a_survivor_whose_state_is_corrupted_later(shop):
+    world = open_shop(shop)
+    world.start_again("s1", "s2", **DEARER)
+    await_refusals(world, "s1", "s2")
+    world.run(1.5)
+    world.start_again("s1", "s2")
+    await_prices(world, PRICE)
+    world.sell(PRICE)
+    compare(world)
+    corrupt(world, "s3")
+    world.sell(PRICE)
+    world.wait(lambda: quarantined(world) == {"s3"}, 20)
+    assert world.serves("s1") and world.serves("s2")
 
 
 def test_suspects_stay_suspect_after_a_check_at_which_their_witness_has_no_digest(monkeypatch):

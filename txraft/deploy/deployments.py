@@ -20,7 +20,7 @@ from txraft.deploy.replay.checksums import verifiable_index
 from txraft.deploy.replay.replays import Replays
 from txraft.deploy.replay.verifier import ReplayVerifier, log_mismatch
 from txraft.deploy.replicas.comparison import Replicas
-from txraft.deploy.replicas.confirmation import Result, is_contested, last_own_digest, unapplied, withheld_check
+from txraft.deploy.replicas.confirmation import Result, last_own_digest, unapplied, withheld_check
 from txraft.deploy.rules import own_code, peer_codes, peer_status, recording, recovery, switch
 from txraft.deploy.rules.facts import Facts, Verdict
 from txraft.deploy.rules.peer_status import DeploymentStatus
@@ -183,13 +183,12 @@ class Deployments:
         digest_index = own_report.index if own_report is not None else 0
         evidence_index = verifiable_index(self.verifier.expected(raft), raft.applied_index, digest_index)
         command_index = raft.log.last_command_index() if self.is_enabled else 0
-        covered_index = digest_index if own_report is not None and not is_contested(raft, own_report) else 0
         self._verification.started(
             (raft.log.last_term, raft.log.last_index),
             own_report,
             evidence_index if self._state.code is not None else None,
             self._state.has_users_code,
-            command_index if command_index > max(raft.applied_index, covered_index) else 0,
+            command_index if command_index > max(raft.applied_index, digest_index) else 0,
             withheld_check(raft) if self.is_enabled else 0,
         )
         self.evaluate(raft)
@@ -228,7 +227,7 @@ class Deployments:
             dispute=self._verification.replay.dispute,
             suspect_index=self._verification.replay.suspect_index,
             needs_witnesses=self._verification.needs_witnesses,
-            had_empty_log=not self._verification.replay.last_entry[1],
+            had_empty_log=self._verification.replay.had_empty_log,
             tentative_index=self._verification.tentative_index,
             changed_index=state.changed_index,
             awaits_versions=state.awaits_versions,

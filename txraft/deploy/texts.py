@@ -55,8 +55,8 @@ OTHER_REPLAY = (
     "servers have started in a wrong environment, `kill -9` all of them now, and only then correct it."
 )
 EARLIER_RESULTS = (
-    "This server's state differed from its peers' before its restart. It has their state now, but clients may have "
-    "received different results from it."
+    "This server's state differed from its peers' before its restart, so clients may have received different results "
+    "from it."
 )
 NO_REPLAY = "No server could replay the last commands with the old code, so the new code has applied them."
 SAME_OUTCOMES = f"{NO_REPLAY} Their results were the same, but nothing confirms the state."

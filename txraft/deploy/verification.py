@@ -32,9 +32,9 @@ mismatch stays `unsettled` until a peer turns out to have the original results, 
 
 **A suspect process** may compute wrongly again, since a snapshot doesn't repair its environment. Once a digest has
 proved that (`needs_witnesses`), even a snapshot confirms the state only if the rules have allowed it (`copy_allowed`).
-The process stays suspect afterwards, and so does the next one if the state wasn't repaired. One that has replayed
-commands without an uncontested digest of its own (`started`, `added`) is suspect until `majority_agreed`. If a suspect
-could help to outvote its witnesses at a check, it rejects its own state instead (`witnesses_differed`).
+The process stays suspect afterwards. One that follows a wrong process, or has replayed commands without a digest of its
+own (`started`, `added`), is suspect until `majority_agreed`. If a suspect could help to outvote its witnesses at a
+check, it rejects its own state instead (`witnesses_differed`).
 
 | event                     | the state (`Provenance`)           | the replay (`OwnReplay`)                            |
 |---------------------------|------------------------------------|-----------------------------------------------------|
@@ -162,8 +162,8 @@ class OwnReplay:
     :ivar last_entry: the term and the index of the log's last entry at startup.
     :ivar own_report: this server's last digest from before its start, if the log has one.
     :ivar is_starting: whether the server hasn't yet seen the current leader append a command or a check.
-    :ivar was_wrong: whether the previous process had a wrong replay. This one stays suspect, since it may have the same
-        environment, and a snapshot may spare it the commands that would show that.
+    :ivar was_wrong: whether the previous process had a wrong replay. If this one's differs too, it stays suspect. It
+        may have the same environment, even if a snapshot has spared it the commands that would prove that.
     :ivar needs_peers_digest: whether the replay must still be compared with a peer's digest for that reason. The wrong
         digest was withheld, so `own_report` may not cover the mistake, and a snapshot may include it.
     :ivar check_index: the check at which the replay must pause and reproduce a digest; 0 if none is pending.
@@ -206,6 +206,11 @@ class OwnReplay:
     has_miscomputed: bool = False
     may_copy: bool = False
     overridden_index: int = 0
+
+    @property
+    def had_empty_log(self) -> bool:
+        """Whether this process started with an empty log, as a new member does."""
+        return self.last_entry[1] == 0
 
 
 @attrs.define
@@ -416,7 +421,7 @@ class Verification:
 
         :param evidence_index: the last entry up to which `own_report` and the stored checksums can verify the replay;
             None if the machine's source is unknown.
-        :param unchecked_index: the log's last command, unless the snapshot or an uncontested digest covers it; else 0.
+        :param unchecked_index: the log's last command, unless the snapshot or `own_report` covers it; else 0.
         :param withheld_index: the check at which the previous process has last withheld a wrong digest; 0 if none.
         """
         replay = self.replay
@@ -430,7 +435,7 @@ class Verification:
             replay.verified_index = evidence_index
             replay.caught_up_index = NO_END
         replay.probation = Probation(replay.verified_index) if has_users_code else None
-        self.comparison.is_new_member = last_entry[1] == 0
+        self.comparison.is_new_member = replay.had_empty_log
 
     def progressed(self, commit_index: int, is_current: bool) -> None:
         """
@@ -689,7 +694,8 @@ class Verification:
         """
         self.comparison.agreed_index = index
         replay = self.replay
-        if is_witnessed and index > replay.suspect_index and not (replay.has_miscomputed or replay.was_wrong):
+        stays_suspect = replay.has_miscomputed or (replay.was_wrong and replay.has_differed)
+        if is_witnessed and index > replay.suspect_index and not stays_suspect:
             replay.suspect_index = 0
 
     def snapshots_compared(self, is_outlier: bool, agreed_index: int) -> None:

@@ -53,7 +53,7 @@ class ReplayVerifier:
 
     :ivar store: keeps the checksums on disk; set it before `start`. None: they are kept only in memory.
     :ivar is_enabled: whether the machine has result checksums and known source. Only then call `applied`.
-    :ivar is_sharing: whether new checksums are sent to the peers, too, as they are during a rollout.
+    :ivar is_sharing: whether new checksums are sent to the peers, too. `tell` sets it during a rollout.
     """
 
     def __init__(self, server: LocalServer, state: TrackedState, execute: Callable[[Sequence[Effect]], None]) -> None:

@@ -143,11 +143,6 @@ def last_own_digest(raft: Raft) -> DigestReport | None:
     return own[-1] if own else None
 
 
-def is_contested(raft: Raft, own: DigestReport) -> bool:
-    """Return whether the log has a digest for the same check that differs from `own`."""
-    return any(each.method == own.method and not own.agrees_with(each) for each in _digests(raft, own.index, own.index))
-
-
 def withheld_check(raft: Raft) -> int:
     """
     Return the check at which this server has withheld the digest of a wrong replay, if that is its newest report in the

@@ -331,7 +331,11 @@ class OwnDigest:
             return True
         if theirs:
             found = Confirmation(own.index, Result.DIFFERS, differing_parts(own, theirs))
-            self._deployment.execute(self._verification.witnesses_differed(found, raft.applied_index))
+            if findings.is_quarantined(raft.server_id):
+                # It already serves nothing, and a refusal would outlast the rebuild.
+                self.withhold(found)
+            else:
+                self._deployment.execute(self._verification.witnesses_differed(found, raft.applied_index))
         return bool(theirs)
 
     def withhold(self, found: Confirmation) -> None:
