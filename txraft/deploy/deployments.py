@@ -189,7 +189,7 @@ class Deployments:
             evidence_index if self._state.code is not None else None,
             self._state.has_users_code,
             command_index if command_index > max(raft.applied_index, digest_index) else 0,
-            withheld_check(raft) if self.is_enabled else 0,
+            withheld_check(raft, digest_index) if self.is_enabled else 0,
         )
         self.evaluate(raft)
 

@@ -143,12 +143,15 @@ def last_own_digest(raft: Raft) -> DigestReport | None:
     return own[-1] if own else None
 
 
-def withheld_check(raft: Raft) -> int:
+def withheld_check(raft: Raft, digest_index: int) -> int:
     """
     Return the check at which this server has withheld the digest of a wrong replay, if that is its newest report in the
     unapplied part of the log; else 0. A mere request for another check doesn't count as a report.
+
+    :param digest_index: the check of its `last_own_digest`, or 0. Earlier entries needn't be decoded.
     """
-    reports = (each for _, each in unapplied(raft) if isinstance(each, DigestReport))
+    entries = checks_from(raft, max(raft.applied_index + 1, digest_index))
+    reports = (each for _, each in entries if isinstance(each, DigestReport))
     own = [each for each in reports if each.server_id == raft.server_id and not each.asks_again]
     return own[-1].index if own and own[-1].problem == WRONG_REPLAY else 0
 
