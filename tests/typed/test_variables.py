@@ -23,6 +23,13 @@ def load(project):
     return lambda source, **files: project.load("bank:Bank", {"bank.py": source, **files})
 
 
+@pytest.fixture
+def recwarn(recwarn):
+    """pytest's fixture resets the filters, so it would record the unclosed sockets that earlier tests have left."""
+    warnings.simplefilter("ignore", ResourceWarning)
+    return recwarn
+
+
 def module_of(machine):
     return machine.add.__globals__
 
