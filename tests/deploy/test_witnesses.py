@@ -258,6 +258,18 @@ def test_a_new_member_beside_refusing_ones_copies_with_the_offered_setting(is_bu
     await_refusals(world, "s1", "s2")
 
 
+@pytest.mark.parametrize("shop", ["id", long("plugin")])
+def test_a_founder_that_has_restarted_since_the_last_command_is_a_witness_for_new_members(shop):
+    world = open_shop(shop, size=1, passive=2, log_keep_entries=1000)
+    world.deploy("s1", world.codes["s1"])
+    world.wait(lambda: world.serves("s1"))
+    world.run(3)
+    join(world, "s2", **DEARER)
+    join(world, "s3", **DEARER)
+    await_refusals(world, "s2", "s3")
+    assert prices(world, "s1") == [PRICE]
+
+
 def test_a_new_member_that_has_only_copied_the_state_is_no_witness_for_another():
     world = open_shop(size=1, passive=2, log_keep_entries=1000)
     join(world, "s2", **DEARER)
@@ -499,6 +511,16 @@ def test_a_refusal_does_not_silence_the_warning_if_only_this_server_had_the_ackn
         world.start_again(leader, **DEARER)
     await_prices(world, PRICE, 2 * PRICE)
     assert "clients may have received different results" in world.reasons(leader)["past_changed"].sentence
+
+
+def test_an_unsettled_mismatch_stops_the_sharing_of_new_checksums_only_while_a_peer_serves():
+    world = open_shop(is_covered=False)
+    world.start_again("s1", "s2", **DEARER)
+    await_refusals(world, "s1", "s2")
+    verifier = world.node("s1")._protection.deployments.verifier
+    assert not verifier.is_sharing
+    world.kill("s3")
+    world.wait(lambda: verifier.is_sharing, 10)
 
 
 def test_a_diverged_peer_does_not_confirm_the_same_mistake():

@@ -162,10 +162,10 @@ class OwnReplay:
     :ivar last_entry: the term and the index of the log's last entry at startup.
     :ivar own_report: this server's last digest from before its start, if the log has one.
     :ivar is_starting: whether the server hasn't yet seen the current leader append a command or a check.
-    :ivar was_wrong: whether the previous process had a wrong replay. If this one's differs too, it stays suspect. It
-        may have the same environment, even if a snapshot has spared it the commands that would prove that.
-    :ivar needs_peers_digest: whether the replay must still be compared with a peer's digest for that reason. The wrong
-        digest was withheld, so `own_report` may not cover the mistake, and a snapshot may include it.
+    :ivar was_wrong: whether this server's previous process had a wrong replay. If `has_differed` is set too, this
+        process stays suspect, because it may run in the same wrong environment.
+    :ivar needs_peers_digest: whether `was_wrong` holds, and the replay hasn't yet been compared with a peer's digest.
+        The wrong digest was withheld, so `own_report` may not cover the mistake, and a snapshot may include it.
     :ivar check_index: the check at which the replay must pause and reproduce a digest; 0 if none is pending.
     :ivar verified_index: the last entry up to which the replay is verified, or will be once `is_verifying` ends.
     :ivar caught_up_index: the entry at which the server had caught up with a confirmed state; `NO_END` until then. It

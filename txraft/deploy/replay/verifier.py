@@ -160,7 +160,7 @@ class ReplayVerifier:
         self.is_sharing = is_rolling
         unsettled = self._replay.unsettled
         if unsettled is not None and unsettled.checkpoints is not None:
-            # A peer answers only for the last record that it got, so a newer one would hide its answer for this one.
+            # A peer's status says only whether it agrees with this server's latest record, so send no newer one yet.
             self.is_sharing &= not is_served
             self._notices.tell(unsettled.checkpoints, [unsettled.checkpoints.index, *peers])
         elif (is_rolling or self._replay.is_starting) and self._server.may_share_state and (records := self._known()):
