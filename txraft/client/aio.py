@@ -6,6 +6,7 @@ import asyncio
 import contextlib
 import mmap
 import ssl
+import threading
 import time
 from collections.abc import AsyncGenerator, Awaitable, Callable
 from functools import partial
@@ -25,6 +26,11 @@ from txraft.net.lookups import begin_lookup
 M = TypeVar("M")
 R = TypeVar("R")
 
+_OTHER_LOOP = (
+    "this client is open in `async with` on another event loop; create one AsyncClient for each event loop, or use "
+    "txraft.client.connect. See docs/clients.md#asyncio-and-twisted"
+)
+
 
 class AsyncClient(Generic[M]):
     """
@@ -35,6 +41,9 @@ class AsyncClient(Generic[M]):
 
     Any number of calls may be in progress concurrently, and they may be executed in any order. Other threads may make
     calls too, from their own event loops.
+
+    Overlapping `async with` blocks share one connection, which the last block closes. They must run on the same event
+    loop: entering the client on a second loop while the first one is running raises `RuntimeError`.
 
     :param machine: the class of the state machine that the servers run.
     :param servers: some of the cluster's servers. See `txraft.client.connect`, which also lists the errors that calls
@@ -62,18 +71,36 @@ class AsyncClient(Generic[M]):
         self._methods = Methods(machine)
         self._driver: Driver | None = None
         self._attempts: set[asyncio.Task[None]] = set()
+        self._open_blocks = 0
+        # Reentrant, because the garbage collector may end the block of an abandoned task at any time.
+        self._blocks_lock = threading.RLock()
 
     async def __aenter__(self) -> AsyncClient[M]:
-        self._home = HomeLoop()
+        with self._blocks_lock:
+            is_open = self._open_blocks > 0 and not self._home.is_forked
+            if is_open and self._home.loop is asyncio.get_running_loop():
+                self._open_blocks += 1
+            elif is_open and self._home.loop.is_running():
+                raise RuntimeError(_OTHER_LOOP)
+            else:
+                # Blocks that are open in a parent process, or on a loop that has stopped, no longer count.
+                self._open()
+                self._open_blocks = 1
+        return self
+
+    def _open(self) -> None:
+        self._home: HomeLoop = HomeLoop()
         loop = self._home.loop
         self._driver = Driver(self._machine, self._settings, loop.time, loop.call_later, loop.call_soon, self._connect)
         self._pool = BlockingPool(self._settings, self._driver.protocol)
-        return self
 
     async def __aexit__(self, *_: object) -> None:
         assert self._driver is not None
-        self._driver.close()
-        self._pool.close()
+        with self._blocks_lock:
+            self._open_blocks -= 1
+            if self._open_blocks <= 0:
+                self._driver.close()
+                self._pool.close()
 
     @typed_like(AsyncioClient.call)
     async def call(self, method: Callable[..., R], /, *args: Any, **kwargs: Any) -> R:
