@@ -529,7 +529,30 @@ class TestPythonMode:
         assert python.type(b"[len(v) for v in [members(), why()]]\r\n").count(",") >= 1
         assert "Unknown command" in python.type(b"help('x')\r\n")
         # The greeting says to type help, without parentheses.
-        assert '\nhelp("command"): list the commands, or explain one.\n' in python.type(b"help\r\n")
+        assert "close this connection" in python.type(b"help\r\n")
+        assert 'help("command"): list the commands, or explain one.' in python.type(b"[help]\r\n")
+
+    @pytest.mark.parametrize("line", ["add s2", " add_server 's2'", "add s2, "])
+    def test_a_command_needs_no_parentheses(self, python, cluster, line):
+        assert "<Deferred #0>" in python.type(f"{line}\r\n".encode())
+        python.wait("Deferred #0 called back:")
+        assert cluster.leader().raft.membership.voters == ("s1", "s2")
+        assert "s2      voter" in python.type(b"members\r\n")
+        assert "Commands have no flags here" in python.type(b"add --learner s3\r\n")
+
+    def test_the_name_of_a_command_can_still_be_a_variable(self, python):
+        assert python.type(b"log = 7\r\n") == "log = 7\n>>> "
+        assert python.type(b"log - 2\r\n") == "log - 2\n5\n>>> "
+        assert python.type(b"x = [\r\nwhy\r\n]\r\ncallable(x[0])\r\n").endswith("True\n>>> ")
+
+    @pytest.mark.parametrize("line", [b"print 'secret'", b"x = 'secret", b"1 / len('secret'[:0])", b"add = 'secret"])
+    def test_an_error_appears_at_the_prompt_even_if_the_program_has_an_excepthook(self, python, monkeypatch, line):
+        hooked = []
+        monkeypatch.setattr("sys.excepthook", lambda *error: hooked.append(error))
+        with log_texts() as texts:
+            shown = python.type(line + b"\r\n")
+        assert re.search(r"\n(Syntax|ZeroDivision)Error: .*\n>>> $", shown), shown
+        assert not hooked and "secret" not in "".join(texts)
 
     def test_a_deferred_shows_its_result_or_its_failure(self, python):
         assert "<Deferred #0>" in python.type(b"add_server('s2')\r\n")

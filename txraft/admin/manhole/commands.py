@@ -233,7 +233,7 @@ class Commands:
         return [
             *(f"{each.usage:{width}}  {each.summary}" for each in _COMMANDS.values()),
             f"{'quit':{width}}  close this connection",
-            "You can leave out parentheses, commas and quotes, except in Python mode.",
+            "You can leave out parentheses, commas and quotes.",
             f"raftctl's names work, too: {', '.join(_RAFTCTL_NAMES)}.",
         ]
 

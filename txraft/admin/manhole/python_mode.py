@@ -3,6 +3,8 @@
 from __future__ import annotations
 
 import ast
+import sys
+import traceback
 from typing import Any
 
 from twisted.conch.manhole import Manhole, ManholeInterpreter
@@ -10,9 +12,9 @@ from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from txraft.admin.manhole.commands import Call, CommandRunner, Commands, Outcome, User
+from txraft.admin.manhole.commands import Call, CommandRunner, Commands, Outcome, User, parse
 from txraft.admin.manhole.terminal import QUIT, BoundedTerminal
-from txraft.admin.problems import problem_of
+from txraft.admin.problems import BadRequest, problem_of
 from txraft.errors import TxraftError
 
 MAX_SOURCE_BYTES = 64 * 1024
@@ -47,7 +49,22 @@ class Interpreter(ManholeInterpreter):
             self.resetBuffer()
             self.write(f"The statement is longer than {MAX_SOURCE_BYTES} bytes, and was discarded.\n")
             return False
+        if not self.buffer and self._is_bare_command(line.decode()):
+            try:
+                line = str(parse(line.decode())).encode()
+            except BadRequest as error:
+                self.write(f"{problem_of(error).sentence}\n")
+                return False
         return bool(super().push(line))
+
+    def _is_bare_command(self, line: str) -> bool:
+        """Return whether `line` is a command without parentheses, such as `members` or `add 10.0.0.2`."""
+        words = line.split()
+        return bool(words) and isinstance(self.locals.get(words[0]), CommandFunction) and not {*"(="} & {*line}
+
+    def showsyntaxerror(self, *_: object, **__: object) -> None:
+        # The base class would pass the error to the program's own `sys.excepthook`, which may log the line.
+        self.write("".join(traceback.format_exception_only(sys.exception())))
 
     def runcode(self, *code: Any) -> None:
         source = b"\n".join(self.buffer).decode("utf-8", "replace")
@@ -126,7 +143,7 @@ def namespace(runner: CommandRunner) -> dict[str, Any]:
 
 
 class CommandFunction:
-    """A manhole command as a Python callable. Its repr is its help, since the greeting says to type a bare `help`."""
+    """A manhole command as a Python callable. Its repr is its help."""
 
     def __init__(self, runner: CommandRunner, name: str) -> None:
         self._runner = runner
