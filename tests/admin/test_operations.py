@@ -390,6 +390,38 @@ def test_a_moved_member_keeps_its_role():
     assert isinstance(refused, ChangeRefused)
 
 
+@pytest.mark.parametrize(
+    ("reachable", "address"), [(("elsewhere",), "elsewhere"), (("elsewhere", "s4"), "s4"), ((), "s4")]
+)
+def test_a_moved_server_that_is_added_again_gets_the_address_at_which_it_answers(reachable, address):
+    cluster, leader = started(size=3, passive=1)
+    for change in {"learners": ["s4"]}, {"move": {"s4": "elsewhere"}}, {"remove": ["s4"]}:
+        outcome(cluster, leader.change(**change))
+    answer = outcome(cluster, operations(cluster, leader.node, reachable).change(learners=["s4"]))
+    assert {member["server_id"]: member["address"] for member in answer["members"]}["s4"] == address
+
+
+@pytest.mark.parametrize(
+    ("size", "earlier_move", "reachable", "address"),
+    [(1, None, (), "here"), (1, None, ("own",), "own"), (1, "tunnel", (), "tunnel"), (3, None, (), "own")],
+    ids=["moved", "forwarded", "chosen by the operator", "not the only member"],
+)
+def test_the_only_member_records_its_move_when_a_server_is_added(size, earlier_move, reachable, address):
+    cluster, leader = started(size=size, passive=1)
+    own, new = leader.node.settings.server_id, cluster.ids[-1]
+    if earlier_move:
+        outcome(cluster, leader.change(move={own: earlier_move}))
+    probe = operations(cluster, leader.node, (new, *(own for _ in reachable)))._probe
+    moved = Operations(leader.node, probe, read_server_id=read_name, moved_to="here")
+    before = leader.members()
+    plan = outcome(cluster, moved.change(learners=[new], dry_run=True))
+    assert leader.members() == before
+    answer = outcome(cluster, moved.change(learners=[new]))
+    assert leader.node.raft.membership.address(own) == address.replace("own", own)
+    warnings = [f"{own} has moved, so this change also records its address, here."] if address == "here" else []
+    assert plan["warnings"] == answer["warnings"] == warnings
+
+
 def test_a_sentence_begins_with_a_capital_letter_unless_it_begins_with_a_name():
     """Names keep their spelling, since a file or server with a capital letter is another one."""
     cases = {

@@ -22,7 +22,8 @@ class Servers:
         rpc_port = self.addresses[number].partition(":")[2]
         ports = f"rpc_port={rpc_port}\nkv_port={self.kv_ports[number]}\nhttp_server_port={admin_port}"
         tls = [f"tls_dir={each}" for each in self.path.glob(f"certs/*{port}")]
-        (home / "raft.conf").write_text("\n".join([f"servers={','.join(self.ids[:3])}", ports, *tls, *lines, ""]))
+        listed = [] if any(line.startswith("servers=") for line in lines) else [f"servers={','.join(self.ids[:3])}"]
+        (home / "raft.conf").write_text("\n".join([*listed, ports, *tls, *lines, ""]))
         self.processes[number] = self.stack.enter_context(started(command, home))
 
     def kill(self, number):

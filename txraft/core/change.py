@@ -31,6 +31,8 @@ if TYPE_CHECKING:
 MAX_IDLE_TIMEOUTS = 10
 """A change is abandoned if a new server makes no progress for this many election timeouts."""
 
+NO_PROGRESS = f"it received nothing for {MAX_IDLE_TIMEOUTS} election timeouts"
+
 REMOVAL_NOTICE_TIMEOUTS = 4
 """A leader replicates to a removed server for this many election timeouts, so that it learns of its removal."""
 
@@ -230,10 +232,7 @@ class CatchUp:
         if lost_snapshots >= MAX_ATTEMPTS:
             return "it could not receive a snapshot"
         if self.idle_ticks >= MAX_IDLE_TIMEOUTS * election_ticks:
-            return (
-                f"it received nothing for {MAX_IDLE_TIMEOUTS} election timeouts, and has {self._match_index} of "
-                f"{self.goal_index} entries"
-            )
+            return f"{NO_PROGRESS}, and has {self._match_index} of {self.goal_index} entries"
         if self.round > rounds:
             return f"it is too slow, and still behind after {rounds} rounds"
         return None

@@ -32,6 +32,9 @@ MAX_SERVER_ID = 300
 MAX_SENTENCE = 500
 """How many characters of a peer's refusal are shown."""
 
+OTHER_RECEIVER = "has this address: correct the address"
+"""Part of the refusal for a peer that expects a different server id at this address."""
+
 _MAX_QUOTED = 80
 
 _VERSION = re.compile(r"[0-9A-Za-z.+!-]{1,40}")
@@ -72,7 +75,7 @@ def refusal_of(hello: Hello, us: Identity, peers: Collection[str], incarnations:
     if hello.receiver_id != us.server_id:
         wanted = quoted(hello.receiver_id)
         other = quoted(us.server_id) if _our_id(hello, us) else "another server"
-        return f"{peer} wants to reach {wanted}, but {other} has this address: correct the address of {wanted}"
+        return f"{peer} wants to reach {wanted}, but {other} {OTHER_RECEIVER} of {wanted}"
     if hello.server_id == us.server_id:
         return f"two servers have the id {we}: give each its own `server_id` in raft.conf"
     if not _is_well_formed(hello.server_id):

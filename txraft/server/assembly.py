@@ -38,7 +38,7 @@ from txraft.interfaces import IStateMachine, IStateMachinePlugin
 from txraft.machine_extras import ClassPlugin, extras_of
 from txraft.monitoring.monitor import Monitor
 from txraft.monitoring.timers import timer_reasons
-from txraft.net.addresses import parse_address
+from txraft.net.addresses import format_address, is_ip_address, is_loopback, parse_address
 from txraft.net.client_tls import own_files
 from txraft.net.listening import ReservedPort, unchanged
 from txraft.net.open_files import Peers
@@ -323,7 +323,20 @@ def make_operations(
         certificate_end_s=None if tls is None else lambda: tls.valid_until.timestamp() if tls.valid_until else 0.0,
         forker=Forker(reactor, CHILD_SILENCE_S) if can_fork() else None,
         plugin=plan.plugin,
+        moved_to=_moved_to(plan.config),
     )
+
+
+def _moved_to(config: Config) -> str:
+    """
+    Return this server's address if `server_id` names an earlier one, or else an empty string.
+
+    A host name in the id doesn't count, because it may lead here whenever DNS answers. Nor does a loopback `interface`
+    beside an id on a network, because that is the key's default.
+    """
+    address, (old_host, _) = format_address(config.interface, config.rpc_port), parse_address(config.server_id, None)
+    is_comparable = is_ip_address(old_host) and (is_loopback(old_host) or not is_loopback(config.interface))
+    return address if is_comparable and address != config.server_id else ""
 
 
 def front_end_maker(

@@ -273,7 +273,8 @@ class LogStore:
             raise StorageError(
                 f"{self._state_file.path}: this data directory belongs to server {found.server_id!r}, but the "
                 f"configuration says that this is {wanted.server_id!r}. If this server has a new address, set "
-                f"server_id={found.server_id}. Otherwise, give it its own data_dir"
+                f"server_id={found.server_id}, start it, and run `raftctl move {found.server_id} {wanted.server_id}`. "
+                "Otherwise, give it its own data_dir"
             )
 
     def _check_snapshot(self, found: Identity, snapshot: Snapshot | None) -> None:

@@ -111,6 +111,56 @@ def test_a_leader_commits_its_own_move_although_it_repeats_its_handshakes(server
     servers.logs(0, "this server's address is now localhost")
 
 
+@pytest.mark.parametrize("has_tls", [False, True], ids=["plain", "tls"])
+def test_a_moved_server_that_has_lost_its_disk_is_removed_and_added_again(servers, has_tls):
+    if has_tls:
+        run([*RAFTCTL, "certs", *servers.ids], servers.path).check_returncode()
+    bootstrap(servers)
+    move(servers, 2)
+    servers.wipe(2)
+    servers.start(2, f"server_id={servers.ids[2]}")
+    until_done(servers, 2, "status")
+    until_done(servers, 0, "remove", servers.ids[2])
+    if not has_tls:
+        assert "#a-moved-server-has-lost-its-disk" in raftctl(servers, 0, "add", servers.addresses[2]).stderr
+    added = raftctl(servers, 0, "add", servers.ids[2])
+    assert added.returncode == 0, added.stderr
+    servers.kill(1)
+    reads(servers, 2)
+
+
+def move_the_only_server(servers, host="127.0.0.1"):
+    """Bootstrap a single server, and start it on another port, with the `server_id` that its refusal advises."""
+    servers.ids[0] = servers.ids[0].replace("127.0.0.1", host)
+    alone = f"servers={servers.ids[0]}", f"interface={host}"
+    servers.start(0, *alone)
+    wait_until(lambda: ask(kv_port(servers, 0), "set fruit apple").startswith("OK"), "a leader")
+    servers.kill(0)
+    servers.addresses[0] = f"{host}:{free_ports(1)[0]}"
+    servers.start(0, *alone)
+    servers.logs(0, f"set server_id={servers.ids[0]}, .* `raftctl move {servers.ids[0]} {servers.addresses[0]}`")
+    servers.start(0, f"server_id={servers.ids[0]}", *alone)
+    reads(servers, 0)
+    start_new(servers)
+
+
+@pytest.mark.parametrize("flags", [(), ("--learner",)], ids=["voter", "learner"])
+def test_a_single_server_grows_after_it_has_moved(servers, flags):
+    move_the_only_server(servers)
+    added = raftctl(servers, 0, "add", *flags, servers.ids[3])
+    assert added.returncode == 0, added.stderr
+    assert f"records its address, {servers.addresses[0]}" in added.stdout + added.stderr
+    reads(servers, 3)
+
+
+def test_a_single_server_with_a_host_name_is_told_to_announce_its_move(servers):
+    move_the_only_server(servers, host="localhost")
+    assert f"`raftctl move {servers.ids[0]} NEW_ADDRESS`" in raftctl(servers, 0, "add", servers.ids[3]).stderr
+    until_done(servers, 0, "move", servers.ids[0], servers.addresses[0])
+    until_done(servers, 0, "add", servers.ids[3])
+    reads(servers, 3)
+
+
 def test_auto_join_finds_a_moved_leader_through_a_member_that_has_not_moved(servers):
     bootstrap(servers)
     move(servers, 0)

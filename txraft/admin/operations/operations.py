@@ -8,6 +8,7 @@ Results are JSON values: dicts, lists, strings, numbers and None. `txraft.admin.
 from __future__ import annotations
 
 import copy
+import dataclasses
 import functools
 import time
 from collections.abc import Callable, Container, Iterable, Mapping, Sequence
@@ -25,6 +26,7 @@ from txraft.admin.operations.coordination import Coordination
 from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.admin.operations.log_search import LogSearch, runs_between
 from txraft.admin.operations.method_counts import MethodCounts
+from txraft.admin.operations.moves import Probe, former_addresses, own_move
 from txraft.admin.operations.relay import Relay
 from txraft.admin.operations.sql import Sql
 from txraft.admin.operations.watching import for_caller
@@ -41,6 +43,7 @@ from txraft.machine_extras import extras_of
 from txraft.monitoring.health import ClusterHealth, Health
 from txraft.monitoring.monitor import History
 from txraft.net.addresses import format_address, parse_address
+from txraft.net.handshake import OTHER_RECEIVER
 from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.machine_status import ComparisonStatus
 from txraft.node.diagnosis.status import LINKED
@@ -67,6 +70,8 @@ MAX_PAYLOAD_BYTES = 4096
 
 REDIAL_S = 1.5
 """How long to wait to be sure that this server has tried to reconnect to a disconnected peer."""
+
+_IF_MOVED = ". If its raft.conf sets `server_id`, see docs/lost-servers.md#a-moved-server-has-lost-its-disk"
 
 
 def as_answer(fields: Mapping[str, object]) -> Answer:
@@ -121,7 +126,7 @@ class Operations:
     def __init__(
         self,
         node: RaftNode,
-        probe: Callable[[str, str], Deferred[str]] = _cannot_probe,
+        probe: Probe = _cannot_probe,
         read_server_id: Callable[[str], str] | None = None,
         seconds: Callable[[], float] = time.monotonic,
         read_command: Callable[[str], bytes] = _takes_no_text,
@@ -130,6 +135,7 @@ class Operations:
         refused_names: Callable[[], Iterable[str]] = tuple,
         forker: IForker | None = None,
         plugin: object = None,
+        moved_to: str = "",
     ) -> None:
         """
         :param probe: called with a server id and an address. Fires with "reachable" if this server can connect to that
@@ -143,6 +149,7 @@ class Operations:
         :param refused_names: returns the names in `refused.txt`.
         :param forker: see `Application`.
         :param plugin: the state machine's plugin, used for its `command_to_text`.
+        :param moved_to: this server's address, if its configuration says that it has moved away from its id.
         """
         self.node = node
         self.health = Health(node, seconds, warnings)
@@ -163,6 +170,7 @@ class Operations:
         self._refused_names = refused_names
         self._read_command = read_command
         self._probe = probe
+        self._moved_to = moved_to
         self._read_server_id = read_server_id or self._with_our_port
         self._seconds = seconds
         self._began = seconds()
@@ -574,6 +582,11 @@ class Operations:
         return as_answer(taken)
 
     async def _change(self, change: Change, dry_run: bool) -> Answer:
+        moved: dict[str, str] = {}
+        if (added := (*change.voters, *change.learners)) and (raft := self.node.raft) and isinstance(raft.role, Leader):
+            former = await former_addresses(raft, added, self._probe)
+            change = dataclasses.replace(change, addresses={**former, **change.addresses})
+            moved = await own_move(raft, self._moved_to, self._probe)
         try:
             plan: ChangePlan = await self.node.change_membership(change, dry_run=True)
         except NotLeader as error:
@@ -584,6 +597,7 @@ class Operations:
         refusal = next((why for server_id, why in absent.items() if self._is_refused(server_id)), "")
         notes = [*plan.already_so, *(f"{why}." for why in absent.values() if why != refusal)]
         warnings = self._auto_join_warnings(change, self._raft().membership.members)
+        warnings += [f"{old} has moved, so this change also records its address, {new}." for old, new in moved.items()]
         if dry_run:
             plan = attrs.evolve(plan, refusal=plan.refusal or refusal, already_so=notes)
             return await self._probe_new_servers(plan, warnings)
@@ -594,7 +608,10 @@ class Operations:
         for server_id, address in plan.unproven.items():
             found = await self._probe(server_id, address)
             if found.startswith(REFUSED):
-                raise ChangeRefused(f"{server_id} can't be added: {found}")
+                advice = _IF_MOVED if OTHER_RECEIVER in found else ""
+                raise ChangeRefused(f"{server_id} can't be added: {found}{advice}")
+        if moved and not plan.refusal:
+            await self.node.change_membership(Change(addresses=moved))
         single = self.node.rollout.keys_of_one_host
         await self.node.change_membership(change)
         if single is not None:

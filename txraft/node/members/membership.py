@@ -127,6 +127,11 @@ class PendingChanges:
                 f"a new server answers at the leader's old address, {own_id}; transfer leadership to a server that "
                 "hasn't moved"
             )
+        elif link == "connected" and leader.raft.membership.members == (own_id,) and core_change.NO_PROGRESS in failure:
+            link = (
+                f"it sends its responses to {leader.raft.membership.address(own_id)}. If this server has moved, run "
+                f"`raftctl move {own_id} NEW_ADDRESS` first"
+            )
         return failure if link == "connected" else f"{failure} ({link})"
 
     def transfer(
