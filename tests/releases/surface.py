@@ -3,7 +3,8 @@ Lists what programs may rely on: Python names with their signatures, flags, keys
 
     python tests/releases/surface.py > tests/releases/surface/0.14.txt
 
-Run that in the checkout of a release. The lists of earlier releases are never changed.
+Run that in the checkout of a release. It prints only what differs from the previous release: a line for each new name
+or changed signature, and `-NAME` for a name that is gone. The files of earlier releases are never changed.
 """
 
 from __future__ import annotations
@@ -47,6 +48,32 @@ BESIDE_THE_REFERENCE = {
 
 MOVED_BEFORE_A_RELEASE = {("txraft.interfaces", "ISnapshotArchive")}
 
+FILES = pathlib.Path(__file__).with_suffix("")
+FROZEN = sorted((path.stem for path in FILES.glob("*.txt")), key=lambda release: [*map(int, release.split("."))])
+"""The releases that have a file, oldest first."""
+
+
+def frozen_surface(release: str) -> list[str]:
+    """Return what `surface` returned in a release."""
+    by_name = {}
+    for each in FROZEN[: FROZEN.index(release) + 1]:
+        for line in (FILES / f"{each}.txt").read_text().splitlines():
+            if line.startswith("-"):
+                del by_name[line[1:]]
+            else:
+                by_name[_name_in(line)] = line
+    return sorted(by_name.values())
+
+
+def differences(before: list[str], now: list[str]) -> list[str]:
+    """Return the lines of a release's file, given the surfaces of the previous release and of that one."""
+    gone = {*map(_name_in, before)} - {*map(_name_in, now)}
+    return sorted({*now} - {*before} | {f"-{name}" for name in gone})
+
+
+def _name_in(line: str) -> str:
+    return line.partition("(")[0]
+
 
 def surface() -> list[str]:
     """Return a line for each public thing of the txraft that is imported."""
@@ -60,7 +87,7 @@ def _python() -> Iterator[str]:
     text = "\n".join(page.read_text() for page in (ROOT / "docs").rglob("*.rst"))
     # Members that the reference leaves out with :without: count, too.
     listed = re.findall(r"^\.\. public:: (\S+)(.*(?:\n +\w.*)*)", text, re.MULTILINE)
-    earlier = "".join(path.read_text() for path in pathlib.Path(__file__).with_suffix("").glob("*.txt"))
+    earlier = "".join(path.read_text() for path in FILES.glob("*.txt"))
     promised = sorted(set(re.findall(r"^python (\S+):(\w+)", earlier, re.MULTILINE)) | MOVED_BEFORE_A_RELEASE)
     for path, names in [*((path, names.split()) for path, names in listed + promised), *BESIDE_THE_REFERENCE.items()]:
         if importlib.util.find_spec(path):
@@ -198,4 +225,6 @@ def _fields(schema: dict, document: dict) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    print(*surface(), sep="\n")
+    previous = [release for release in FROZEN if not f"{txraft.__version__}.".startswith(f"{release}.")][-1]
+    for line in differences(frozen_surface(previous), surface()):
+        print(line)

@@ -2,11 +2,11 @@
 
 from __future__ import annotations
 
-import pathlib
 import re
 
 import pytest
 
+from tests.releases.surface import frozen_surface
 from txraft import interfaces
 from txraft.compat.defaults import LogStoreDefaults, TransportDefaults, with_defaults
 from txraft.errors import NotLeader
@@ -14,7 +14,6 @@ from txraft.node import RaftNode
 from txraft.testing.world import cluster as simulated
 from txraft.testing.world.cluster import Cluster
 
-LISTS = pathlib.Path(__file__).parent / "surface"
 DEFAULTS = {"ITransport": TransportDefaults, "ILogStore": LogStoreDefaults}
 EXTENDED = {
     "ILeveledMachine": "IVersionedMachine",
@@ -27,7 +26,7 @@ EXTENDED = {
 def members(release):
     """Return the members of each interface in a release."""
     found = {}
-    for name, member in re.findall(r"interfaces:(I[A-Z]\w+)\.(\w+)", (LISTS / f"{release}.txt").read_text()):
+    for name, member in re.findall(r"interfaces:(I[A-Z]\w+)\.(\w+)", "\n".join(frozen_surface(release))):
         found.setdefault(name, set()).add(member)
     return found
 

@@ -3,20 +3,17 @@
 from __future__ import annotations
 
 import collections
-import pathlib
 import re
 import sys
 
 import pytest
 
-from tests.releases.surface import surface
+from tests.releases.surface import FROZEN, differences, frozen_surface, surface
 from tests.support.processes import run
 from txraft.admin.cli.raftctl import parse
 from txraft.compat.abbreviations import spelled_out
 from txraft.config.reference import render_reference
 from txraft.server.tap import Options
-
-LISTS = sorted((pathlib.Path(__file__).parent / "surface").glob("*.txt"))
 
 
 def parameters(signature):
@@ -58,11 +55,17 @@ def today():
     return surface()
 
 
-@pytest.mark.parametrize("path", LISTS, ids=lambda path: path.stem)
-def test_everything_that_a_release_had_is_still_there(path, today):
-    lines = path.read_text().splitlines()
+@pytest.mark.parametrize("release", FROZEN)
+def test_everything_that_a_release_had_is_still_there(release, today):
+    lines = frozen_surface(release)
     assert {line.split()[0] for line in lines} == {"python", "base", "flag", "key", "route"}
     assert broken(lines, today) == []
+
+
+def test_a_release_stores_only_what_it_has_added_changed_or_removed():
+    assert differences(["f(a)", "g(a)", "h(a)"], ["f(a)", "g(a, b=)", "i"]) == ["-h", "g(a, b=)", "i"]
+    first, second, third = map(frozen_surface, ["0.1", "0.2", "0.3"])
+    assert (len(first), len(second), len(third)) == (855, 1125, 2308)
 
 
 def meanings(lines):
@@ -76,9 +79,9 @@ def meanings(lines):
     return unique | {(command, flag): flag for command, flag in flags}
 
 
-@pytest.mark.parametrize("path", LISTS, ids=lambda path: path.stem)
-def test_each_abbreviation_of_a_flag_keeps_its_meaning(path, today):
-    before, now = meanings(path.read_text().splitlines()), meanings(today)
+@pytest.mark.parametrize("release", FROZEN)
+def test_each_abbreviation_of_a_flag_keeps_its_meaning(release, today):
+    before, now = meanings(frozen_surface(release)), meanings(today)
     assert before["flag raftctl log", "--fr"] == "--from"
     for (command, word), flag in before.items():
         [whole] = spelled_out(command.split()[:3][-1], [word])
