@@ -19,11 +19,12 @@ from tests.rig import simulate
 from tests.rig.coverage import EVERYTHING, missing
 from tests.support.processes import ROOT, environment
 from tests.support.readme import blocks, command
+from tests.support.seed_runs import run_seed
 from txraft.admin.cli.raftctl import main
 from txraft.core.follower import Follower
 from txraft.testing.campaign import ledger_totals
 from txraft.testing.shrinking import failure_of, parse_script
-from txraft.testing.simulation import Simulation, run_seed
+from txraft.testing.simulation import Simulation
 
 
 @pytest.fixture(scope="module")

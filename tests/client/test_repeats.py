@@ -5,6 +5,7 @@ from __future__ import annotations
 import pytest
 
 from tests.support.clients import HELLO, Client, no_probe
+from txraft.client.calls import QUERY
 from txraft.client.connection import CHECK_S, MIN_CHECK_S, SILENCE_S
 from txraft.client.protocol import TIMEOUT_S
 from txraft.errors import Unavailable
@@ -96,7 +97,7 @@ def test_a_query_is_sent_twice_and_gets_the_late_answer_of_the_second_server(rea
 
 def test_a_stale_query_is_sent_twice():
     client = Tempted()
-    query = client.protocol.stale_query(b"query", 1000, client.now)
+    query = client.protocol.calls.begin(QUERY, b"query", client.now, None, max_age_ms=1000)
     client.wait(seconds=20)
     assert (len(client.sent[query]), client.outcomes) == (2, {})
 

@@ -12,6 +12,7 @@ from tests.support.migrating import bank, bank_v1
 from tests.support.simulated_clients import Network
 from txraft import Machine, command, helper, query
 from txraft.client import Remote, stale, watch
+from txraft.client.calls import QUERY
 from txraft.client.driver import result_of
 from txraft.client.stale_queries import max_age_ms
 from txraft.config.plugins import id_of
@@ -103,7 +104,7 @@ def test_a_server_of_0_3_gets_an_ordinary_query():
     of_0_3 = msgspec.msgpack.encode(msgspec.to_builtins(welcome)[:9])
     for answer, kind in ((welcome, StaleQuery), (msgspec.msgpack.decode(of_0_3, type=Welcome), Query)):
         client = Client()
-        client.protocol.stale_query(b"query", 5, client.now)
+        client.protocol.calls.begin(QUERY, b"query", client.now, None, max_age_ms=5)
         client.run()
         client.reply(answer)
         assert [type(each) for each in client.requests if not isinstance(each, Hello)] == [kind]

@@ -47,12 +47,12 @@ measured = coverage.Coverage(data_file=None, config_file=False, branch=True, **s
 measured.exclude("if TYPE_CHECKING:")
 with measured.collect():
     from txraft.testing.campaign import be_quiet
-    from txraft.testing.simulation import run_seed
+    from txraft.testing.simulation import Options, run_options
 
     be_quiet()
     for profile, count in json.loads(sys.argv[1]).items():
         for seed in range(count):
-            run_seed(seed, profile)
+            run_options(Options.expand(seed, profile))
 
     import pytest
 

@@ -151,7 +151,7 @@ def test_clients_that_write_more_than_the_disks_can_take_depose_no_leader():
 
 def test_a_run_is_the_same_without_asserts():
     """T15: a simulation with its checks gives the same result under `python -O`."""
-    program = "from txraft.testing.simulation import run_seed; print(__debug__, run_seed(2))"
+    program = "from tests.support.seed_runs import run_seed; print(__debug__, run_seed(2))"
     path = os.pathsep.join(sys.path)
     printed = [
         subprocess.run(

@@ -8,6 +8,7 @@ import attrs
 import pytest
 from twisted.logger import capturedLogs
 
+from tests.support.seed_runs import run_seed
 from tests.support.seeds import seeds
 from tests.support.watched import Watched
 from txraft.admin.operations.operations import Operations
@@ -16,7 +17,6 @@ from txraft.core.messages import AppendEntriesResponse, TimeoutNow
 from txraft.node import leadership, slow_leader
 from txraft.testing.checks.endings import Endings
 from txraft.testing.faults.profiles import PROFILES
-from txraft.testing.simulation import run_seed
 from txraft.testing.world.cluster import Cluster
 
 STEADY_S, REST_S = 1.0, 8.0

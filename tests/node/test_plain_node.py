@@ -9,9 +9,9 @@ import pytest
 import txraft
 from tests.support.nodes import Outcome, started
 from tests.support.processes import run
+from tests.support.seed_runs import run_seed
 from txraft.node import ComparisonStatus
 from txraft.node.node import Node
-from txraft.testing.simulation import run_seed
 
 
 class PlainNode(Node):

@@ -295,7 +295,7 @@ def _child(mutant: Mutant, seeds: int, quick: bool) -> int:
 
     from tests.rig.coverage.watch import observe_simulations
     from txraft.testing.faults.profiles import ALL
-    from txraft.testing.simulation import run_seed
+    from txraft.testing.simulation import Options, run_options
 
     gc.freeze()
     gc.enable()
@@ -305,7 +305,7 @@ def _child(mutant: Mutant, seeds: int, quick: bool) -> int:
     globalLogBeginner.beginLoggingTo([], redirectStandardIO=False, discardBuffer=True)
     for seed in range(seeds):
         try:
-            run_seed(seed, mutant.profile if quick else ALL)
+            run_options(Options.expand(seed, mutant.profile if quick else ALL))
         except Exception as error:
             why = " ".join(f"{type(error).__name__}: {error}".split())
             print(f"{seed + 1} {why}")

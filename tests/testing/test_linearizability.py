@@ -24,9 +24,26 @@ from txraft.testing.checks.linearizability import (
     check,
     require_linearizable,
 )
-from txraft.testing.checks.models import AppendList, Counter, Register
+from txraft.testing.checks.models import Counter, Register, _fits, _unknown
 
 RESULTS = {"true": True, "false": False, '""': b""}
+
+
+@attrs.frozen
+class AppendList:
+    """A list. `read()` returns all values as a tuple. `append(value)` returns the new length."""
+
+    initial: tuple = ()
+
+    def step(self, state, operation):
+        if operation.operation == "read":
+            return _fits(operation, state), state
+        if operation.operation == "append":
+            return _fits(operation, len(state) + 1), (*state, operation.argument)
+        raise _unknown(operation)
+
+    def only_looks(self, operation):
+        return operation.operation == "read"
 
 
 def history(text: str) -> list[Operation]:

@@ -12,13 +12,14 @@ from collections import Counter
 import pytest
 from twisted.internet.defer import succeed
 
+from tests.support.seed_runs import run_seed
 from txraft.core.follower import Follower
 from txraft.node import RaftNode
 from txraft.testing import replay
 from txraft.testing.faults.profiles import PROFILES
 from txraft.testing.faults.schedule import Action, draw, parse_schedule
 from txraft.testing.shrinking import failure_of, parse_script, script, shrink
-from txraft.testing.simulation import Options, Simulation, run_seed
+from txraft.testing.simulation import Options, Simulation
 
 ROOT = pathlib.Path(__file__).parents[2]
 REGRESSIONS = sorted((ROOT / "tests" / "testing" / "regressions").glob("*.txt"))
@@ -32,7 +33,7 @@ def test_saved_failures_do_not_come_back():
 
 def test_a_seed_gives_the_same_run_in_every_process():
     """A run must not depend on hash order, the real clock or memory addresses."""
-    program = "from txraft.testing.simulation import run_seed; print([run_seed(s).digest for s in (2, 3)])"
+    program = "from tests.support.seed_runs import run_seed; print([run_seed(s).digest for s in (2, 3)])"
     hash_seed = "12345" if os.environ.get("PYTHONHASHSEED") == "0" else "0"
     environment = {"PYTHONHASHSEED": hash_seed, "PYTHONPATH": str(ROOT), "PATH": ""}
     command = [sys.executable, "-c", program]

@@ -221,6 +221,9 @@ class CallTable:
     ) -> int:
         """
         Start a `COMMAND`, `QUERY` or `WATCH`, and return its id. See `ClientProtocol.command`, `query` and `watch`.
+
+        :param max_age_ms: if not 0, the connected server answers the query from its own state. A client that makes only
+            such calls stays with its current server until that server refuses a call.
         """
         call_id = next(self._ids)
         timeout_s = timeout_s or self._timeout_s

@@ -129,15 +129,6 @@ class ClientProtocol:
         """Begin a linearizable read. Return the call's id."""
         return self.calls.begin(QUERY, request, now, narrow)
 
-    def stale_query(self, request: bytes, max_age_ms: int, now: float, narrow: Narrow | None = None) -> int:
-        """
-        Begin a read that the connected server answers from its own state. Return the call's id.
-
-        A client that makes only such calls doesn't go to the leader. It stays with its current server until that server
-        refuses a call.
-        """
-        return self.calls.begin(QUERY, request, now, narrow, b"", max_age_ms)
-
     def watch(self, request: bytes, seen: bytes, now: float, narrow: Narrow | None = None) -> int:
         """
         Start a linearizable read that completes only when its outcome differs from the one that the caller has seen.

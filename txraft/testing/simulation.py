@@ -496,11 +496,6 @@ class Simulation:
         clock.when_awake(ask)
 
 
-def run_seed(seed: int, profile: str = ALL) -> Report:
-    """Run one seed and return its results. See `run_options` for errors."""
-    return run_options(Options.expand(seed, profile))
-
-
 # Collect garbage only when the simulation is unreachable. If it survived a collection, only a full one would free it.
 @_with_rare_collections()
 def run_options(options: Options) -> Report:

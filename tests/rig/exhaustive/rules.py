@@ -8,7 +8,7 @@ from txraft.core.leader import Leader
 from txraft.core.log import EntryRun
 from txraft.core.messages import HardState
 from txraft.core.raft import Raft
-from txraft.testing.checks.invariants import ClusterInvariants, _Seen, check_server, require
+from txraft.testing.checks.invariants import ClusterInvariants, _check_indexes, _check_role, _Seen, require
 
 
 class StepInvariants(ClusterInvariants):
@@ -38,7 +38,8 @@ class StepInvariants(ClusterInvariants):
         for raft in (before, after):
             if raft is after and not is_restarted:
                 self._continue(seen, before, after)
-            check_server(raft)
+            _check_indexes(raft)
+            _check_role(raft)
             self._check_restart(seen, raft)
             self._check_votes(seen, raft)
             self._check_log(seen, raft)

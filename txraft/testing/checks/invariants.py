@@ -56,12 +56,6 @@ def broken(what: str, *facts: object) -> NoReturn:
 # -- one server
 
 
-def check_server(raft: Raft) -> None:
-    """Check the invariants that involve only one server."""
-    _check_indexes(raft)
-    _check_role(raft)
-
-
 def _check_indexes(raft: Raft) -> None:
     log, name = raft.log, raft.server_id
     applied_index, last_index = raft.applied_index, log.last_index

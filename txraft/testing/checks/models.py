@@ -54,23 +54,6 @@ class Counter:
         return operation.operation == "read"
 
 
-@attrs.frozen
-class AppendList:
-    """A list. `read()` returns all values as a tuple. `append(value)` returns the new length."""
-
-    initial: tuple[Any, ...] = ()
-
-    def step(self, state: tuple[Any, ...], operation: Operation) -> tuple[bool, tuple[Any, ...]]:
-        if operation.operation == "read":
-            return _fits(operation, state), state
-        if operation.operation == "append":
-            return _fits(operation, len(state) + 1), (*state, operation.argument)
-        raise _unknown(operation)
-
-    def only_looks(self, operation: Operation) -> bool:
-        return operation.operation == "read"
-
-
 def _fits(operation: Operation, result: object) -> bool:
     return operation.is_open or operation.result == result
 
