@@ -12,7 +12,7 @@ import attrs
 import httpx
 import pytest
 
-from tests.support.deployed import LIMITED, OLD, Deployed, balance, deposit_5020
+from tests.support.deployed import LIMITED, OLD, VERSION_2, Deployed, balance, deposit_5020
 from tests.support.processes import DEADLINE_S, TWISTD, free_ports, run, started, wait_until
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -161,6 +161,36 @@ def test_a_refusal_reaches_the_program_and_names_the_keyword(tmp_path, stack):
     [keyword] = re.findall(r'`(accept_changed_code="\w+")`', error)
     program.run(LIMITED, "-c", ASYNCIO, f"dict({keyword})")
     program.wait_for("balance 20\n")
+
+
+OLD_WORKER = """
+import os, txraft
+from bank import Bank
+
+os.environ["SERVER_SOFTWARE"] = "gunicorn"
+with txraft.serve("raft.conf", Bank) as server:
+    print("joined with", server.call_blocking(Bank.balance, "ann"), flush=True)
+    print(server.when_failed())
+    print("balance", server.call_blocking(Bank.deposit, "ann", 1))
+"""
+
+
+def test_an_old_worker_that_takes_over_after_the_switch_still_makes_calls(tmp_path, stack):
+    *others, last = programs = configure(tmp_path, stack, 3)
+    for program in programs:
+        program.run(OLD, "-c", ASYNCIO, "{}")
+    deposit_5020(*programs)
+    for program in others:
+        program.wait_for("balance")
+        program.end()
+        program.run(VERSION_2, "-c", ASYNCIO, "{}")
+        program.wait_until_ready()
+    worker = stack.enter_context(started([sys.executable, "-B", "-c", OLD_WORKER], last.directory))
+    last.wait_for("joined with 5020")
+    last.end()
+    worker.wait(DEADLINE_S)
+    assert "this server has version 1 of Bank" in last.output
+    assert "balance 5021" in last.output
 
 
 class Requests:

@@ -33,7 +33,7 @@ from txraft.config import embedded
 from txraft.config.plugins import plugin_of
 from txraft.config_values import service_keys_of
 from txraft.core.quorum import is_quorum
-from txraft.errors import CannotStart, ConfigError, FatalError, Stopped
+from txraft.errors import CannotStart, ConfigError, FatalError, Stopped, WrongVersion
 from txraft.frontend import Host
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.addresses import format_address
@@ -221,7 +221,9 @@ class RaftService(Service):
     def _start_server(self, plan: Plan, made: Server) -> None:
         self.node = made.node
         parts = with_collector(made, plan.config, self._reactor, by_default=False)
-        self._server = ServerService(made.node, parts, partial(self._fail, made.node))
+        # Only a worker process that has waited for another worker's server has a client already.
+        on_failure = partial(self._fail, made.node, is_taken_over=self._client is not None)
+        self._server = ServerService(made.node, parts, on_failure)
         children.own(self._server, plan.config, self._server.client_ports, may_share=True)
         try:
             self._server.privilegedStartService()
@@ -290,11 +292,19 @@ class RaftService(Service):
         self._end_failover()
         return stopped
 
-    def _fail(self, node: RaftNode) -> None:
-        """Stop after a failure. If the other servers form a quorum, give them time to answer the pending calls."""
+    def _fail(self, node: RaftNode, is_taken_over: bool) -> None:
+        """
+        Stop after a failure. If the other servers form a quorum, give them time to answer the pending calls.
+
+        A worker process that has taken over the server with the wrong version remains a client, as it was before.
+        During a reload, it may be an old worker that is finishing its last requests.
+        """
         why, client = f"this server has stopped: {node.failure}", self._client
         if client is None or not _others_are_a_quorum(node):
             self._stop(why)
+            return
+        if is_taken_over and isinstance(node.failure, WrongVersion):
+            self._stop_server()
             return
         self._why_stopped, self._client = why, None
         self._end_failover()
