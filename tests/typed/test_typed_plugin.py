@@ -22,6 +22,7 @@ from typing import Annotated, Any, Literal, NamedTuple
 import msgspec
 import pytest
 
+from tests.support.loaded_shops import loader
 from txraft import Machine, command, query
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.errors import ConfigError
@@ -389,6 +390,30 @@ def test_a_query_that_changes_the_state_is_refused(method: str, changed: str) ->
         require_deterministic(type("Part", (Machine,), {method: function}))
     place = f"test_typed_plugin.py:{function.__code__.co_firstlineno + 2}: Meddling.{method}"
     assert str(refusal.value).startswith(f"{place} is a @query, but changes {changed} only on the server")
+
+
+TALLY = """
+from txraft import Machine, command, query
+
+class Tally(Machine):
+    total: int = 0
+
+    @command
+    def add(self) -> None:
+        self.total += 1
+
+    @query
+    def read(self) -> int:
+        return self.total
+"""
+
+
+def test_a_replaced_file_causes_no_warning_about_the_imported_class(tmp_path, monkeypatch) -> None:
+    """A web worker may take over the server long after its import."""
+    module = loader(tmp_path, monkeypatch)(TALLY)
+    [path] = tmp_path.glob("*.py")
+    path.write_text("\n" * 4 + TALLY)
+    assert TypedPlugin(module.Tally).doubts() == []
 
 
 def test_local_names_and_marked_lines_are_allowed() -> None:

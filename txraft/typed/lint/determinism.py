@@ -6,7 +6,9 @@ import ast
 import builtins
 import contextlib
 import datetime
+import importlib.util
 import inspect
+import io
 import os.path
 import re
 import types
@@ -22,6 +24,7 @@ from txraft.typed.values.records import fields_of, is_attrs, is_dataclass, post_
 from txraft.typed.values.substitutes import package_of
 from txraft.user_code.fingerprint import has_libraries, parse
 from txraft.user_code.libraries import directory_of
+from txraft.user_code.loaded import import_record_of
 from txraft.util.decorators import functions_of, undecorated
 
 ADVICE = {
@@ -325,7 +328,7 @@ def source_of(function: types.FunctionType) -> tuple[list[str], ast.Module, int]
     If the source isn't available, the lines and the tree are empty.
     """
     try:
-        lines, first = inspect.getsourcelines(function)
+        lines, first = _imported_lines(function)
     except OSError:
         return [], ast.Module([], []), 0
     # Prepend a line, so that an indented method can be parsed.
@@ -335,6 +338,18 @@ def source_of(function: types.FunctionType) -> tuple[list[str], ast.Module, int]
     except SyntaxError:
         # Such as a lambda in the middle of a statement.
         return [], ast.Module([], []), 0
+
+
+def _imported_lines(function: types.FunctionType) -> tuple[list[str], int]:
+    """Like `inspect.getsourcelines`, but prefer the source as imported, since a deployment may replace the file."""
+    function = inspect.unwrap(function)
+    space = getattr(function, "__globals__", {})
+    record = import_record_of(space.get("__name__", ""))
+    if record is None or function.__code__.co_filename != space.get("__file__"):
+        return inspect.getsourcelines(function)
+    first = function.__code__.co_firstlineno
+    lines = io.StringIO(importlib.util.decode_source(record.data)).readlines()[first - 1 :]
+    return (inspect.getblock(lines), first) if lines else inspect.getsourcelines(function)
 
 
 def _changes(function: types.FunctionType) -> Iterator[tuple[int, str]]:
