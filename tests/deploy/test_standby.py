@@ -64,6 +64,17 @@ def test_a_transfer_to_an_unconfirmed_server_is_refused_for_now():
     assert not node.may_read_machine
 
 
+def test_a_removed_server_with_changed_code_does_not_tell_clients_to_wait():
+    world = with_standbys()
+    name = next(each for each in world.ids if world.node(each) is not world.cluster.leader())
+    outcome(world, world.cluster.leader().change_membership(Change(removed=(name,))))
+    world.run(5)
+    world.stop(name)
+    world.start(name, plain_capped)
+    world.run(10)
+    assert "this server is not a member of the cluster" in str(outcome(world, world.node(name).read(b"")))
+
+
 def test_a_leader_without_space_may_transfer_to_a_standby():
     world = with_standbys("s1", "s2")
     leader = world.cluster.elect()

@@ -59,6 +59,8 @@ class Reporter:
         Return the error for clients while a deployment keeps this server from answering. The error redirects them to
         the leader, unless the leader can't answer either.
         """
+        if raft.leader_id is None and raft.server_id not in raft.membership.members:
+            return Quarantined(None, why="this server is not a member of the cluster", advice="ask a member")
         if self._deployments.hand_over.leaves_no_majority(raft):
             why = "this server is stopping, and no majority of the others has the same code"
             return Quarantined(None, why=why, advice="try again when it has restarted")
