@@ -48,7 +48,7 @@ class Backlog:
     """
     Tracks whether this server keeps up with the log.
 
-    It sets `LocalServer.is_replaying`, `is_catching_up`, `lag_s` and `urgent_range_s`.
+    It sets `LocalServer.is_replaying`, `is_new`, `is_catching_up`, `lag_s` and `urgent_range_s`.
 
     Progress is measured in rounds, as a leader does for a new server (thesis §4.2.1). A round ends when the server has
     applied all entries that were committed when the round began.
@@ -87,6 +87,7 @@ class Backlog:
     def start(self, raft: Raft) -> None:
         self._began_at = self._server.clock.seconds()
         self._server.is_replaying = not raft.is_restored or raft.log.has_commands()
+        self._server.is_new = raft.log.last_index == 0
 
     def tick(self, raft: Raft, now: float) -> None:
         server = self._server
@@ -125,6 +126,7 @@ class Backlog:
             self._last_round_s = round_s
             self._round.append(Target(known_commit_index(raft), now))
         server.is_catching_up = self._last_round_s == math.inf
+        server.is_new &= server.is_catching_up
         server.urgent_range_s = NO_RANGE
         # Unlike `is_behind`, this doesn't depend on the election timeout, because requests' deadlines don't.
         if (round_s >= BEHIND_S or self._last_round_s >= BEHIND_S) and server.may_answer and not raft.is_outside:

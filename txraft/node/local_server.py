@@ -101,6 +101,7 @@ class LocalServer:
     | must_not_append  | while a deployment forbids appending commands             | the same               |
     | diversion        | while a queue takes the requests of a plugin's clients    | `plugin_relay`         |
     | is_replaying     | from a start or a new snapshot until it has caught up     | `node.backlog`         |
+    | is_new           | from a start with an empty log until it has caught up     | the same               |
     | is_recovering    | until the counters of a restored state are raised         | `node.token_floor`     |
     | planned_transfer | while a transfer waits for earlier entries                | `node.leadership`      |
 
@@ -108,7 +109,7 @@ class LocalServer:
     |------------------------|-----------------------------------------------------------------------------------|
     | may_answer             | restrictions, or refuses_clients                                                  |
     | may_answer_stale       | the same, or is_replaying, or must_not_lead                                       |
-    | may_read_machine       | the same as may_answer, or diversion                                              |
+    | may_read_machine       | the same as may_answer, or diversion, or is_new, or nothing restored or applied   |
     | may_take_requests      | the same as may_answer, unless it has both refuses_clients and diversion          |
     | may_share_state        | is_quarantined                                                                    |
     | may_lead               | restrictions, or is_replaying, or must_not_lead                                   |
@@ -178,6 +179,7 @@ class LocalServer:
         self.must_not_append = False
         self.diversion: Diversion | None = None
         self.is_replaying = False
+        self.is_new = True
         self.is_catching_up = True
         self.lag_s = 0.0
         self.urgent_range_s = NO_RANGE
@@ -235,9 +237,12 @@ class LocalServer:
         """
         Whether a plugin may read its state machine directly, bypassing the node.
 
-        This is false during a `Diversion`, which could neither delay nor forward such a read.
+        This is false during a `Diversion`, which could neither delay nor forward such a read. It is also false
+        until the machine has the cluster's state, because clients would mistake an empty machine for an empty cluster.
         """
-        return not (self.restrictions or self.refuses_clients or self.diversion is not None)
+        raft = self.raft
+        has_state = raft is not None and raft.is_restored and raft.applied_index > 0 and not self.is_new
+        return has_state and not (self.restrictions or self.refuses_clients or self.diversion is not None)
 
     @property
     def may_take_requests(self) -> bool:

@@ -271,8 +271,9 @@ class Node(Service):
         Whether clients may see the state of this server's machine. Check this each time before you read it directly.
 
         It is False while that state may be wrong: if this server doesn't run the active code, if its state is
-        unconfirmed or quarantined, or while a protected plugin is replaying its log. `propose` and `read` need no such
-        check.
+        unconfirmed or quarantined, or while a protected plugin is replaying its log. It is also False until a new or
+        wiped server has caught up, and until a restarted one has loaded its snapshot or begun to replay its log.
+        `propose` and `read` need no such check.
         """
         return self._server.may_read_machine
 
