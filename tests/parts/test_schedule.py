@@ -262,6 +262,50 @@ def test_without_overlap_a_slot_is_skipped_while_the_last_job_waits_or_runs(rule
     assert slots(schedule) == hours(15, 16)
 
 
+@HOURLY
+@pytest.mark.parametrize("is_running", [False, True])
+@pytest.mark.parametrize(("revision", "expected"), [(12, [11, 13]), (3, [11, 12, 13])])
+def test_turning_overlap_off_waits_for_the_job_that_was_queued_before(
+    rule: dict, is_running: bool, revision: int, expected: list[int]
+) -> None:
+    schedule = schedule_at()
+    schedule.jobs._txraft_revision = revision
+    schedule.add("report", **rule)
+    live(schedule, 2 * HOUR)
+    first = schedule.jobs.claim("ann", 5 * HOUR)
+    last = schedule.jobs.claim("bob", 5 * HOUR) if is_running else None
+
+    schedule.add("report", **rule, overlap=False)
+    schedule.jobs.finish(first.id, first.token)
+    live(schedule, HOUR)
+    schedule.jobs.check()
+
+    last = last or schedule.jobs.claim("bob")
+    schedule.jobs.finish(last.id, last.token)
+    times = [last.payload.time, *slots(schedule)]
+    live(schedule, HOUR)
+    assert times + slots(schedule) == hours(*expected)
+
+
+@pytest.mark.parametrize(
+    ("revision", "cron", "expected"), [(12, "0 * * * *", [12, 13]), (12, "0 1-23 * * *", [13]), (3, "0 * * * *", [13])]
+)
+def test_a_change_of_attempts_keeps_a_missed_slot_that_the_leader_has_not_planned(
+    revision: int, cron: str, expected: list[int]
+) -> None:
+    schedule = schedule_at()
+    schedule.jobs._txraft_revision = revision
+    schedule.add("report", cron="0 * * * *")
+    live(schedule, HOUR)
+    assert slots(schedule) == hours(10)
+    schedule.now += 2 * HOUR
+    schedule.wake()
+
+    schedule.add("report", cron=cron, attempts=5)
+    live(schedule, HOUR)
+    assert slots(schedule) == hours(*expected)
+
+
 def test_revision_1_refuses_what_a_server_of_0_3_would_refuse() -> None:
     schedule = schedule_at()
     schedule._txraft_revision = 1

@@ -919,6 +919,21 @@ class Jobs(Machine, Generic[T]):
         undo.heappush(queue.waiting, (job.due, job_id))
         self._tidy(job.queue)
 
+    def _txraft_give_key(self, name: str, key: str, matches: Callable[[T], bool]) -> None:
+        """
+        Give `key` to the newest waiting or running job of the queue `name` that has no key and whose payload `matches`.
+
+        Do nothing if the key is in use, or before revision 12. Cost: one pass over the queue's unfinished jobs.
+        """
+        if self._txraft_revision < 12 or name not in self._queues or key in self._queues[name].keys:
+            return
+        ids = chain(self._txraft_ids(name, "waiting"), self._txraft_ids(name, "running"))
+        for job_id in sorted(filter(self._jobs.__contains__, ids), reverse=True):
+            if (job := self._jobs[job_id]).key is None and matches(job.payload):
+                changes.assign(self, job, "key", key)
+                changes.put(self, self._queues[name].keys, key, job_id)
+                return
+
     def __withdraw(self, job_id: int) -> None:
         """Delete a waiting job. Its heap item may stay behind, and then counts as cancelled."""
         job, undo = self.__forget(job_id), self._txraft_undo

@@ -172,6 +172,7 @@ class Schedule(Machine):
         Add a schedule, whose first slot is after now. Pass either `every` or `cron`.
 
         If the schedule exists with the same arguments, nothing changes. If the arguments differ, it is replaced.
+        It keeps its missed slots, unless `every`, `cron` or `zone` differs.
 
         :param every: the slots are the multiples of this interval since 1970 in UTC. So hourly slots are at minute 0.
         :param cron: minute, hour, day, month and weekday, as in a crontab, or a name such as "@daily". An optional
@@ -193,11 +194,14 @@ class Schedule(Machine):
             raise UpgradePending("overlap=False needs txraft 0.4; upgrade txraft on all servers")
         if name in self._entries and (self._entries[name].rule, name not in self.__skipped) == (rule, overlap):
             return
+        after = self.__handled_until(name, rule)
         if not self.remove(name) and len(self._entries) >= MAX_SCHEDULES:
             raise ValueError(f"there are {MAX_SCHEDULES} schedules already; remove one, or use delayed jobs")
-        changes.put(self, self._entries, name, _Entry(rule, self.now, None, "", 0))
+        changes.put(self, self._entries, name, _Entry(rule, after, None, "", 0))
         if not overlap:
             changes.put(self, self.__skipped, name, 0)
+            # The schedule's last job has no key if it was queued with `overlap=True`.
+            self.jobs._txraft_give_key(queue, name, lambda slot: getattr(slot, "name", None) == name)
         self._advance(name)
 
     @command
@@ -265,6 +269,19 @@ class Schedule(Machine):
         assert {*self._unplanned} == {*self._entries} - {name for _, name in dues}, "a schedule has no next slot"
         assert all(self._entries[name].after < due for due, name in dues), "a slot would get a second job"
         assert self.__skipped.keys() <= self._entries.keys(), "a removed schedule has left its count behind"
+
+    def __handled_until(self, name: str, rule: _Rule) -> datetime:
+        """
+        Return the time after which the slots of a new `rule` start.
+
+        After an outage, `add` may be applied before the leader's plan for the missed slots. So from revision 12 of
+        `jobs` on, a rule with the same slots continues where the old rule stopped.
+        """
+        old = self._entries.get(name)
+        if old is None or self.jobs._txraft_revision < 12:
+            return self.now
+        has_same_slots = (old.rule.every, old.rule.cron, old.rule.zone) == (rule.every, rule.cron, rule.zone)
+        return old.after if has_same_slots else self.now
 
     def _advance(self, name: str) -> None:
         """
