@@ -93,6 +93,18 @@ def test_all_means_more_queues_than_a_follower_can_pass_on_in_one_message(monkey
     assert site.raftctl(monkeypatch, "drop", "--all") == (0, "Dropped: 1,100 failed jobs.\n")
 
 
+def test_retrying_all_reports_the_jobs_whose_key_is_in_use(monkeypatch):
+    site = Site()
+    for payload in "ab":
+        site.call(Coordinator.jobs.put, payload, key="sync", attempts=1)
+        job = site.call(Coordinator.jobs.claim, "ann")
+        site.call(Coordinator.jobs.fail, job.id, job.token, "no")
+    status, text = site.raftctl(monkeypatch, "retry", "--all")
+    assert status == 0
+    assert text.startswith("Queued again: 1 failed job.\nSome jobs are still failed, because other jobs have their")
+    assert [job.payload for job in site.call_query(Coordinator.jobs.failed)] == ["b"]
+
+
 def test_failed_jobs_are_retried_and_dropped(monkeypatch):
     site = Site()
     for queue in "aaabb":

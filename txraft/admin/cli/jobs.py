@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import argparse
+import contextlib
 import datetime
 import os
 import shlex
@@ -128,7 +129,21 @@ async def _do(client: Any, screen: Screen, action: str, given: Answer) -> int:
         if "key" in given and not answer["count"]:
             screen.say(f"No job with the key {given['key']!r} waits in the queue {given.get('queue', '')!r}.")
             return 1
+        if action == "retry" and "all" in given:
+            await _mention_remaining(client, screen, given)
     return 0
+
+
+async def _mention_remaining(client: Any, screen: Screen, given: Answer) -> None:
+    """After `retry --all`, report if failed jobs remain, because a queue accepts only one job for each key."""
+    scope = {name: given[name] for name in ("part", "queue") if name in given}
+    # The retry has succeeded, so a failure of this query must not change the exit status.
+    with contextlib.suppress(TxraftError):
+        if (await client.list_jobs("failed", **scope, count=1))["jobs"]:
+            screen.say(
+                "Some jobs are still failed, because other jobs have their keys, or because they have failed again. "
+                "`raftctl jobs failed` lists them."
+            )
 
 
 def _other_reason(action: str, given: Answer) -> str:
