@@ -57,8 +57,10 @@ SWEEP = 32
 """
 The maximum number of a user's expired keys that one entry removes.
 
-It is small because a server may apply a thousand entries in one reactor turn. All servers must remove the same keys, so
-never change this.
+Expired keys are removed only when a new command with a key arrives.
+
+The number is small because a server may apply a thousand entries in one reactor turn. All servers must remove the same
+keys, so never change this.
 """
 
 KEY_BYTES = 200

@@ -47,6 +47,9 @@ def simulate(
     """
     Test a state machine in simulated clusters with faults, like `raftctl simulate --machine`. Return the totals.
 
+    Each run compares the servers' results and snapshots, but only samples large snapshots. At its end, it replays the
+    log on machines restored from a snapshot, and in other processes with different hash seeds and time zones.
+
     :param machine: a plugin's name, or `package.module:attribute`. The plugin must also provide `ISimulatedPlugin`.
     :param seeds: number of runs. Each seed gives a different run, and always the same one.
     :param first_seed: the first run's seed.

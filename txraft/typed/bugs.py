@@ -25,6 +25,7 @@ from txraft.util.tracebacks import one_line, traceback_of
 PAUSE_S = 60.0
 """The minimum interval between tracebacks of the same bug. It is per bug, so a frequent bug can't hide others."""
 DEVELOPMENT_PAUSE_S = 1.0
+"""That interval under `raftctl dev`, which also shows the tracebacks of exceptions that libraries raise."""
 
 _RAISE = dis.opmap["RAISE_VARARGS"]
 _PLAIN = (str, bytes, int, float, bool, type(None))

@@ -9,6 +9,9 @@ time of day, but repeats the elapsed time of its predecessor. The pause before i
 
 The elapsed time doesn't include an outage of all servers. After one, the leader therefore appends an empty entry, which
 gives all servers a new base.
+
+A step of the leader's system clock reaches queries with the next write. If that clock was set back, the entries' time
+stands still until it has caught up, and each write resets the queries' time of day to that time.
 """
 
 from __future__ import annotations

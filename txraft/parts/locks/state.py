@@ -249,6 +249,11 @@ class Locks(Machine):
         """
         Return True if the caller should run a task now, and False if it has already run in this period.
 
+            claim = secrets.token_hex()
+            if shop.locks.once("backup", timedelta(days=1), claim, owner=socket.gethostname()):
+                status = subprocess.call(["backup.sh"])
+                shop.locks.finish_once("backup", claim, status, give_back=status != 0)
+
         Use this when several hosts have the same cron job. It takes no lock. The first run starts a period, by the
         cluster's time of day. The hosts' clocks differ, so the next call may succeed up to 10 % early: with a period of
         one hour, after 54 minutes. Its period still starts on time, so calling early doesn't increase the number of

@@ -175,8 +175,9 @@ class Schedule(Machine):
         It keeps its missed slots, unless `every`, `cron` or `zone` differs.
 
         :param every: the slots are the multiples of this interval since 1970 in UTC. So hourly slots are at minute 0.
+            It must be at least one second.
         :param cron: minute, hour, day, month and weekday, as in a crontab, or a name such as "@daily". An optional
-            sixth field in front gives the second.
+            sixth field in front gives the second. A range may wrap around, as in "SAT-SUN".
         :param zone: the time zone of `cron`, such as "Europe/Berlin". "UTC" may also be written as "utc".
         :param missed: which slots get a job after the cluster was down: "all" (the latest 100), the "last", or "none".
         :param grace: a slot counts as missed if the cluster handles it more than this long after its time.

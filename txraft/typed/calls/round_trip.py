@@ -273,7 +273,8 @@ class UntypedCheck:
     Samples one method's arguments or results, until it finds a value that loses its type where the annotation is `Any`.
 
     The check follows the annotation through the value. It doesn't decode a copy, because that would run `__post_init__`
-    on one server only, and take long for a large value.
+    on one server only, and take long for a large value. It skips the fields that a record's `__post_init__` uses, and
+    slow queries that run in a child process.
 
     :param title: the name of the method or the part, for the warning.
     :param places: the annotation of each argument or of the result, by its description for the warning.

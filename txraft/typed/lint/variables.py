@@ -73,7 +73,13 @@ class Variables:
     """
     The variables outside the state that machine classes use, directly or through other code of the user.
 
-    A variable is reported only once. Comparing never raises an exception, because it must not affect a server.
+    A variable is reported only once. Comparing never raises an exception, because it must not affect a server. A
+    server compares at the next snapshot at the latest, and `InMemory` around each command.
+
+    The comparison can miss a change. It doesn't look inside enums or libraries' objects, and in a subclass of a
+    library's class, it skips private attributes that the user's code never mentions. Of a dict, it compares the length
+    and about 500 entries, or 50 with `InMemory`. If a command is the first to import a module, that module is watched
+    only from the next comparison on.
     """
 
     def __init__(self, *machines: Any) -> None:

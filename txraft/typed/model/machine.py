@@ -273,11 +273,27 @@ def on_leader(target: Callable[..., Any]) -> Callable[[F], F]:
     """
     Compute a value on the leader alone, and give it to all servers as the arguments of the command `target`.
 
+        class Canteen(Machine):
+            noon: datetime | None
+
+            @command
+            def plan(self, noon: datetime) -> None:
+                if self.noon is None:
+                    self.noon = noon
+
+            @on_leader(plan)
+            def _next_noon(self) -> tuple[datetime] | None:
+                if self.noon is not None:
+                    return None
+                tomorrow = self.now.astimezone(ZoneInfo("Europe/Paris")) + timedelta(days=1)
+                return (tomorrow.replace(hour=12, minute=0, second=0, microsecond=0),)
+
     The method runs outside of any command, so it may use what differs between servers, such as time zone files. It
     returns the command's arguments as a tuple, or None if there is nothing to do. It must not change the state, and it
     must be quick: the leader calls it soon after each entry, and at least once a second.
 
-    The command may be applied late or twice, so it must check that it is still needed. Clients can't call it.
+    The command may be applied late or twice, so it must check that it is still needed. Clients can't call it. The
+    leader appends at most 20 such commands per second, of up to 64 KiB each, and logs their exceptions.
 
     :raises TypeError: `target` isn't a command.
     """
