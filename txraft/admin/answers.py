@@ -44,6 +44,16 @@ else:
 
 @attrs.frozen(kw_only=True)
 class Member(MemberStatus):
+    """
+    A member of the cluster. These fields show which members have the new code during a deployment:
+
+    - `machine_version`, `fingerprint`: the version and the hash of the member's code; empty if unknown.
+    - `has_active_code`: whether the member has the active fingerprint and libraries; null if unknown.
+    - `code_differs`: whether its changed code has computed a different state.
+    - `code_failed`: whether its changed code has raised an exception on standby.
+    - `changed_keys`: the plugin's keys that keep it on standby; empty if its code differs, too.
+    """
+
     is_leader: bool
     # The leader hasn't heard from this member for an election timeout. Always False if a non-leader answers.
     is_silent: bool

@@ -121,6 +121,13 @@ def _versions(own: str, active: str = "") -> str:
 
 
 def _code(member: Answer, machine: Answer) -> str | None:
+    """
+    Format the column `code` of `raftctl members`: "active", or what differs on a standby.
+
+    That is its source ("changed", with the fingerprint), a plugin's key, or a dependency: a file, a library or Python.
+    A differing check or an exception on standby is appended. Until some code is active, this returns only the
+    fingerprint.
+    """
     if member["has_active_code"] is None:
         return member["fingerprint"] or None
     if member["has_active_code"]:

@@ -16,6 +16,9 @@ Full disks also extend the timeouts; see `RaftSettings.full_disk_ticks`.
 
 Only liveness depends on any of this. A wrong answer costs an election or delays one. It never grants a vote that the
 paper refuses, commits an entry or confirms a read.
+
+The leader announces each commit before applying it, unless the commands are certain to be quick. A typed command never
+is, since it can grow a large dict.
 """
 
 from __future__ import annotations
@@ -46,6 +49,8 @@ def shortest_timeout_ms(round_trip_ms: float) -> float:
 
     The timeout must survive packet loss between regions: TCP needs 600 ms and three round trips to retransmit twice.
     For round trips below 30 ms the bound falls quickly, so that the default timeout suffices within a region.
+
+    For example, a round trip of 30 ms gives about 0.7 s.
     """
     return min(600 + 3 * round_trip_ms, 35 * (round_trip_ms - 10))
 

@@ -4,6 +4,8 @@ The replicated log, in memory.
 It is stored in columns: one list with all commands, and runs of entries with the same term, kind and times. So no
 method loops over entries in Python. The first entry has index 1, as in the paper. Index 0 means "before the first
 entry".
+
+Each single call creates a run of its own, so the runs' fields are stored in arrays instead of objects.
 """
 
 from __future__ import annotations

@@ -77,7 +77,12 @@ class RaftSettings:
 
     @property
     def stalled_disk_ticks(self) -> int:
-        """How long one write may take before a leader steps down, so that a server with a faster disk can lead."""
+        """
+        How long one write may take before a leader steps down, so that a server with a faster disk can lead.
+
+        A leader that has no majority with disk space starts refusing commands at the next quorum check after this time.
+        That is after five election timeouts, 1.5 s by default, or later in a distant cluster.
+        """
         return 4 * self.max_election_ticks
 
 
@@ -163,7 +168,12 @@ Higher terms aren't refused: servers whose terms are further apart than this sti
 
 
 NON_MEMBER_TIMEOUTS = 2
-"""A server without a leader follows nobody but members for this many election timeouts."""
+"""
+A server without a leader follows nobody but members for this many election timeouts.
+
+It then accepts any non-member, because it may have missed that server's addition. For the same reason, it always
+accepts a non-member that a member names as leader.
+"""
 
 
 class Raft:

@@ -36,6 +36,22 @@ The process stays suspect afterwards. One that follows a wrong process, or has r
 own (`started`, `added`), is suspect until `majority_agreed`. If a suspect could help to outvote its witnesses at a
 check, it rejects its own state instead (`witnesses_differed`).
 
+- Only a differing digest proves a process wrong, since an earlier wrong start can leave wrong checksums.
+- A suspect reports its digest after its witnesses, if it could outvote them. It doesn't pause for that, because every
+  server that crashes under load is suspect until its next check.
+- The process after a refusal is suspect too. The wrong digest was withheld, so the replay compares with the peers'
+  newest one. That also detects a wrong state that a snapshot saved before the refusal. If no peer has reproduced its
+  stored checksums, it warns even after a repair: clients may have seen those results, and the witnesses may be the
+  wrong ones.
+- A new member also counts restarted peers as witnesses, unless they are suspect. Otherwise a long-lived cluster would
+  have none for its oldest commands.
+- Only a scan convicts a suspect, because a running sum can be wrong on the witness. So a wrong digest of sums reaches
+  the log, and covers the next replay if the server crashes again before the scan.
+- Witnesses don't convict a server that has an alarm, since its commands may be random. If it is quarantined, it still
+  withholds a digest that could outvote its witnesses.
+- An override waives the witnesses only for replays that include its entries. Otherwise one `accept_changed_code` would
+  turn the rule off for as long as that process runs.
+
 | event                     | the state (`Provenance`)           | the replay (`OwnReplay`)                            |
 |---------------------------|------------------------------------|-----------------------------------------------------|
 | started                   |                                    | awaits the evidence, and is on `Probation`          |

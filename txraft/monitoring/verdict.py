@@ -6,6 +6,8 @@ Computes the cluster's verdict (healthy, degraded or unavailable) as a pure func
 
 While too few voters work for the cluster to commit, the advice starts with the step that restores a majority. Steps
 that need a commit themselves, such as the removal of a server, are marked as having to wait.
+
+The advice starts with `raftctl recover` only if the voters that still have their data are no majority.
 """
 
 from __future__ import annotations

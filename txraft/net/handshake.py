@@ -3,6 +3,10 @@ The handshake between servers: the `Hello` that each side sends first, and the r
 
 The handshake prevents accidents: servers of different clusters, a reused address, a wiped or copied disk, incompatible
 versions. It doesn't authenticate. TLS does, if it is configured.
+
+Peers' addresses come from the log, with two exceptions, because the log may be outdated. A server dials its current
+leader at the address that the leader has stated in the handshake. A joining server does so for all members, until its
+log lists it. Only the handshake of an accepted incoming connection counts, since a copy may answer at the old address.
 """
 
 from __future__ import annotations

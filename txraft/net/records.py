@@ -6,6 +6,9 @@ for each call, and signal the end of the data with exceptions. So `QuickConnecti
 directly. Whenever such a call doesn't succeed, Twisted and pyOpenSSL take over.
 
 This module needs pyOpenSSL, so import it only where TLS is configured.
+
+Twisted and pyOpenSSL still handle handshakes, alerts and shutdowns. The fast path needs private names of pyOpenSSL; if
+one is missing, the data takes the slow path, and a test fails.
 """
 
 from __future__ import annotations

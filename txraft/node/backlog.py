@@ -141,7 +141,13 @@ class Backlog:
                 self._applied_index, self._progress_at = raft.applied_index, now
 
     def _estimate_lag_s(self, raft: Raft, now: float) -> float:
-        """Return the value for `LocalServer.lag_s`, assuming that the waiting entries cost as much as recent ones."""
+        """
+        Return the value for `LocalServer.lag_s`, assuming that the waiting entries cost as much as recent ones.
+
+        A server needs about `BEHIND_S` to notice that it is behind. So the first few commands may have an unknown
+        outcome, as may those that it barely fails to answer in time, or those under load when a steady replay suddenly
+        becomes much slower.
+        """
         applied_index, total_s = raft.applied_index, self._applier.total_s
         count = max(0, known_commit_index(raft) - applied_index)
         if applied_index != self._applied_index or not count:

@@ -9,6 +9,8 @@ between two checkpoints can be compared.
 A server adds a checkpoint at each check, activation and snapshot. It stores the checkpoints since the last digest on
 which it agreed with a majority, and a replay pauses at each of them. For example, with checkpoints after entries 40 and
 57, a replay of entries 41 to 57 must increase the checksums by the same amounts as the original execution.
+
+The checksums stay out of snapshots, because results may differ between servers without harm.
 """
 
 from __future__ import annotations

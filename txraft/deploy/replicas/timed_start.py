@@ -4,6 +4,9 @@ Starts a server whose newest snapshot is a timed one.
 A timed snapshot only shortens the replay, so starting from it must never be worse than replaying the log. But it is
 often the first snapshot of a new plugin, whose `snapshot` or `restore` may still be a stub. In that case the server
 starts from an older snapshot, or from entry 1, provided that the log reaches back far enough.
+
+A start restores into the real state machine, since a trial on a second one would double every startup time. After a
+failure, that object is reset in place, because the node and the plugin's service already hold it.
 """
 
 from __future__ import annotations

@@ -6,6 +6,14 @@ begins to count once all members support tracking it and agree on its value. A h
 
 A plugin's keys follow the rules for files, with two exceptions. A key never stops counting just because time passes.
 And when a second server joins a single-server cluster, the keys in which the two differ are treated as host-specific.
+
+The reasons are:
+
+- The log lists the files that don't count, so that adding or removing any other file is a deployment.
+- A file that has changed a standby's state keeps counting after `HOST_FILES_S`. Otherwise a slow rollout of new prices
+  would let two servers answer with different prices.
+- Time never stops a key from counting, since a lowered limit may run on one server for hours before a command reaches
+  it. At a switch, only a newly added key can stop counting, because any other difference may be a typo.
 """
 
 from __future__ import annotations

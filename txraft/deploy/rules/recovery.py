@@ -5,6 +5,13 @@ If possible, a child process replays the log with the source archive. If no stat
 `AFTER_REPLAY` decides whether the cluster continues with a warning, or waits for an operator. The cluster also waits
 while no code has a majority. A server that knows its replay to be wrong adopts a peer's state only if that peer has
 verified the same entries, and if wrong processes couldn't outvote the right ones afterwards; see `is_disputed`.
+
+A call without a checksum counts as unverified, since its client may have received an answer. The cluster first waits
+for a missing voter, or a short partition could overwrite the correct state.
+
+A plugin without digests continues with a warning where a typed class would wait for an operator. One code still becomes
+active for the replayed entries, since nothing would notice differing replicas later. A child's replay counts only after
+a control run (`replay.control_run`).
 """
 
 from __future__ import annotations

@@ -43,6 +43,10 @@ they do after a crash (`rules.recovery`).
 
 To add a state or a timeout, change `next_state`, which decides all transitions and has no side effects. Its inputs are
 collected in `HandOver._observe`, and whatever must happen once per state belongs in `HandOver._enter`.
+
+The state is final before a copy: the server records what it has served, so that SIGKILL counts as a clean stop. A check
+follows the copy, because otherwise no digest would verify the old code's last entries for an undo or a late server. For
+a plugin, the successor appends that check, because the new `restore` or `digest` may differ.
 """
 
 from __future__ import annotations
@@ -455,6 +459,10 @@ class HandOver:
 
         This compares elapsed times, because on a busy host a digest takes several times the CPU time that its report
         states.
+
+        Records take several times longer to hash than to write and restore, while large `bytes` values hash quickly and
+        are slow to send. A server that has written no snapshot since its start doesn't know what one costs, so it may
+        copy a state that would be quicker to compare.
         """
         extras = self._tracked.extras
         database_bytes = extras.txraft_files.used_bytes if extras.txraft_files else 0

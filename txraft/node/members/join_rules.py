@@ -5,6 +5,9 @@ An empty server, the *applicant*, contacts the listed servers once a second, and
 leader probes the applicant at the address that is its id. Once it has found the same data directory there for
 `STEADY_S`, it does what an operator would do: `add`, preceded by `remove` if the id belongs to a voter. So the old
 majority commits each step, and no rule of Raft depends on this module.
+
+A removed server must not come back this way. So if the log no longer shows how a server's catch-up ended, the leader
+leaves the decision to an operator.
 """
 
 from __future__ import annotations

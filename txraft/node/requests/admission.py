@@ -20,6 +20,22 @@ Raft commits much faster than Python applies, and a committed entry can't be dro
    wouldn't learn that. So the lines of callers that can't move to another server are *blocked* until it has caught up.
 
 Times with `_us` are whole microseconds, so that their sums don't drift.
+
+These rules have less obvious reasons:
+
+- "Nothing was done" must be true. Only the queue that removes a request answers its `Forget`, and the client must also
+  know that no earlier attempt can have run. Requests of a client that can't withdraw them are never queued.
+- A command never stays queued after its caller has left, since it could then run long after that caller's next
+  commands. It is either dropped or admitted immediately, as after a disconnect.
+- A stopping server keeps using the queue. Admitting everything would stall the other servers' clients, and outlast
+  `forward_timeout`.
+- Work that bypasses the queue raises the budget instead of using it. Otherwise a backlog from older clients would
+  starve all the others.
+- A blocked request waits only if it would probably be late, since waiting puts it behind other servers' entries. Under
+  load, waiting for the end of a replay can double the time until the answer. Each request is judged by its own deadline
+  when its turn comes, and one that can wait also holds those behind it.
+- A short replay raises the budget immediately, like any backlog of that length. A budget that grew only with the age of
+  the admitted requests would leave the others queued until it is too late for them.
 """
 
 from __future__ import annotations

@@ -23,6 +23,14 @@ Reads need no such care. A follower asks the leader for its *read index*: the en
 before the reads are answered. The follower then answers from its own state machine. Thesis §6.4.
 
 `Outbox` and `Inbox` implement the rules for commands, without I/O or a clock. `Forwarder` connects them to the node.
+
+A connection is lost, for example, when the leader cuts its link to a follower that pauses for over a second. The leader
+then repeats its last `WINDOW` responses, which can't give a caller the result of a different command:
+
+- A follower that has restarted, or has turned to a new leader, uses a new random stream id, and ignores other streams.
+- A follower that has already received the response ignores the duplicate.
+- If the follower has applied the entry, or has installed a snapshot that includes it, the outcome is unknown.
+- If a later leader has replaced the entry, its term differs from the response's, and the outcome is unknown.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ that it has spent applying entries since its newest snapshot, and takes a timed 
 
 Such a snapshot stays a temporary file until a later replica check has confirmed the state. So no server keeps or sends
 a diverged state, and each replay from such a snapshot reaches an entry with a digest.
+
+A follower still applies every entry that it has. If a slow follower copied the leader's state instead, a wrong leader
+could become the majority. Nor does the leader wait for it, since one slow host would then slow down all clients.
 """
 
 from __future__ import annotations

@@ -6,6 +6,9 @@ The log files are kept as if a timed snapshot didn't exist. So the history loses
 A timed snapshot that has awaited a replica check has a *marker* on disk, `SnapshotMeta.extra`, and so is replaced even
 after a restart. Any other timed snapshot is *unmarked*, and only the process that took it replaces it, because a later
 process may compute a different state from the same entries.
+
+A clean stop makes a timed snapshot regular if it includes the last command. The environment may change at a stop, so
+`backup --before` needs a lasting snapshot there. Writing a new one would preserve the effect of a faulty `restore`.
 """
 
 from __future__ import annotations

@@ -7,6 +7,9 @@ triggers and cascades need no special handling.
 
 If that would be slow or has failed, the table's sum becomes unknown, and the next digest scans the table. Servers may
 differ in which sums they know, since a scan gives the same value.
+
+A table is always scanned if it has a `VIRTUAL` column, text that isn't UTF-8, or a `WITHOUT ROWID` key that repeats a
+column with different collations.
 """
 
 from __future__ import annotations
