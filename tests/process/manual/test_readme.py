@@ -73,7 +73,9 @@ class ReadmeTests(SynchronousTestCase):
         keys = render_reference()
         for page in PAGES:
             for line in "".join(blocks("ini", page)).splitlines():
-                self.assertRegex(keys, rf"(?m)^#?{line.partition('=')[0]}=")
+                # The plugin tutorial names its files in comments, and its plugin has a key of its own.
+                if not line.startswith(("# ", "tickets_port=")):
+                    self.assertRegex(keys, rf"(?m)^#?{line.partition('=')[0]}=")
 
 
 def conversation(lines: list[str]) -> tuple[list[str], list[str]]:
