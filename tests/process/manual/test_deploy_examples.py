@@ -6,6 +6,7 @@ import datetime
 import json
 import os
 import re
+import runpy
 import shlex
 import shutil
 import signal
@@ -25,6 +26,7 @@ from tests.support.kubectl import Kubectl
 from tests.support.processes import DEADLINE_S, ROOT, ask, free_ports, run, started, terminate, wait_until
 from tests.support.readme import blocks
 from tests.support.systems import needs_linux
+from txraft.client import connect
 from txraft.net.certificates import make_authority
 
 pytestmark = pytest.mark.process
@@ -572,7 +574,69 @@ def test_the_units_start_reload_back_up_and_stop_a_server(tmp_path, shell, stack
     assert "plugin cache" not in (tmp_path / "output").read_text()
 
 
-@pytest.mark.parametrize("unit", ["txraft.service", "txraft-backup.service"])
+SLOW_SEND = """
+import os, time
+
+def send(job, original=send):
+    open(f"started-{job.id}", "x").close()
+    while not os.path.exists("proceed"):
+        time.sleep(0.01)
+    original(job)
+"""
+
+
+@pytest.mark.long
+def test_the_worker_unit_finishes_its_running_job_when_it_is_stopped(tmp_path, shell, stack):
+    unit = "txraft-worker.service"
+    rpc_port, port = free_ports(2)
+    machine = next(each for each in blocks("python", "tutorial.md") if "mails: Jobs" in each)
+    (tmp_path / "tickets.py").write_text(machine)
+    assert run(shell(f"raftctl init --machine tickets:Tickets 127.0.0.1:{rpc_port}"), tmp_path).returncode == 0
+    [config] = tmp_path.glob("127.*/raft.conf")
+    settings = f"--config {shlex.quote(str(config))} --set client_port={port} --set http_server_port=off"
+    stack.enter_context(started(shell(f"twistd -n --pidfile= raftcore {settings}"), tmp_path))
+
+    # The unit's directory. Each job waits for the file `proceed`, so that the signal arrives during a job.
+    home, address = tmp_path / "worker", f"127.0.0.1:{port}"
+    shutil.copytree(tmp_path / "certs" / "client", home / "tls")
+    (home / "tickets.py").write_text(machine)
+    program = (DEPLOY / "worker.py").read_text()
+    (home / "worker.py").write_text(program.replace("if __name__", SLOW_SEND + "if __name__"))
+    line = re.sub(r"10\.0\.0\.1\S+", address, line_of(unit, "ExecStart", home))
+    command = shell(line.replace("python", shlex.quote(sys.executable), 1))
+    stop_signal = signal.Signals[line_of(unit, "KillSignal", "")]
+
+    tickets_class = runpy.run_path(str(home / "tickets.py"), run_name="tickets")["Tickets"]
+    tickets = stack.enter_context(connect(tickets_class, address, DEADLINE_S, str(home / "tls")))
+    tickets.book("A1", "ann")
+    tickets.book("A2", "bob")
+    with started(command, home) as worker:
+        wait_until((home / "started-1").exists, "the first job runs")
+        worker.send_signal(stop_signal)
+        (home / "proceed").touch()
+        assert worker.wait(DEADLINE_S) == 0
+    assert re.findall(r"mail (\d): Dear (\w+)", (home / "output").read_text()) == [("1", "ann")]
+    assert [(job.id, job.state, job.attempt) for job in tickets.mails.listing()] == [(2, "waiting", 0)]
+
+    with started(command, home) as worker:
+        wait_until(lambda: not tickets.mails.listing(), "the next worker is idle")
+        worker.send_signal(stop_signal)
+        assert worker.wait(DEADLINE_S) == 0
+    assert re.findall(r"mail (\d)", (home / "output").read_text()) == ["1", "2"]
+    assert line_of(unit, "KillMode", "") == "mixed", "or the programs that a job has started get the signal"
+
+
+def test_systemd_finds_no_mistake_in_the_worker_unit(tmp_path):
+    if not shutil.which("systemd-analyze"):
+        pytest.skip("it needs systemd-analyze")
+    # systemd also checks that the program exists.
+    unit = tmp_path / "txraft-worker.service"
+    unit.write_text((DEPLOY / unit.name).read_text().replace("/opt/txraft/bin/python", sys.executable))
+    done = run(["systemd-analyze", "verify", str(unit)], tmp_path)
+    assert (done.returncode, unit.name in done.stderr) == (0, False), done.stderr
+
+
+@pytest.mark.parametrize("unit", ["txraft.service", "txraft-backup.service", "txraft-worker.service"])
 def test_systemd_rates_the_units_as_ok(unit, tmp_path):
     if not shutil.which("systemd-analyze") or "--offline" not in run(["systemd-analyze", "--help"], tmp_path).stdout:
         pytest.skip("it needs systemd 250 or newer")
