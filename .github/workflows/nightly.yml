@@ -24,3 +24,20 @@ jobs:
           persist-credentials: false
       - run: git config --global --add safe.directory "$GITHUB_WORKSPACE"
       - run: bash .ci/run nightly
+
+  # The job above runs inside a container, which has no engine, so it skips this test.
+  compose:
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
+    env:
+      # Fail instead of skipping, if the runner's Docker doesn't answer.
+      TXRAFT_TEST_NEEDS_DOCKER: "1"
+    steps:
+      - uses: actions/checkout@v5
+        with:
+          persist-credentials: false
+      - uses: actions/setup-python@v6
+        with:
+          python-version: "3.11"
+      - run: pip install '.[test]'
+      - run: pytest -n 0 tests/process/manual/test_compose.py
