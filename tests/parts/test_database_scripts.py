@@ -208,6 +208,14 @@ def test_a_higher_version_may_not_bring_back_what_a_script_has_dropped(made, scr
     deploy(log, hotel(OLD + MORE, 2))
 
 
+def test_a_class_that_fits_only_the_tables_before_a_logged_script_gets_a_warning():
+    log = booked()
+    run(log, "ALTER TABLE stays ADD receipt")
+    stale, right = (hotel(OLD.replace("note)", columns), 2) for columns in ("note, paid)", "note, receipt, paid)"))
+    assert "will stop: Hotel.db can't change like this" in require_fit(stale, None, enumerate(log.entries))
+    assert require_fit(right, None, enumerate(log.entries)) == ""
+
+
 @pytest.mark.parametrize("by_script", [False, True])
 def test_a_dropped_trigger_stays_away_until_it_is_corrected(by_script):
     log, corrected = Log(hotel(OLD + HARM)), HARM.replace("stays", "stays WHERE 0")

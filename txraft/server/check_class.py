@@ -59,7 +59,7 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
         version = active_version(data.first_chunk, data.entries(EntryKind.COMMAND))
         if (old := _old_class_for(machine, version)) is not None:
             wrong_copy = _describe_copy_mismatch(old, machine, active)
-        require_fit(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
+        script_warning = require_fit(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
         schemas = active_schemas(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
         code = fingerprinted(machine if old is None else old)
         if schemas and code and active and (changes(code, active) or not code.has_fingerprint(active.fingerprint)):
@@ -77,7 +77,8 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
             f"note: version {version} is active, and {wrong_copy}. Move the copy away, and run {command}; "
             "see docs/migrations.md#the-copy"
         )
-    warnings = _warnings_on_values(machine, config, active, schemas) if schemas else ()
+    warnings = [script_warning] if script_warning else []
+    warnings += _warnings_on_values(machine, config, active, schemas) if schemas else ()
     notes = [*(f"warning: {each}" for each in warnings), *_notes_on_version(machine, version)]
     return Fit(code, wrong_copy, notes)
 

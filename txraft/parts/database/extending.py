@@ -172,8 +172,8 @@ def _statements_for(
             old.sql
         ):
             return [_new_column(new.name, column, "strict" in words(tail)) for column in items[count:total]]
-    advice = ", and a table can only get columns after its last one" if new.kind == "table" else ""
-    raise _NeedsMigration(f"`{canonical(old.sql)}` is now `{canonical(new.sql)}`{advice}")
+    advice = ", and a table can only get columns after its last one, so declare any that a script has added, too"
+    raise _NeedsMigration(f"`{canonical(old.sql)}` is now `{canonical(new.sql)}`{advice * (new.kind == 'table')}")
 
 
 def _require_infallible_index(index: _Object, connection: Connection) -> None:

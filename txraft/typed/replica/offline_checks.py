@@ -15,11 +15,12 @@ from txraft.typed.versions.schemas import Schema
 from txraft.typed.versions.stored_values import require_no_late_migration
 
 
-def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> None:
+def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> str:
     """
     Check that a server with this class can start from a data directory, judging only by versions and schemas.
 
-    This doesn't run any command or migration, and doesn't read the state.
+    This doesn't run any command or migration, and doesn't read the state. So it can't tell whether a logged SQL script
+    has failed. Return a warning if the class fits only in that case, and otherwise an empty string.
 
     :param first_chunk: the machine's first chunk in the newest snapshot; None if there is no snapshot.
     :param log: index and bytes of each committed entry of the kind COMMAND after that snapshot.
@@ -27,15 +28,19 @@ def require_fit(machine: type[Machine], first_chunk: bytes | None, log: Iterable
     :raises ValueError: the chunk or an entry doesn't belong to a typed machine.
     """
     likely, *others = _possible_schemas(machine, first_chunk, log)
-    if likely:
-        lineage_of(machine).require_nothing_revived(likely)
-        require_no_late_migration(lineage_of(machine), likely)
-    for schemas in others:
-        with contextlib.suppress(WrongVersion):
-            lineage_of(machine).running(schemas)
-            return
-    if likely:
+    if not likely:
+        return ""
+    lineage_of(machine).require_nothing_revived(likely)
+    require_no_late_migration(lineage_of(machine), likely)
+    try:
         lineage_of(machine).running(likely)
+    except WrongVersion as error:
+        for schemas in others:
+            with contextlib.suppress(WrongVersion):
+                lineage_of(machine).running(schemas)
+                return f"unless the last SQL script has failed, a server with this class will stop: {error}"
+        raise
+    return ""
 
 
 def active_schemas(machine: Any, first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> dict[str, Schema]:
