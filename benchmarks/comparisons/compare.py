@@ -27,7 +27,7 @@ from unittest import mock
 import attrs
 import psutil
 
-from benchmarks.comparisons.helpers import frozen, orders, pgbench
+from benchmarks.comparisons.helpers import frozen, orders, pgbench, typed_loads
 from benchmarks.support import calls, postgres, servers
 from benchmarks.support.callers import Callers
 from benchmarks.support.load import Result, joined
@@ -194,6 +194,29 @@ class PluginRow(CallRow):
 
 
 @attrs.frozen
+class UnrivalledRow:
+    """A load that only another checkout can run: "plugin reads", or one of `typed_loads`."""
+
+    name: str
+    load: str
+    in_flight: int = 1
+    encrypts: bool = False
+    peer_name = ""
+
+    @contextlib.contextmanager
+    def txraft(self, checkout: pathlib.Path, seconds: float) -> Iterator[Turn]:
+        if self.load == "plugin reads":
+            with calls.plugin(checkout, True, self.encrypts) as plugin:
+                yield calling(attrs.evolve(plugin, verb=b"reads"), self.in_flight, seconds)
+        else:
+            with typed_loads.in_txraft(checkout, self.load, self.encrypts) as callers:
+                yield calling(callers, self.in_flight, seconds)
+
+    def peer(self, seconds: float) -> AbstractContextManager[Turn]:
+        raise SystemExit("this row has no rival; add --against DIR or --alone")
+
+
+@attrs.frozen
 class OrderRow:
     """
     Orders or reads of them, beside Postgres with two standbys. Both callers are in a process of their own.
@@ -297,7 +320,7 @@ class FrozenRow:
         return contextlib.nullcontext(functools.partial(frozen.in_etcd, self.timeout_s, self.encrypts))
 
 
-Row = StoreRow | CallRow | OrderRow | PgbenchRow | FailOver | FrozenRow
+Row = StoreRow | CallRow | UnrivalledRow | OrderRow | PgbenchRow | FailOver | FrozenRow
 ROWS: dict[str, Row] = {
     "proposals": PluginRow("a plugin, 256 proposals in flight", 256),
     "proposal": PluginRow("a plugin, one proposal in flight", 1),
@@ -352,6 +375,14 @@ DISTANT |= {key: row for key, row in LEASED.items() if key.removesuffix("-lease"
 UNLISTED = {
     "plugin-connections": PluginRow("a plugin, 64 connections", 64, is_embedded=False),
     "order-connections": OrderRow("orders from 64 connections, as one statement each", 64, clients=64),
+    "by-keys": OrderRow("64 reads by key in flight", 64, load="read"),
+    "plugin-read": UnrivalledRow("a plugin, one read in flight", "plugin reads"),
+    "plugin-reads": UnrivalledRow("a plugin, 256 reads in flight", "plugin reads", 256),
+    "query": UnrivalledRow("one query in flight", "queries"),
+    "queries": UnrivalledRow("256 queries in flight", "queries", 256),
+    "first-call": UnrivalledRow("a new client for each call", "first calls"),
+    "job": UnrivalledRow("one worker's jobs", "jobs"),
+    "jobs": UnrivalledRow("one worker's jobs, with batch=64", "jobs", 64),
 }
 """These rows run only if they are named. They are meant for `--against`, and the manual doesn't list them."""
 ROWS |= UNLISTED

@@ -2,7 +2,8 @@
 The bank of `examples/bank` as a plugin, for `compare.py`. `calls.py` starts its servers.
 
 The line `deposit ACCOUNT AMOUNT` returns the balance as a Redis integer, which `load.py` can parse. The line
-`loop OPERATIONS IN_FLIGHT` makes deposits inside the server, and returns the fields of a `Result` as JSON.
+`loop OPERATIONS IN_FLIGHT` makes deposits inside the server, and returns the fields of a `Result` as JSON. With
+`reads` instead of `loop`, it reads balances.
 """
 
 from __future__ import annotations
@@ -45,18 +46,19 @@ class Bank:
 class BankConnection(LineConnection):
     async def answer(self, line: bytes) -> bytes:
         verb, first, second = line.split()
-        if verb == b"loop":
-            return await self._closed_loop(int(first), int(second))
+        if verb in (b"loop", b"reads"):
+            return await self._closed_loop(int(first), int(second), is_read=verb == b"reads")
         return b":%d" % await self.propose(encode((first.decode(), int(second))))
 
-    async def _closed_loop(self, operations: int, in_flight: int) -> bytes:
+    async def _closed_loop(self, operations: int, in_flight: int, is_read: bool) -> bytes:
         latencies: list[float] = []
         numbers = iter(range(operations))
 
         async def deposit() -> None:
             for number in numbers:
                 asked = time.perf_counter()
-                await self.host.propose(encode((f"account{number % 1000}", 20)))
+                account = f"account{number % 1000}"
+                await (self.host.read(account.encode()) if is_read else self.host.propose(encode((account, 20))))
                 latencies.append(time.perf_counter() - asked)
 
         began = time.perf_counter()

@@ -67,6 +67,7 @@ class PluginCallers:
 
     cluster: list[servers.Server]
     is_inside: bool
+    verb: bytes = b"loop"
 
     def closed_loop(self, operations: int, in_flight: int) -> Result:
         """See `Callers.closed_loop`. The first CPU time is the leader's."""
@@ -76,7 +77,7 @@ class PluginCallers:
             if self.is_inside:
                 with leader.connected() as connection:
                     connection.settimeout(servers.DEADLINE_S)
-                    connection.sendall(b"loop %d %d\n" % (operations, in_flight))
+                    connection.sendall(b"%s %d %d\n" % (self.verb, operations, in_flight))
                     result = Result(*json.loads(connection.makefile("rb").readline()))
             else:
                 request = b"deposit account%d 20\n".__mod__
