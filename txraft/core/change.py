@@ -405,11 +405,12 @@ class Reconfiguration:
             self._append(dataclasses.replace(raft.membership, read_lease_ms=length_ms))
 
     def leadership_began(self, progress: dict[str, Progress]) -> None:
-        """Resume, as the new leader, any membership change or removal notice that the previous leader had begun."""
-        memberships = self._raft.memberships
-        for server_id in memberships.at(memberships.current_index - 1).members:
-            if server_id != self._raft.server_id:
-                progress.setdefault(server_id, Progress(self._raft.log.last_index + 1))
+        """
+        Resume, as the new leader, any membership change that the previous leader had begun.
+
+        Servers that were removed earlier aren't notified, because they would receive all later entries. A server that
+        has missed its removal asks for votes; see `replicate_to_removed`.
+        """
         self.membership_changed(progress)
         self.identify()
 
