@@ -411,8 +411,8 @@ def test_the_only_member_records_its_move_when_a_server_is_added(size, earlier_m
     own, new = leader.node.settings.server_id, cluster.ids[-1]
     if earlier_move:
         outcome(cluster, leader.change(move={own: earlier_move}))
-    probe = operations(cluster, leader.node, (new, *(own for _ in reachable)))._probe
-    moved = Operations(leader.node, probe, read_server_id=read_name, moved_to="here")
+    moved = operations(cluster, leader.node, (new, *(own for _ in reachable)))
+    moved.moved_to = "here"
     before = leader.members()
     plan = outcome(cluster, moved.change(learners=[new], dry_run=True))
     assert leader.members() == before

@@ -149,7 +149,8 @@ class BadAnswer(TxraftError):
     """The response from `server` doesn't look like that of a txraft admin port."""
 
     def __init__(self, server: str, why: str) -> None:
-        super().__init__(f"{server} does not answer like an admin port of txraft: {why}")
+        problem = "can't be reached with TLS" if "TLS" in why else "does not answer like an admin port of txraft"
+        super().__init__(f"{server} {problem}: {why}")
         self.server = server
 
 
@@ -281,7 +282,7 @@ CLIENT_KINDS: dict[type[BaseException], Kind] = {
         "bad_answer",
         502,
         "ERROR",
-        "Connect to http_server_port. If the servers use TLS, also use one of the cluster's certificates.",
+        "The port must be http_server_port. With TLS, both sides need valid certificates of the cluster.",
         ("server",),
     ),
     Interrupted: Kind("interrupted", 502, "ERROR", "Nothing was saved. Try again.", ("server", "received", "size")),

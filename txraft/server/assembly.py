@@ -314,7 +314,7 @@ def make_operations(
     reactor: Any,
 ) -> Operations:
     """Return the `Operations` object that the admin port and the manhole use."""
-    return Operations(
+    operations = Operations(
         node,
         transport.probe,
         read_command=functools.partial(command_from_text, plan.plugin, plan.config.machine_options),
@@ -323,8 +323,9 @@ def make_operations(
         certificate_end_s=None if tls is None else lambda: tls.valid_until.timestamp() if tls.valid_until else 0.0,
         forker=Forker(reactor, CHILD_SILENCE_S) if can_fork() else None,
         plugin=plan.plugin,
-        moved_to=_moved_to(plan.config),
     )
+    operations.moved_to = _moved_to(plan.config)
+    return operations
 
 
 def _moved_to(config: Config) -> str:

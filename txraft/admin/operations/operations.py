@@ -123,6 +123,9 @@ class EarlierStates(Protocol):
 class Operations:
     """What operators can do with one server. Call the methods in the reactor's thread."""
 
+    moved_to = ""
+    """This server's address, if its configuration says that it has moved away from its id."""
+
     def __init__(
         self,
         node: RaftNode,
@@ -135,7 +138,6 @@ class Operations:
         refused_names: Callable[[], Iterable[str]] = tuple,
         forker: IForker | None = None,
         plugin: object = None,
-        moved_to: str = "",
     ) -> None:
         """
         :param probe: called with a server id and an address. Fires with "reachable" if this server can connect to that
@@ -149,7 +151,6 @@ class Operations:
         :param refused_names: returns the names in `refused.txt`.
         :param forker: see `Application`.
         :param plugin: the state machine's plugin, used for its `command_to_text`.
-        :param moved_to: this server's address, if its configuration says that it has moved away from its id.
         """
         self.node = node
         self.health = Health(node, seconds, warnings)
@@ -170,7 +171,6 @@ class Operations:
         self._refused_names = refused_names
         self._read_command = read_command
         self._probe = probe
-        self._moved_to = moved_to
         self._read_server_id = read_server_id or self._with_our_port
         self._seconds = seconds
         self._began = seconds()
@@ -586,7 +586,7 @@ class Operations:
         if (added := (*change.voters, *change.learners)) and (raft := self.node.raft) and isinstance(raft.role, Leader):
             former = await former_addresses(raft, added, self._probe)
             change = dataclasses.replace(change, addresses={**former, **change.addresses})
-            moved = await own_move(raft, self._moved_to, self._probe)
+            moved = await own_move(raft, self.moved_to, self._probe)
         try:
             plan: ChangePlan = await self.node.change_membership(change, dry_run=True)
         except NotLeader as error:
