@@ -10,21 +10,24 @@ import collections
 import dataclasses
 import datetime
 import decimal
+import enum
 import http
 import pathlib
 import re
 import types
 import zoneinfo
+from typing import NamedTuple
 
 import attrs
 import msgspec
 from twisted.python.failure import Failure
 
+from txraft import Machine, command, query
 from txraft._proto import raft_pb2
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.api import passing
 from txraft.client import wire
-from txraft.compat.sentences import NO_DIGEST
+from txraft.compat.sentences import NO_DIGEST, WRONG_REPLAY
 from txraft.core import messages as m
 from txraft.core.chain import Mark, encode_marks
 from txraft.core.log import EntryKind, EntryRun, LogSlice
@@ -369,3 +372,46 @@ SERVER_REPORT_0_11 = attrs.evolve(SERVER_REPORT_0_6, regular_index=141)
 
 HELLOS_0_12 = {"Hello 0.12": codec.Hello(1, "", "s1", "s2", 7, level=9, version="0.12.0", address="h:29922")}
 JOIN_REQUEST_0_12 = msgspec.structs.replace(JOINING["join request"], knows_moves=True)
+
+# -- new in release 0.14
+
+
+class Access(enum.Flag):
+    READ = 1
+    WRITE = 2
+    ALL = 3
+
+
+class Drink(enum.Enum):
+    TEA = "tea"
+    COFFEE = "café"
+
+
+class Seat(NamedTuple):
+    row: int
+    column: int
+
+
+class Cafe(Machine):
+    """The frame "meanings" describes the types of these methods. The frame "reader" describes `PAYLOAD`."""
+
+    @command
+    def order(self, drink: Drink, seat: Seat) -> None: ...
+
+    @query
+    def seat_of(self, access: Access) -> Seat: ...
+
+
+PAYLOAD = tuple[Drink, Seat]
+HELLOS_0_14 = {"Hello 0.14": codec.Hello(1, "", "s1", "s2", 7, level=10, version="0.14.0")}
+MESSAGES_0_14 = {
+    "time entry": m.AppendEntries(
+        5, 7, 3, 6, 9, LogSlice(8, [EntryRun(8, 4, EntryKind.CHECK, 1_700_000_000_003, [b""], elapsed_ms=151)])
+    ),
+}
+REPLIES_0_14 = {
+    "Welcome 0.14": wire.Welcome(1, ("a:1",), "", 4096, True, meanings=b"meant", marks={"pay": 2}, is_provisional=True),
+    "Result 0.14": wire.Result(2, b"?", b"methods", 3, {"pay": 2}, meanings=b"meant"),
+}
+STANDING_0_14 = msgspec.structs.replace(STANDING_0_11, overridden_index=152, is_suspect=True)
+WITHHELD_REPORT = c.DigestReport(153, "s1", 1, problem=WRONG_REPLAY)

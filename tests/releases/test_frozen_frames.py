@@ -5,15 +5,18 @@ from __future__ import annotations
 import json
 import pathlib
 from types import SimpleNamespace
+from typing import NamedTuple
 
 import msgspec
 import pytest
 
 from tests.releases import frames
 from tests.releases.frames import HELLOS, MESSAGES, REPLIES, REQUESTS, SNAPSHOT_FRAMES
+from txraft import Machine, command
 from txraft._proto import raft_pb2
 from txraft.admin.operations import relay
 from txraft.api import passing
+from txraft.core.levels import Feature
 from txraft.core.log import LogSlice
 from txraft.core.membership import Membership
 from txraft.deploy.replay import checksums
@@ -26,7 +29,8 @@ from txraft.monitoring import reports
 from txraft.node.report_kinds import ReportKind
 from txraft.node.requests import tunnels
 from txraft.sessions import comparisons
-from txraft.typed.calls import wire
+from txraft.typed.calls import narrowing, wire
+from txraft.typed.model import numbering
 
 FRAMES = {
     path.parent.name: {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}
@@ -50,6 +54,7 @@ BETWEEN_SERVERS = [
         ("0.8", MESSAGES | frames.MESSAGES_0_8, HELLOS | frames.HELLOS_0_8, {}),
         ("0.11", {}, frames.HELLOS_0_11, {}),
         ("0.12", {}, frames.HELLOS_0_12, {}),
+        ("0.14", frames.MESSAGES_0_14, frames.HELLOS_0_14, {}),
     ]
     for values, decode, encode in [
         (messages, codec.decode_message, codec.encode_message),
@@ -108,6 +113,7 @@ def test_joined_requests_and_replies_are_read(release):
         ("0.8", wire.Reply, frames.REPLIES_0_8),
         ("0.9", wire.Request, frames.REQUESTS_0_9),
         ("0.10", wire.Reply, frames.REPLIES_0_10),
+        ("0.14", wire.Reply, frames.REPLIES_0_14),
     ],
     ids=[
         "0.3-from",
@@ -120,6 +126,7 @@ def test_joined_requests_and_replies_are_read(release):
         "0.8-from",
         "0.9-to",
         "0.10-from",
+        "0.14-from",
     ],
 )
 def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release, kind, values):
@@ -151,6 +158,7 @@ def test_the_report_of_a_server_is_read(release, report):
         ("0.8", frames.STANDING_0_8),
         ("0.10", frames.STANDING_0_10),
         ("0.11", frames.STANDING_0_11),
+        ("0.14", frames.STANDING_0_14),
     ],
 )
 def test_what_a_server_says_about_its_code_is_read(release, standing):
@@ -293,3 +301,44 @@ def test_a_snapshot_has_the_hash_that_it_had():
     del found["exact"]
     assert found == msgspec.msgpack.decode(FRAMES["0.8"]["snapshot hash"]), "servers of 0.8 compare theirs with ours"
     assert hasher.summary() == FRAMES["0.9"]["snapshot hash"], "servers of 0.9 also compare the ordinary hash"
+
+
+def test_the_formats_of_0_14_need_the_level_that_its_servers_state():
+    [payload] = Splitter(4096).feed(FRAMES["0.14"]["Hello 0.14"])
+    needed = {Feature.RANDOM_SECRET, Feature.TIME_ENTRIES, Feature.PARTS_REVISION_12}
+    assert needed == {codec.decode_hello(payload).level}
+
+
+def test_the_report_that_withholds_a_wrong_replay_is_read():
+    assert comparisons.decode(FRAMES["0.14"]["withheld Report"]) == frames.WITHHELD_REPORT
+
+
+def test_the_meanings_of_a_class_are_written_as_before():
+    assert numbering.encode_meanings(frames.Cafe) == FRAMES["0.14"]["meanings"], "clients of 0.14 compare these"
+
+
+class Seat(NamedTuple):
+    column: int
+    row: int
+
+
+class ReorderedCafe(Machine):
+    @command
+    def order(self, drink: frames.Drink, seat: Seat) -> None: ...
+
+
+def test_a_client_with_a_reordered_tuple_finds_the_move_in_the_meanings():
+    move = "in the servers' class, the position of `Seat.column` now belongs to `Seat.row`"
+    assert numbering.moved_methods(frames.Cafe, FRAMES["0.14"]["meanings"]) == {}
+    assert numbering.moved_methods(ReorderedCafe, FRAMES["0.14"]["meanings"]) == {"order": move}
+
+
+def test_the_mark_of_a_suspect_call_is_written_as_before():
+    assert numbering.marked(b"order/2/187247f0", numbering.SUSPECT) == FRAMES["0.14"]["suspect tag"]
+
+
+def test_the_payload_type_of_a_worker_is_read_and_written_as_before():
+    frozen, seat = FRAMES["0.14"]["reader"], frames.Seat(1, 2)
+    is_readable = narrowing.readability_test(frames.PAYLOAD | int, frozen)
+    assert (is_readable((frames.Drink.COFFEE, seat)), is_readable(154)) == (True, False)
+    assert narrowing.described(frames.PAYLOAD) == frozen
