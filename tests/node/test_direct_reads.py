@@ -2,6 +2,7 @@
 
 from tests.support.nodes import Outcome, started
 from txraft.core.change import Change
+from txraft.testing.world.cluster import Cluster
 
 
 def readable_sizes(cluster, server_id, seconds):
@@ -56,3 +57,11 @@ def test_a_restarted_server_is_not_read_while_it_has_applied_nothing():
         cluster.crash(founder, keep="all")
     cluster.start(name)
     assert 0 not in readable_sizes(cluster, name, 3)
+
+
+def test_a_first_leader_is_read_as_soon_as_it_has_answered():
+    cluster = Cluster(seed=1)
+    cluster.start()
+    leader, seen = cluster.elect(), []
+    leader.propose(b"x").addCallback(lambda _: seen.append(leader.may_read_machine))
+    assert cluster.run_until(lambda: bool(seen)) and seen == [True]

@@ -274,6 +274,18 @@ def test_asyncio_calls_watches_works_and_holds(cluster):
     asyncio.run(program())
 
 
+def test_overlapping_blocks_share_the_stand_in_for_an_async_client():
+    async def program():
+        async with InMemory(Shop).serve() as client:
+            async with client:
+                await client.call(Shop.count)
+            assert await client.call(Shop.count) == 0
+        with pytest.raises(Stopped):
+            await client.call(Shop.count)
+
+    asyncio.run(program())
+
+
 @pytest.mark.filterwarnings("ignore:Using `httpx` with")
 def test_the_examples_of_the_guide(tmp_path, monkeypatch):
     shop, first, second, death = blocks("python", "testing.md")

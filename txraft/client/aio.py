@@ -83,7 +83,7 @@ class AsyncClient(Generic[M]):
             elif is_open and self._home.loop.is_running():
                 raise RuntimeError(_OTHER_LOOP)
             else:
-                # Blocks that are open in a parent process, or on a loop that has stopped, no longer count.
+                # A connection of a parent process, or of a loop that has stopped, can't be shared.
                 self._open()
                 self._open_blocks = 1
         return self

@@ -66,6 +66,7 @@ class DeferredClient(Generic[M]):
         settings = ClientSettings(servers, timeout, tls_dir, (user, password), spread)
         self._driver = Driver(machine, settings, *clock, self._connect)
         self._machine = machine
+        self._cluster = settings.cluster
         self._pool = BlockingPool(settings, self._driver.protocol)
         if not getattr(reactor, "running", True):
             # Don't bind the client to this process yet: twistd loads a .tac file, and then forks to become a daemon.

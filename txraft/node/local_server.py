@@ -240,8 +240,9 @@ class LocalServer:
         This is false during a `Diversion`, which could neither delay nor forward such a read. It is also false
         until the machine has the cluster's state, because clients would mistake an empty machine for an empty cluster.
         """
-        raft = self.raft
-        has_state = raft is not None and raft.is_restored and raft.applied_index > 0 and not self.is_new
+        if (raft := self.raft) is None or not raft.is_restored or raft.applied_index == 0:
+            return False
+        has_state = not self.is_new or (raft.leader_id == raft.server_id and raft.has_applied_own_term)
         return has_state and not (self.restrictions or self.refuses_clients or self.diversion is not None)
 
     @property

@@ -118,9 +118,10 @@ def test_a_moved_server_that_has_lost_its_disk_is_removed_and_added_again(server
     bootstrap(servers)
     move(servers, 2)
     servers.wipe(2)
+    until_done(servers, 0, "remove", servers.ids[2])
+    assert "#a-moved-server-has-lost-its-disk" in raftctl(servers, 0, "add", servers.ids[2]).stderr
     servers.start(2, f"server_id={servers.ids[2]}")
     until_done(servers, 2, "status")
-    until_done(servers, 0, "remove", servers.ids[2])
     if not has_tls:
         assert "#a-moved-server-has-lost-its-disk" in raftctl(servers, 0, "add", servers.addresses[2]).stderr
     added = raftctl(servers, 0, "add", servers.ids[2])

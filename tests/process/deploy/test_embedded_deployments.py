@@ -164,18 +164,19 @@ def test_a_refusal_reaches_the_program_and_names_the_keyword(tmp_path, stack):
 
 
 OLD_WORKER = """
-import os, txraft
+import os, sys, txraft
 from bank import Bank
 
 os.environ["SERVER_SOFTWARE"] = "gunicorn"
 with txraft.serve("raft.conf", Bank) as server:
-    print("joined with", server.call_blocking(Bank.balance, "ann"), flush=True)
+    print("joined with", server.call_blocking(Bank.balance, "ann") if sys.argv[1] == "True" else "no call", flush=True)
     print(server.when_failed())
     print("balance", server.call_blocking(Bank.deposit, "ann", 1))
 """
 
 
-def test_an_old_worker_that_takes_over_after_the_switch_still_makes_calls(tmp_path, stack):
+@pytest.mark.parametrize(("has_called", "result"), [(True, "balance 5021"), (False, "Stopped: this server has")])
+def test_an_old_worker_that_takes_over_too_late_calls_the_servers_that_it_knows(tmp_path, stack, has_called, result):
     *others, last = programs = configure(tmp_path, stack, 3)
     for program in programs:
         program.run(OLD, "-c", ASYNCIO, "{}")
@@ -185,12 +186,12 @@ def test_an_old_worker_that_takes_over_after_the_switch_still_makes_calls(tmp_pa
         program.end()
         program.run(VERSION_2, "-c", ASYNCIO, "{}")
         program.wait_until_ready()
-    worker = stack.enter_context(started([sys.executable, "-B", "-c", OLD_WORKER], last.directory))
-    last.wait_for("joined with 5020")
+    worker = stack.enter_context(started([sys.executable, "-B", "-c", OLD_WORKER, str(has_called)], last.directory))
+    last.wait_for("joined with")
     last.end()
     worker.wait(DEADLINE_S)
     assert "this server has version 1 of Bank" in last.output
-    assert "balance 5021" in last.output
+    assert result in last.output
 
 
 class Requests:

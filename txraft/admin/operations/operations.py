@@ -50,6 +50,7 @@ from txraft.node.diagnosis.status import LINKED
 from txraft.node.forking import IForker
 from txraft.node.members.cluster_identity import bootstrap_list_warnings
 from txraft.node.members.dry_run import ChangePlan, Constitution, already_so
+from txraft.node.members.membership import IF_MOVED
 from txraft.node.snapshots.keeper import HeldSnapshot
 from txraft.seams import REFUSED, LinkState, Snapshot
 from txraft.sessions.passwords import PasswordHash, check_user
@@ -70,8 +71,6 @@ MAX_PAYLOAD_BYTES = 4096
 
 REDIAL_S = 1.5
 """How long to wait to be sure that this server has tried to reconnect to a disconnected peer."""
-
-_IF_MOVED = ". If its raft.conf sets `server_id`, see docs/lost-servers.md#a-moved-server-has-lost-its-disk"
 
 
 def as_answer(fields: Mapping[str, object]) -> Answer:
@@ -608,7 +607,7 @@ class Operations:
         for server_id, address in plan.unproven.items():
             found = await self._probe(server_id, address)
             if found.startswith(REFUSED):
-                advice = _IF_MOVED if OTHER_RECEIVER in found else ""
+                advice = IF_MOVED if OTHER_RECEIVER in found else ""
                 raise ChangeRefused(f"{server_id} can't be added: {found}{advice}")
         if moved and not plan.refusal:
             await self.node.change_membership(Change(addresses=moved))

@@ -28,6 +28,9 @@ from txraft.seams import CONNECTING, Identity, ITransport
 Outcome = Membership | Exception | None
 """The membership if the request succeeded, an exception if it failed, None while it is pending."""
 
+IF_MOVED = ". If its raft.conf sets `server_id`, see docs/lost-servers.md#a-moved-server-has-lost-its-disk"
+"""Advice for a new server that doesn't answer at its id."""
+
 
 @attrs.frozen
 class _Waiter:
@@ -132,6 +135,8 @@ class PendingChanges:
                 f"it sends its responses to {leader.raft.membership.address(own_id)}. If this server has moved, run "
                 f"`raftctl move {own_id} NEW_ADDRESS` first"
             )
+        elif link.startswith("cannot connect"):
+            return f"{failure} ({link}){IF_MOVED}"
         return failure if link == "connected" else f"{failure} ({link})"
 
     def transfer(

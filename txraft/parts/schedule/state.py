@@ -169,7 +169,7 @@ class Schedule(Machine):
         overlap: bool = True,
     ) -> None:
         """
-        Add a schedule, whose first slot is after now. Pass either `every` or `cron`.
+        Add a schedule. Pass either `every` or `cron`. A new schedule's first slot is after now.
 
         If the schedule exists with the same arguments, nothing changes. If the arguments differ, it is replaced.
         It keeps its missed slots, unless `every`, `cron` or `zone` differs.

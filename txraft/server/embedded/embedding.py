@@ -296,14 +296,15 @@ class RaftService(Service):
         """
         Stop after a failure. If the other servers form a quorum, give them time to answer the pending calls.
 
-        A worker process that has taken over the server with the wrong version remains a client, as it was before.
-        During a reload, it may be an old worker that is finishing its last requests.
+        A worker process that has taken over the server with the wrong version remains a client, if its earlier
+        calls have taught it the other servers' addresses. During a reload, it may be an old worker that is finishing
+        its last requests.
         """
         why, client = f"this server has stopped: {node.failure}", self._client
         if client is None or not _others_are_a_quorum(node):
             self._stop(why)
             return
-        if is_taken_over and isinstance(node.failure, WrongVersion):
+        if is_taken_over and isinstance(node.failure, WrongVersion) and len(client._cluster.members) > 1:
             self._stop_server()
             return
         self._why_stopped, self._client = why, None

@@ -266,15 +266,21 @@ class Server(AsyncClient[Any]):
         self._methods = Methods(machine)
         self._client = Client(shared, _STOPPED)
         self._entered: asyncio.AbstractEventLoop | None = None
+        self._open_blocks = 0
 
     async def __aenter__(self) -> Self:
         if self._client.is_closed:
             self._client = Client(self._client.shared, _STOPPED)
+        if self._entered is not None and self._entered.is_closed():
+            self._open_blocks = 0
         self._entered = asyncio.get_running_loop()
+        self._open_blocks += 1
         return self
 
     async def __aexit__(self, *_: object) -> None:
-        self._client.close()
+        self._open_blocks = max(0, self._open_blocks - 1)
+        if not self._open_blocks:
+            self._client.close()
 
     @property
     def node(self) -> Any:
