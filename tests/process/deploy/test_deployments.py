@@ -332,7 +332,7 @@ WITH_ENVIRONMENT = "import pathlib\n" + OLD.replace(
 @pytest.mark.long
 @pytest.mark.soak
 @pytest.mark.parametrize("count", [1, 3])
-def test_a_replay_that_differs_takes_another_servers_state_or_refuses(tmp_path, stack, count):
+def test_servers_whose_replay_differs_refuse_until_they_are_corrected(tmp_path, stack, count):
     def set_limit(server, limit=1000):
         (server.directory / "limit").write_text(str(limit))
 
@@ -360,6 +360,15 @@ def test_a_replay_that_differs_takes_another_servers_state_or_refuses(tmp_path, 
         first.start()
         assert balance(first) == 20
     else:
+        # Two copies of the right state would outvote the only server with the right environment.
+        for server in servers[:2]:
+            server.wait_for("which it could then outvote")
+        assert balance(servers[2]) == 20
+        for server in servers[:2]:
+            stop(server)
+            set_limit(server)
+            server.start()
+            server.wait_until_ready()
         wait_until_all_have(servers, 20)
 
 
