@@ -65,3 +65,10 @@ def test_a_first_leader_is_read_as_soon_as_it_has_answered():
     leader, seen = cluster.elect(), []
     leader.propose(b"x").addCallback(lambda _: seen.append(leader.may_read_machine))
     assert cluster.run_until(lambda: bool(seen)) and seen == [True]
+
+
+def test_a_machine_is_not_read_while_its_requests_are_diverted():
+    _, leader, _ = written(1)
+    assert leader.may_read_machine
+    leader._server.diversion = object()
+    assert not leader.may_read_machine

@@ -140,7 +140,12 @@ def test_the_leases_of_a_batch_count_from_the_request(shop: Shop, name: str, pat
     assert seen == (slow.DELAY_S, [True, False])
 
 
-def test_servers_of_revision_2_start_no_job_with_a_short_lease_for_a_worker(server, shop, name, patient, monkeypatch):
+@pytest.mark.parametrize("unchecked_until", [0, float("inf")], ids=["checked claim", "claim of 0.13"])
+def test_servers_of_revision_2_start_no_job_with_a_short_lease_for_a_worker(
+    server, shop, name, patient, monkeypatch, unchecked_until
+):
+    fixed = property(lambda _: unchecked_until, lambda *_: None)
+    monkeypatch.setattr("txraft.parts.jobs.working._Loop._unchecked_until", fixed, raising=False)
     monkeypatch.setitem(vars(server.embedded.node.machine.machine.mails), "_txraft_revision", 2)
     shop.mails.put("a", queue=name)
     with contextlib.closing(iter(shop.mails.work(name))) as loop:
