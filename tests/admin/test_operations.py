@@ -432,3 +432,8 @@ def test_a_sentence_begins_with_a_capital_letter_unless_it_begins_with_a_name():
         "": "",
     }
     assert {text: as_sentence(text) for text in cases} == cases
+
+
+def test_a_failed_tls_handshake_is_not_reported_as_a_wrong_port():
+    why = "the TLS handshake failed: its certificate has expired"
+    assert str(problems.BadAnswer("a:29998", why)) == f"a:29998 can't be reached with TLS: {why}"
