@@ -74,7 +74,7 @@ class EntryRun(_message.Message):
     def __init__(self, first_index: _Optional[int] = ..., term: _Optional[int] = ..., kind: _Optional[_Union[EntryKind, str]] = ..., time_ms: _Optional[int] = ..., data: _Optional[_Iterable[bytes]] = ..., elapsed_ms: _Optional[int] = ...) -> None: ...
 
 class Hello(_message.Message):
-    __slots__ = ("protocol_version", "cluster_id", "server_id", "receiver_id", "incarnation", "client_address", "admin_address", "refusal", "role", "lost_data", "confirms", "machine", "takes_requests", "heartbeat_ms", "election_ms", "start", "start_term", "start_index", "is_outdated", "knows_users", "level", "version", "wish", "receiver_incarnation", "join", "address")
+    __slots__ = ("protocol_version", "cluster_id", "server_id", "receiver_id", "incarnation", "client_address", "admin_address", "refusal", "role", "confirms", "machine", "takes_requests", "heartbeat_ms", "election_ms", "start", "start_term", "start_index", "is_outdated", "knows_users", "level", "version", "wish", "receiver_incarnation", "join", "address")
     PROTOCOL_VERSION_FIELD_NUMBER: _ClassVar[int]
     CLUSTER_ID_FIELD_NUMBER: _ClassVar[int]
     SERVER_ID_FIELD_NUMBER: _ClassVar[int]
@@ -84,7 +84,6 @@ class Hello(_message.Message):
     ADMIN_ADDRESS_FIELD_NUMBER: _ClassVar[int]
     REFUSAL_FIELD_NUMBER: _ClassVar[int]
     ROLE_FIELD_NUMBER: _ClassVar[int]
-    LOST_DATA_FIELD_NUMBER: _ClassVar[int]
     CONFIRMS_FIELD_NUMBER: _ClassVar[int]
     MACHINE_FIELD_NUMBER: _ClassVar[int]
     TAKES_REQUESTS_FIELD_NUMBER: _ClassVar[int]
@@ -110,7 +109,6 @@ class Hello(_message.Message):
     admin_address: str
     refusal: str
     role: ConnectionRole
-    lost_data: bool
     confirms: bool
     machine: str
     takes_requests: bool
@@ -127,7 +125,7 @@ class Hello(_message.Message):
     receiver_incarnation: int
     join: bytes
     address: str
-    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., receiver_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., client_address: _Optional[str] = ..., admin_address: _Optional[str] = ..., refusal: _Optional[str] = ..., role: _Optional[_Union[ConnectionRole, str]] = ..., lost_data: bool = ..., confirms: bool = ..., machine: _Optional[str] = ..., takes_requests: bool = ..., heartbeat_ms: _Optional[int] = ..., election_ms: _Optional[int] = ..., start: _Optional[int] = ..., start_term: _Optional[int] = ..., start_index: _Optional[int] = ..., is_outdated: bool = ..., knows_users: bool = ..., level: _Optional[int] = ..., version: _Optional[str] = ..., wish: _Optional[str] = ..., receiver_incarnation: _Optional[int] = ..., join: _Optional[bytes] = ..., address: _Optional[str] = ...) -> None: ...
+    def __init__(self, protocol_version: _Optional[int] = ..., cluster_id: _Optional[str] = ..., server_id: _Optional[str] = ..., receiver_id: _Optional[str] = ..., incarnation: _Optional[int] = ..., client_address: _Optional[str] = ..., admin_address: _Optional[str] = ..., refusal: _Optional[str] = ..., role: _Optional[_Union[ConnectionRole, str]] = ..., confirms: bool = ..., machine: _Optional[str] = ..., takes_requests: bool = ..., heartbeat_ms: _Optional[int] = ..., election_ms: _Optional[int] = ..., start: _Optional[int] = ..., start_term: _Optional[int] = ..., start_index: _Optional[int] = ..., is_outdated: bool = ..., knows_users: bool = ..., level: _Optional[int] = ..., version: _Optional[str] = ..., wish: _Optional[str] = ..., receiver_incarnation: _Optional[int] = ..., join: _Optional[bytes] = ..., address: _Optional[str] = ...) -> None: ...
 
 class Envelope(_message.Message):
     __slots__ = ("group", "pre_vote", "pre_vote_response", "request_vote", "request_vote_response", "append_entries", "append_entries_response", "timeout_now", "propose", "proposed", "read_index", "read_index_response", "report")
@@ -254,7 +252,7 @@ class AppendEntries(_message.Message):
     def __init__(self, term: _Optional[int] = ..., prev_log_index: _Optional[int] = ..., prev_log_term: _Optional[int] = ..., leader_commit: _Optional[int] = ..., round: _Optional[int] = ..., runs: _Optional[_Iterable[bytes]] = ..., silent_voters: _Optional[_Iterable[str]] = ..., elapsed_ms: _Optional[int] = ..., checksum: _Optional[int] = ..., term_checksum: _Optional[int] = ..., unapplied: _Optional[int] = ...) -> None: ...
 
 class AppendEntriesResponse(_message.Message):
-    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room", "apply_ns", "readiness", "priority", "shared_index", "unapplied", "is_receiving", "is_patient")
+    __slots__ = ("term", "round", "match_index", "refused", "prev_log_index", "hint_index", "hint_term", "lacks_room", "apply_ns", "readiness", "priority", "unapplied", "is_receiving", "is_patient")
     TERM_FIELD_NUMBER: _ClassVar[int]
     ROUND_FIELD_NUMBER: _ClassVar[int]
     MATCH_INDEX_FIELD_NUMBER: _ClassVar[int]
@@ -266,7 +264,6 @@ class AppendEntriesResponse(_message.Message):
     APPLY_NS_FIELD_NUMBER: _ClassVar[int]
     READINESS_FIELD_NUMBER: _ClassVar[int]
     PRIORITY_FIELD_NUMBER: _ClassVar[int]
-    SHARED_INDEX_FIELD_NUMBER: _ClassVar[int]
     UNAPPLIED_FIELD_NUMBER: _ClassVar[int]
     IS_RECEIVING_FIELD_NUMBER: _ClassVar[int]
     IS_PATIENT_FIELD_NUMBER: _ClassVar[int]
@@ -281,11 +278,10 @@ class AppendEntriesResponse(_message.Message):
     apply_ns: int
     readiness: int
     priority: int
-    shared_index: int
     unapplied: int
     is_receiving: bool
     is_patient: bool
-    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ..., apply_ns: _Optional[int] = ..., readiness: _Optional[int] = ..., priority: _Optional[int] = ..., shared_index: _Optional[int] = ..., unapplied: _Optional[int] = ..., is_receiving: bool = ..., is_patient: bool = ...) -> None: ...
+    def __init__(self, term: _Optional[int] = ..., round: _Optional[int] = ..., match_index: _Optional[int] = ..., refused: bool = ..., prev_log_index: _Optional[int] = ..., hint_index: _Optional[int] = ..., hint_term: _Optional[int] = ..., lacks_room: bool = ..., apply_ns: _Optional[int] = ..., readiness: _Optional[int] = ..., priority: _Optional[int] = ..., unapplied: _Optional[int] = ..., is_receiving: bool = ..., is_patient: bool = ...) -> None: ...
 
 class TimeoutNow(_message.Message):
     __slots__ = ("term", "is_ordered")

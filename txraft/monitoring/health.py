@@ -236,7 +236,7 @@ class Health:
         if lag:
             self._has_caught_up |= lag.advance(status.applied_index) is not None
         elif status.role == "leader" or now - self._elections[-1][1] > FRESH_S:
-            # A leader of an earlier release sends no reports.
+            # No report says how far the leader is.
             raft = self.node.raft
             self._has_caught_up |= raft is not None and raft.has_applied_own_term
 
@@ -290,7 +290,7 @@ class Health:
         link = self.node.inspector.link(member.server_id)
         why = _why_down(link)
         if link.state is LinkState.REFUSED:
-            return Absence(why, for_s, _as_sentence(member.link))
+            return Absence(why, for_s, _as_sentence(member.link), needs_upgrade=link.needs_upgrade)
         if (last := self._last_reports.get(member.server_id)) and last.failure:
             detail = _as_sentence(last.failure)
             return Absence("stopped by itself", for_s, detail, "" if last.is_failure_public else detail)

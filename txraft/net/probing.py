@@ -55,8 +55,9 @@ class ProbingLink(Link):
 
     def hello_received(self, hello: Hello) -> None:
         # Judge the server as if it were a peer already.
-        refusal = refusal_in(hello) or refusal_of(hello, self._registry.us, (self._server_id,), {})
-        if hello.server_id == self._server_id == self._registry.us.server_id:
+        registry = self._registry
+        refusal = refusal_in(hello) or refusal_of(hello, registry.us, (self._server_id,), {}, registry.required_level)
+        if hello.server_id == self._server_id == registry.us.server_id:
             # A leader that is changing its address has probed itself. Ignore the refusal, since every server refuses
             # its own id.
             refusal = None

@@ -27,13 +27,13 @@ class CodeId(Struct, frozen=True):
     Identifies the code that a server runs, or that a source archive contains.
 
     :ivar fingerprint: a hash of the source.
-    :ivar libraries: the version of each library that the code imports. None from a server of txraft 0.4.
+    :ivar libraries: the version of each library that the code imports. None if they are unknown.
     :ivar dependencies: hashes of the other modules and files that importing the code loads or reads.
     :ivar builds: Python's minor version, and a hash of each library's files.
     :ivar next_dependencies: the value that replaces `dependencies` once the log records level 7; None if it is the
         same.
     :ivar keys: a salted hash of each of the plugin's keys in raft.conf that may count as part of the code. None for a
-        typed machine, and if the keys are unknown, as from a server of txraft 0.7.
+        typed machine, and if the keys are unknown.
     """
 
     fingerprint: str

@@ -52,7 +52,7 @@ class Check(Struct, frozen=True, tag="check"):
     :ivar halves: the sets of voters. During a membership change there are two, the old and the new, and each needs a
         majority.
     :ivar members: the data directory id of each member; 0 if it isn't known.
-    :ivar attempt: 1 for a timed check, and up to `ATTEMPTS` for its repetitions. Requires release 0.8 on all members.
+    :ivar attempt: 1 for a timed check, and up to `ATTEMPTS` for its repetitions.
     :ivar scans: True if the members read all rows of their `Database`, False if they use its running checksums. Unset
         without a `Database`, and before its revision 9. See `txraft.deploy.replicas.scans`.
     """
@@ -122,7 +122,7 @@ class NoActiveCode(Struct, frozen=True, tag="no code"):
     `protected = True`.
 
     It ends the protection of a plugin that sets `protected = False`. It also marks a new cluster whose first command
-    can't wait for an `Activate`. Requires release 0.7 on all members.
+    can't wait for an `Activate`.
 
     :ivar first_index: the next `Activate` covers the entries from this index on.
     """
@@ -504,7 +504,7 @@ class ComparisonTable:
         Return the table's snapshot records: one for the results of the replica checks, and one for the active code or
         `NoActiveCode`.
 
-        Each is omitted while there is nothing to record, because release 0.2 would reject it.
+        Each is omitted while there is nothing to record.
         """
         values = {LETTER: self._findings and (self.is_stale, self._findings), CODE_LETTER: self.code or self.no_code}
         records = {letter: encode(value) for letter, value in values.items() if value is not None}

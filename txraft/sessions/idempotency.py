@@ -112,7 +112,7 @@ class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
     :ivar user: empty if the client hasn't logged in.
     :ivar max_keys: the command is refused if its key is new and the user already has this many keys. So 0 only
         retrieves a stored answer.
-    :ivar values_hash: empty in an entry that release 0.4 can read.
+    :ivar values_hash: empty if the caller gave no values, and in entries of release 0.4.
     """
 
     user: str
@@ -179,8 +179,8 @@ class KeyTable:
     """
     All idempotency keys of a cluster at one index of the log. `len()` returns their number.
 
-    :ivar is_used: whether the cluster has ever had an entry with a key. If so, release 0.3 can't read its log.
-    :ivar has_values: whether any of those entries had a hash of the values. If so, release 0.4 can't read it either.
+    :ivar is_used: whether the cluster has ever had an entry with a key.
+    :ivar has_values: whether any of those entries had a hash of the values.
     """
 
     def __init__(self, users: UserTable) -> None:

@@ -96,7 +96,7 @@ class UserChange:
 
     @classmethod
     def adding(cls, user: User) -> UserChange:
-        # Omit the flag for scripts where possible, so that release 0.2 can read the entry.
+        # A new user may run scripts unless a flag says otherwise.
         may_run_scripts = None if user.may_run_scripts else False
         return cls(ChangeKind.ADD, user.name, user.password, user.may_write, user.prefix, may_run_scripts)
 

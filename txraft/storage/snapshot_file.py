@@ -117,7 +117,7 @@ class Trailer:
 def _encode_meta(meta: SnapshotMeta) -> bytes:
     cluster_id, membership = meta.cluster_id.encode(), label(meta.membership, meta.machine)
     numbers = (meta.last_index, meta.last_term, meta.time_ms, meta.membership_index)
-    # Use the lowest format version that can hold all fields, since members with an earlier release may need the file.
+    # The level of an old snapshot keeps its format, and so its digest, when the file is written again.
     old_version = 3 if meta.chain else 2 if meta.elapsed_ms else 1
     version = FORMAT_VERSION if meta.level >= Feature.SNAPSHOT_FORMAT_4 else old_version
     added = (_ELAPSED.pack(meta.elapsed_ms), _LENGTH.pack(len(meta.chain)) + meta.chain)[: version - 1]

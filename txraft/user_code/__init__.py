@@ -8,4 +8,5 @@ Determines what the user's code consists of, so that a server can detect when th
 - `launching` and `references` let a child process import the state machine.
 - `loaded` and `staleness` detect files that have changed since their import.
 - `originals` provides the original data files to an old class that was copied for a migration.
+- `old_imports` resolves the former import paths that such a copy, or a source archive, may contain.
 """

@@ -226,13 +226,9 @@ def _obstacle(member: Answer | None, target_id: str) -> str | None:
 
 
 def _why_would_step_down(members: Sequence[Answer], target_id: str, status: Answer) -> str | None:
-    """
-    Return why the target would immediately give up leadership again, or None if it wouldn't.
-
-    Earlier releases don't report the fields that this checks.
-    """
-    has_active_code = {each["server_id"]: each.get("has_active_code") for each in members if each["role"] == "voter"}
-    if target_id in status.get("comparison", {}).get("quarantined", ()):
+    """Return why the target would immediately give up leadership again, or None if it wouldn't."""
+    has_active_code = {each["server_id"]: each["has_active_code"] for each in members if each["role"] == "voter"}
+    if target_id in status["comparison"]["quarantined"]:
         return f"{target_id} is quarantined, so it would give the leadership straight back"
     if has_active_code[target_id] is False and any(has_active_code.values()):
         return f"{target_id} is on standby, so it would give the leadership straight back"

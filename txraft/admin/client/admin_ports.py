@@ -392,8 +392,7 @@ class AdminPorts:
         try:
             return await send(f"{path}{'&' if '?' in path else '?'}{RELAY}")
         except ErrorResponse as refusal:
-            # A release 0.6 leader doesn't accept relayed requests, and its admin port may only be slow, so probe it
-            # again.
+            # The leader's admin port may only be slow, so probe it again.
             await self._can_follow_redirect(server, refusal, attempt_s or self._timeout_s)
             raise
 
@@ -510,7 +509,7 @@ class AdminPorts:
         named.
 
         Behind `ssh -L`, the address may lead nowhere, or even to a different cluster, where this status request is
-        harmless. If `asked` runs a release before 0.7, the address is trusted without a check.
+        harmless. If `asked` hasn't named its cluster, the address is trusted without a check.
         """
         cluster_id, address = self._asker._cluster_ids.get(asked), read_address(advertised)
         if not cluster_id:

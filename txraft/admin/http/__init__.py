@@ -8,7 +8,7 @@ FILE_TYPE = "application/octet-stream"
 """The content type of a backup."""
 
 CLUSTER_HEADER = "Txraft-Cluster"
-"""The response header with the cluster id, sent since release 0.7. A server that sends it also accepts `relay=true`."""
+"""The response header with the cluster id."""
 
 FREQUENT = ("/v1/backup/prepare", "/v1/locks/acquire", "/v1/locks/renew", "/v1/log/search", "/v1/methods", "/v1/watch")
 """Routes that are logged only if they fail, because each lock holder, waiter and watch calls them every few seconds."""

@@ -20,9 +20,6 @@ from txraft.errors import WrongVersion
 VERSION = 4
 """The newest version that this server knows."""
 
-LEVEL = 4
-"""The `txraft.core.levels.Level` of the first release that supports `VERSION`."""
-
 
 def check_version(version: int) -> None:
     """Raise `WrongVersion` if `version` is newer than the newest version that this server supports."""

@@ -14,7 +14,6 @@ from twisted.logger import Logger
 from twisted.python.failure import Failure
 
 from txraft.core.leader import Leader
-from txraft.core.levels import Level
 from txraft.core.log import Log
 from txraft.core.raft import Raft
 from txraft.core.snapshot import SnapshotMeta
@@ -344,9 +343,8 @@ class SnapshotKeeper:
         return self._meta(raft, index)
 
     def _meta(self, raft: Raft, index: int) -> SnapshotMeta:
-        # The key-value store's feature level is only visible in its own version, so include that.
-        level = Level(max(self._server.found_level, self._state.extras.txraft_level))
-        return dataclasses.replace(raft.snapshot_meta(index), machine=self._server.identity.machine, level=level)
+        server = self._server
+        return dataclasses.replace(raft.snapshot_meta(index), machine=server.identity.machine, level=server.found_level)
 
     def restore_files(self) -> Deferred[None]:
         """

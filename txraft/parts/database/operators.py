@@ -14,9 +14,8 @@ from typing import TYPE_CHECKING, Any, Literal
 import msgspec
 
 from txraft.errors import DatabaseError, InvalidStatement, Stopped
-from txraft.parts.database.tokens import quoted, shown, words
+from txraft.parts.database.tokens import quoted, shown
 from txraft.typed.calls.methods import error_in
-from txraft.typed.calls.prefixes import REPAIR
 from txraft.typed.versions.scripts import Row, Script, digest_of_tables
 
 if TYPE_CHECKING:
@@ -152,37 +151,7 @@ def scripted(outcome: bytes) -> tuple[int, int]:
 
     :raises DatabaseError: the script failed, and changed nothing.
     """
-    count, _, index = outcome.partition(b" ") if outcome[:1] == b"=" else (outcome, b"", b"")
-    return repaired(count), int(index)
-
-
-def repair_entry(machine: Any, sql: str) -> bytes:
-    """
-    Return a log entry that runs one INSERT, UPDATE or DELETE, in a format that release 0.5 also understands.
-
-    The caller proposes the entry, and passes the outcome to `repaired`. Applying an entry has no time limit, so the
-    statement is first run here under the query time limit, and rolled back.
-
-    :raises DatabaseError: the statement is invalid, fails, or takes too long.
-    """
-    with store_of(machine).reading(may_try=True) as connection, machine.in_present():
-        statement = connection.check(sql, ())
-        if statement.changes_schema:
-            raise InvalidStatement(f"only a @migration can change the schema, in `{shown(sql)}`")
-        if not statement.writes:
-            raise InvalidStatement(f"`{shown(sql)}` changes nothing; leave out --write")
-        if "returning" in words(sql):
-            raise InvalidStatement(f"a repair returns only the number of rows; leave RETURNING out of `{shown(sql)}`")
-        connection.run(sql, ())
-    return REPAIR + sql.encode()
-
-
-def repaired(outcome: bytes) -> int:
-    """
-    Decode the outcome of a `repair_entry` into the number of changed rows.
-
-    :raises DatabaseError: the statement failed, and changed nothing.
-    """
     if outcome[:1] != b"=":
         raise DatabaseError(error_in(outcome).partition(": ")[2])
-    return int(outcome[1:])
+    count, _, index = outcome[1:].partition(b" ")
+    return int(count), int(index)

@@ -22,7 +22,7 @@ up an attempt. The one exception is the first time that a job's lease expires in
 killed the worker. Each job has its own lease and token, even in a batch.
 
 Revision 2 made that exception for every prefetched job, even in its last attempt. Its `put` also started jobs for idle
-workers, with a short lease. That code remains to replay its entries, and for a cluster that still has a server of 0.4.
+workers, with a short lease. That code remains to replay its entries.
 
 From revision 12 on, a worker gets only jobs that it can read without loss. It asks `_txraft_readable` once for each
 deployment, and usually learns that it can read all jobs. Otherwise it asks before each claim, and names the jobs that

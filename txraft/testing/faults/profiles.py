@@ -65,11 +65,6 @@ class Profile:
     """How long each call of the machine's `apply` takes, until a fault changes that."""
 
     @property
-    def has_rollbacks(self) -> bool:
-        """Whether disks are rolled back to older copies. Only servers with checksums detect all the consequences."""
-        return "copy-disks" in self.weights
-
-    @property
     def has_auto_join(self) -> bool:
         """Whether empty servers join by themselves. Such runs are long, so they use the longest timeouts."""
         return "auto_join" in self.limits

@@ -39,7 +39,7 @@ the caches of queries. That dict isn't replicated, and a deployment or a restore
 """
 
 OF_0_5 = 3
-"""The revision of txraft's parts in release 0.5. Upgrades and migrations use it while a member runs that release."""
+"""The revision of txraft's parts in release 0.5. Upgrades and migrations of old data may still use it."""
 
 OF_0_11 = 9
 """The highest revision of txraft's parts in the releases 0.11 to 0.13."""

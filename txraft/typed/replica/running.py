@@ -333,9 +333,8 @@ class RunningVersion:
             names = _added(each.schema, self.schemas.get(path))
             is_revised = path in versions and each.schema.has_newer_revision(self.schemas[path])
             if names and not (is_revised and each.schema.version == versions[path]):
-                title = full_name(self.running.name, path).rstrip(".")
                 codec = _attributes_codec(self.running.kind, path, *names)
-                yield Added(self.running.objects[path], title, path not in versions, codec, each.state)
+                yield Added(self.running.objects[path], codec, each.state)
 
     def validate_class(self) -> None:
         """

@@ -463,12 +463,10 @@ def _text_of(migration: Migration) -> str:
 
 
 def _offer_of(text: str, schemas: Mapping[str, Schema], closed: Sequence[Sequence[str]]) -> str:
-    # A new part starts with the leader's revision, so all members must have the same one. Release 0.4 has at most
-    # revision 2, and doesn't include the revision in the offer.
+    # A new part starts with the leader's revision, so all members must have the same one. The previous release
+    # must compute the same hash.
     if (revision := max(each.revision for each in schemas.values())) > 2:
         text += f" {revision}"
-    # Release 0.4 would ignore `Begin.renumbered` and `Begin.incomplete`. Including them in the offer makes the
-    # migration wait until no member runs that release. Likewise for release 0.13, whose list omits named tuples.
     text += repr(closed) if any(closed) else ""
     return hashlib.blake2b(text.encode(), digest_size=8).hexdigest()
 

@@ -1,4 +1,4 @@
-"""Parse a link's state from its status text, as `sentences` does for other facts. The texts come from past releases."""
+"""Finds the state of a link for any `ITransport`. That interface only has a status text, which is parsed if needed."""
 
 from __future__ import annotations
 
