@@ -18,8 +18,8 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.stopped import Paths, StoppedLog, StoppedServer
-from txraft.typed.calls import error_parts
-from txraft.typed.packs import outcomes_in
+from txraft.typed.calls.methods import error_parts
+from txraft.typed.calls.packs import outcomes_in
 from txraft.typed.state_machine import TypedStateMachine
 
 

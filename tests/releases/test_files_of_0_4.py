@@ -38,7 +38,7 @@ from tests.support.releases import post_with_key, reply_to
 from txraft.client import connect
 from txraft.storage.clean_stop import take_served
 from txraft.storage.files import FileSystem, Syncs
-from txraft.typed import wire
+from txraft.typed.calls import wire
 
 DATA = pathlib.Path(__file__).parent / "data" / "0.4"
 FACTS = {path.stem: json.loads(path.read_text()) for path in DATA.glob("*.json")}
