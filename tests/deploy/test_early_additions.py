@@ -2,20 +2,13 @@
 
 import pytest
 
+from tests.support.old_worlds import old_world
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import derived, listing, unguarded
 from txraft.errors import SnapshotRefused
 from txraft.node.upgrades import Upgrades
 from txraft.user_code.fingerprint import code_of
-
-
-@pytest.fixture
-def member_of_0_4(monkeypatch):
-    """One member runs release 0.4, so the code becomes active before its version. The result upgrades that member."""
-    behind, is_old = Upgrades.behind, [True]
-    monkeypatch.setattr(Upgrades, "behind", lambda own, level: ["s3"] if is_old and level > 4 else behind(own, level))
-    return is_old.clear
 
 
 def replica(world, name):
@@ -92,15 +85,6 @@ def test_nobody_serves_between_the_code_and_its_version(monkeypatch):
     assert replica(world, "s1").machine.large == 1
 
 
-def test_a_version_that_waits_for_a_member_of_0_4_becomes_active_with_the_new_rules(member_of_0_4):
-    world = up_to_the_last_stop(unguarded, 1)
-    world.start("s3", listing)
-    world.wait(lambda: world.is_ready("s3"))
-    assert replica(world, "s1").version_in_force == 1
-    member_of_0_4()
-    world.wait(lambda: replica(world, "s1").version_in_force == 2)
-
-
 def test_the_writes_of_a_standby_to_its_additions_are_no_problem():
     world = World(code=listing)
     world.deploy("s1", unguarded)
@@ -109,80 +93,10 @@ def test_the_writes_of_a_standby_to_its_additions_are_no_problem():
     assert [*world.reasons("s1")] == ["changed_code"]
 
 
-def test_a_call_that_the_new_code_has_answered_keeps_its_fields_and_finds_new_attributes_empty(member_of_0_4):
-    world = up_to_the_last_stop(unguarded, 20)
-    world.sell(30)
-    world.deploy("s1", unguarded)
-    world.sell(40)
-    world.start("s3", unguarded)
-    till = common_state(world, unguarded)
-    assert [(sale.amount, sale.place) for sale in till.sales[2:4]] == [(30, 1), (40, 1)]
-    assert till.large == 0
-    world.sell(50)
-    world.sell(60)
-    assert common_state(world, unguarded).large == 2
-
-
-def test_the_old_code_does_not_confirm_a_state_without_the_fields_that_the_new_code_has_filled(member_of_0_4):
-    world = up_to_the_last_stop(unguarded, 1)
-    world.sell(30)
-    world.start("s3", listing)
-    world.wait(lambda: world.is_ready("s3"))
-    world.run(3)
-    # Its digest is equal, but only because the others' digests leave the filled field out.
-    assert world.node("s3")._server.must_not_lead
-    world.deploy("s3", unguarded)
-    assert common_state(world, unguarded).sales[2].amount == 30
-
-
-def test_the_new_code_does_not_trust_a_snapshot_from_which_the_old_code_has_dropped_its_fields(member_of_0_4):
-    world = up_to_the_last_stop(unguarded, 1)
-    world.sell(30)
-    world.start("s3", listing)
-    world.wait(lambda: world.is_ready("s3"))
-    leader = world.cluster.elect()
-    world.wait(lambda: leader.replicas.checks.may_propose(leader.raft))
-    leader.replicas.send_state(leader.raft, ["s3"])
-    world.run(5)
-    taken = []
-    world.node("s3").take_snapshot().addCallback(taken.append)
-    world.wait(lambda: taken)
-    world.deploy("s3", unguarded)
-    assert common_state(world, unguarded).sales[2].amount == 30
-
-
-def test_a_rollback_after_the_new_code_has_answered_leaves_equal_replicas(member_of_0_4):
-    world = up_to_the_last_stop(unguarded, 1)
-    world.sell(30)
-    world.start("s3", listing)
-    world.wait(lambda: world.is_ready("s3"))
-    for name in ("s1", "s2"):
-        world.deploy(name, listing)
-    world.check(listing)
-    for name in world.ids:
-        world.deploy(name, unguarded)
-    assert common_state(world, unguarded).sales[2].amount == 0
-
-
 def test_new_fields_with_their_defaults_need_no_snapshot_and_no_warning():
     world = up_to_the_last_stop(unguarded, 1)
     assert snapshots_received(world) == 0
     assert not world.reasons("s1")
-
-
-def test_the_operator_hears_of_a_dropped_write_while_the_old_code_still_answers(member_of_0_4, logged):
-    world = World(code=listing)
-    world.deploy("s1", unguarded)
-    world.sell(20)
-    world.wait(lambda: "early_write" in world.reasons("s1"))
-    reason = world.reasons("s1")["early_write"]
-    assert "Till.large, Till.mails" in reason.sentence and "if self.version >= 2" in reason.sentence
-    assert not reason.grace_s and world.is_ready("s1")
-    for name in ("s2", "s3"):
-        world.deploy(name, unguarded)
-    common_state(world, unguarded)
-    assert not world.reasons("s1")
-    assert reason.sentence in [event.get("sentence") for event in logged], "the log keeps what health forgets"
 
 
 def test_a_log_without_an_active_code_replays_as_in_release_0_3(monkeypatch):
@@ -217,6 +131,63 @@ def test_the_replicas_are_equal_after_a_rollout_under_load(seed):
     amounts.clear()
     world.run(2)
     common_state(world, unguarded)
+
+
+# -- a log of 0.4, in which the new code became active before its version
+
+
+def test_a_version_that_has_waited_under_0_4_becomes_active_without_the_last_member():
+    world = old_world("level_4_early_writes")
+    for name in ("s1", "s2"):
+        world.start(name, unguarded)
+    world.wait(lambda: all(replica(world, name).version_in_force == 2 for name in ("s1", "s2")))
+
+
+def test_a_call_that_the_new_code_has_answered_keeps_its_fields_and_finds_new_attributes_empty():
+    world = old_world("level_4_early_writes")
+    world.start_all(unguarded)
+    till = common_state(world, unguarded)
+    assert [(sale.amount, sale.place) for sale in till.sales[2:4]] == [(30, 1), (40, 1)]
+    assert till.large == 0
+    world.sell(50)
+    world.sell(60)
+    assert common_state(world, unguarded).large == 2
+
+
+def with_old_code_on_s3():
+    """Return a cluster whose version stays pending, because s2 is down and s3 has the old code."""
+    world = old_world("level_4_early_writes")
+    world.start("s1", unguarded)
+    world.start("s3", listing)
+    world.wait(lambda: world.serves("s1") and world.is_ready("s3"))
+    return world
+
+
+def test_the_old_code_does_not_confirm_a_state_without_the_fields_that_the_new_code_has_filled():
+    world = with_old_code_on_s3()
+    world.run(3)
+    # Its digest is equal, but only because the others' digests leave the filled field out.
+    assert world.node("s3")._server.must_not_lead
+    world.deploy("s3", unguarded)
+    world.start("s2", unguarded)
+    assert common_state(world, unguarded).sales[2].amount == 30
+
+
+def test_the_new_code_does_not_trust_a_snapshot_from_which_the_old_code_has_dropped_its_fields():
+    world = old_world("level_4_dropped_fields")
+    world.start_all(unguarded)
+    assert common_state(world, unguarded).sales[2].amount == 30
+
+
+def test_a_rollback_after_the_new_code_has_answered_leaves_equal_replicas():
+    world = with_old_code_on_s3()
+    world.start("s2", listing)
+    world.wait(lambda: world.is_ready("s2"))
+    world.deploy("s1", listing)
+    world.check(listing)
+    for name in world.ids:
+        world.deploy(name, unguarded)
+    assert common_state(world, unguarded).sales[2].amount == 0
 
 
 # -- calls that a stop has left in the log, and that only the new code can apply
@@ -269,11 +240,15 @@ def test_their_writes_survive_a_crash_between_the_code_and_its_version(monkeypat
     assert writes_of(world, numbers) == (2, [1, 2], 2)
 
 
-def test_such_calls_in_a_log_of_0_5_replay_without_their_writes(monkeypatch):
-    behind = Upgrades.behind
-    monkeypatch.setattr(Upgrades, "behind", lambda own, level: ["s3"] if level > 5 else behind(own, level))
-    world = World(code=listing)
-    assert writes_of(world, with_calls_left(world)) == (0, [1, 1], 0)
+def test_such_calls_in_a_log_of_0_5_replay_without_their_writes():
+    world = old_world("level_5_calls_left")
+    for name in ("s2", "s1"):
+        world.start(name, unguarded)
+    world.wait(lambda: world.node("s2").raft.leader_id)
+    world.start("s3", unguarded)
+    till = common_state(world, unguarded)
+    places = [sale.place for sale in till.sales if sale.number in (1, 2)]
+    assert (till.large, places, till.mails.listing()) == (0, [1, 1], [])
 
 
 def test_an_equal_digest_drops_what_a_standby_has_written_for_calls_of_the_old_code():

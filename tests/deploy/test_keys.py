@@ -5,6 +5,7 @@ import pytest
 from msgspec.structs import replace
 
 from tests.support.machine_kinds import HASHED, PLUGIN, keyed
+from tests.support.old_worlds import old_world
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import plain, plain_capped, plain_hashed
@@ -217,6 +218,15 @@ def test_keys_begin_to_count_when_all_members_show_theirs_and_then_a_snapshot_ke
     world.run(1)
     crash_into(world, keyed(plain, limit="1000"))
     assert (world.sell(5000), world.alarms()) == (16020, [])
+
+
+def test_keys_begin_to_count_in_a_cluster_whose_log_is_from_0_7():
+    world = old_world("level_7_plugin", kind=PLUGIN, check_percent=0)
+    world.start_all(keyed(plain, limit="9"))
+    wait_for(world, {"limit": "9"})
+    world.run(1)
+    crash_into(world, keyed(plain, limit="1000"))
+    assert (world.sell(5000), world.alarms()) == (1009, [])
 
 
 @BOTH

@@ -8,10 +8,12 @@ from msgspec import UNSET
 from msgspec.structs import replace
 from twisted.logger import formatEvent
 
+from tests.support.machine_kinds import PLUGIN, keyed
+from tests.support.old_worlds import old_world
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import show_code
 from tests.support.tills import plain, plain_capped, plain_failing, plain_reworded
-from tests.support.timed_worlds import is_saved, sell_and_save, timed_world
+from tests.support.timed_worlds import CALM, ForkedSnapshots, is_saved, sell_and_save, timed_world
 from txraft.admin import tables
 from txraft.core.change import Change
 from txraft.core.levels import Level
@@ -116,6 +118,13 @@ def test_they_wait_for_the_log_to_say_that_all_members_have_them(monkeypatch):
     world.sell(20)
     world.run(QUIET_S)
     assert not world.forks.calls
+
+
+def test_they_begin_in_a_cluster_whose_log_is_from_0_7():
+    world = old_world("level_7_plugin", kind=PLUGIN, forks=ForkedSnapshots(), **CALM).with_other_hosts()
+    world.start_all(keyed(plain, limit="9"))
+    assert world.sell(20) == 18
+    world.wait(lambda: (found := world.node("s1").replicas.findings) and found.current.check.attempt, QUIET_S)
 
 
 def test_a_new_leader_makes_the_check_that_the_old_one_has_missed():

@@ -6,7 +6,8 @@ from hashlib import sha1
 
 import pytest
 
-from txraft.core.levels import Level
+from tests.support.old_worlds import load_disks
+from txraft.core.levels import CURRENT
 from txraft.errors import ConfigError
 from txraft.frontend import Host
 from txraft.kv.options import parse_options
@@ -14,8 +15,7 @@ from txraft.kv.server.upkeep import Upkeep
 from txraft.kv.store.budget import MAX_WORK, MIN_WORK
 from txraft.kv.store.entries import Op, Query, pack_fields, pack_max_steps, pack_set, pack_transaction
 from txraft.kv.store.machine import CORRUPT, KeyValueMachine
-from txraft.kv.store.versions import LEVEL
-from txraft.testing import Cluster, simulate
+from txraft.testing import Cluster
 
 CONTEXT = b"16384 524288 5eed"
 INCR = b"return redis.call('INCR',KEYS[1])"
@@ -133,12 +133,9 @@ def test_a_transaction_cannot_change_the_limit():
     assert apply(machine, pack_transaction({}, [(True, pack_max_steps(MIN_WORK))])) == [CORRUPT]
 
 
-def test_a_new_cluster_begins_with_version_3_while_a_member_may_run_0_3():
-    assert LEVEL == Level.V0_4
-    assert KeyValueMachine().next_upgrade(Level.V0_3, True) == upgrade(3)
-    assert KeyValueMachine().next_upgrade(Level.V0_4, True) == upgrade(4)
-    assert machine_after(upgrade(3)).next_upgrade(Level.V0_4, False) is None
-    assert machine_after(upgrade(3)).next_upgrade(Level.V0_4, True) == upgrade(4)
+def test_version_3_is_upgraded_only_when_all_members_have_version_4():
+    assert machine_after(upgrade(3)).next_upgrade(CURRENT, False) is None
+    assert machine_after(upgrade(3)).next_upgrade(CURRENT, True) == upgrade(4)
 
 
 def test_the_key_takes_only_a_number_up_to_the_default():
@@ -171,21 +168,15 @@ def test_a_new_cluster_has_version_4_from_its_first_command_on():
     assert versions == {1, 4}
 
 
-def test_a_new_cluster_with_an_old_member_has_version_3_until_that_is_upgraded():
+def test_stored_data_of_version_3_is_raised_to_version_4_and_keeps_its_keys():
     cluster = Cluster(machine=KeyValueMachine)
+    load_disks(cluster, "level_2_kv")
     for server in cluster.servers.values():
         server.machine_id = "kv/4"
-    old = cluster.servers["s3"]
-    old.machine_id, old.is_old = "kv/3", True
-    cluster.start_without("s3")
-    cluster.start("s3")
+    cluster.start("s1", "s2")
     cluster.run(3)
-    assert {server.machine.version for server in cluster.servers.values()} == {3}
-    cluster.crash("s3")
-    old.machine_id, old.is_old = "kv/4", False
+    assert [cluster.servers[name].machine.version for name in ("s1", "s2")] == [3, 3]
     cluster.start("s3")
     assert cluster.run_until(lambda: {server.machine.version for server in cluster.servers.values()} == {4})
-
-
-def test_the_simulator_accepts_both_upgrades_of_a_cluster_with_an_old_member():
-    assert simulate("kv", seeds=1, first_seed=9).violations == 0
+    get = bytes([Query.SCRIPT]) + script("return redis.call('GET', 'k')")
+    assert [server.machine.query(get) for server in cluster.servers.values()] == [b"v"] * 3

@@ -204,6 +204,8 @@ class World:
     :param passive: the number of additional servers, which aren't members and haven't started.
     :param slow: whether jobs take time. This adds `slowness`, with its `set_times` and `jobs_of`; see `slow_worlds`.
     :param forks: a plugin's `ForkedSnapshots`. Without it, each start picks a random way to take snapshots.
+    :param starts: whether to start the servers, and wait until they serve.
+    :param first_number: the number of the first sale.
     :param on_start: called with the world and a server's name after each start.
     :param settings: fields of `NodeSettings`.
 
@@ -232,6 +234,8 @@ class World:
         limits=(),
         slow=False,
         forks=None,
+        starts=True,
+        first_number=0,
         on_start=lambda world, name: None,
         **settings,
     ):
@@ -240,7 +244,7 @@ class World:
         self.files, self.libraries, self.limits = dict(files), dict(libraries), dict(limits)
         self.has_copies, self.kept, self.builds, self.environment, self.notes = has_copies, {}, {}, {}, {}
         self.codes, self.told, self.snapshots, self.stopping = {}, {}, [], {}
-        self.rng, self._numbers = random.Random(seed), itertools.count()
+        self.rng, self._numbers = random.Random(seed), itertools.count(first_number)
         self.cluster = Cluster(seed, size, machine_of=self.new_machine, passive=passive, **settings)
         self.slowness = Slowness(self.cluster) if slow else None
         if slow:
@@ -256,9 +260,8 @@ class World:
         )
         self.cluster.record.compares = kind.has_digests
         self.network = kind.network(self.cluster, seed)
-        for name in self.ids:
-            self.start(name, code[name] if isinstance(code, dict) else code or kind.code)
-        self.wait(lambda: all(map(self.has_begun, self.ids)))
+        if starts:
+            self.start_all(code or kind.code)
 
     def has_begun(self, name):
         """Return whether this server serves, and has an active code if the cluster can choose one."""
@@ -326,6 +329,12 @@ class World:
             self.forks.attach(self.cluster.servers[name])
         self.checks.watch(self.node(name).sessions.comparisons)
         self.on_start(self, name)
+
+    def start_all(self, code):
+        """Start the founders with this code, or a dict with the code of each, and wait until they serve."""
+        for name in self.ids:
+            self.start(name, code[name] if isinstance(code, dict) else code)
+        self.wait(lambda: all(map(self.has_begun, self.ids)))
 
     def start_again(self, *names, **environment):
         """Kill these servers if they run, and start them in this environment."""

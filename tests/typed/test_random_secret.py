@@ -5,22 +5,19 @@ import hmac
 from datetime import UTC, datetime
 from random import Random
 
-import attrs
 import msgspec
-import pytest
 
+from tests.support.old_worlds import old_world
 from tests.support.simulated_deployments import World, visible_code  # noqa: F401
-from tests.support.tills import tokens
+from tests.support.tills import listing, tokens
 from tests.support.tills.tokens import Till
-from tests.support.token_worlds import call, peek, replica_at, token_world
+from tests.support.token_worlds import WithEntropy, call, peek, replica_at, token_world
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration
 from txraft.admin.operations.entries import describe, spelling_of, without_secrets
 from txraft.core.levels import Level
 from txraft.core.log import EntryKind
-from txraft.formats.codec import decode_hello, encode_hello
 from txraft.testing import InMemory
-from txraft.testing.world.network import SimulatedTransport
 from txraft.typed.calls.methods import decode_outcome, encode_call
 from txraft.typed.calls.packs import encode_pack, outcomes_in
 from txraft.typed.calls.prefixes import UPGRADE
@@ -64,20 +61,6 @@ def upgrades_in(world):
 def secrets_of(world):
     world.catch_up()
     return {replica_at(world, name).active.secret for name in world.up()}
-
-
-@pytest.fixture
-def of_0_13(monkeypatch):
-    """The names of the servers whose handshake states the level of release 0.13."""
-    names, hello_to = set(), SimulatedTransport.hello_to
-
-    def older(transport, receiver_id):
-        hello = hello_to(transport, receiver_id)
-        is_old = transport.server_id in names
-        return encode_hello(attrs.evolve(decode_hello(hello), level=Level.V0_11)) if is_old else hello
-
-    monkeypatch.setattr(SimulatedTransport, "hello_to", older)
-    return names
 
 
 # -- one replica
@@ -179,32 +162,13 @@ def test_each_query_draws_new_values_and_never_those_of_a_command():
     assert len({peek(world, "s1", Till.select, "SELECT random()") for _ in range(3)}) == 3
 
 
-def test_the_secret_waits_for_the_last_member_but_commands_dont(of_0_13):
-    of_0_13.add("s3")
-    world = token_world()
-    call(world, Till.issue)
-    assert world.leader() != "s3", "s3 only pretends to be old, so it must not lead"
-    world.run(1)
-    assert secrets_of(world) == {b""}
-    of_0_13.clear()
-    world.deploy("s3", tokens)
-    world.run(1)
+def test_a_cluster_from_before_0_14_gets_a_secret():
+    world = old_world("level_9_no_secret", kind=WithEntropy())
+    world.start_all(listing)
+    world.check(listing)
     [secret] = secrets_of(world)
-    assert len(secret) == 32 and len(upgrades_in(world)) == 2
-
-
-def test_each_server_refuses_an_earlier_release_once_there_is_a_secret(of_0_13):
-    world = token_world()
-    world.stop(*world.ids)
-    world.start_again("s1", "s2")
-    world.wait(lambda: all(map(world.serves, world.up())))
-    of_0_13.add("s3")
-    world.start("s3")
-    world.run(2)
-    hello = decode_hello(world.cluster.servers["s3"].transport.hello_to("s1"))
-    assert "install txraft 0.14 or later" in world.cluster.servers["s1"].transport._registry.refusal_of(hello)
-    assert world.node("s3").raft.leader_id is None
-    assert [world.node(name).upgrades.active_level for name in ("s1", "s2")] == [Level.V0_14] * 2
+    assert len(secret) == 32
+    assert [upgrades.decode(entry[1:]).secret for entry in upgrades_in(world)] == [b"", secret]
 
 
 def test_tokens_survive_a_crash_of_all_servers_and_a_change_of_leader():
