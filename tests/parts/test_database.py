@@ -26,7 +26,7 @@ from txraft.errors import ConfigError, DatabaseFailed, Stopped
 from txraft.parts import ConstraintError, Database, DatabaseError, InvalidStatement, Jobs, Locks, on_failed
 from txraft.parts.database import operators, pages, query_timer, store
 from txraft.testing import pass_time
-from txraft.typed.calls.methods import encode_call, wrap
+from txraft.typed.calls.methods import encode_call, error_in, wrap
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
@@ -651,25 +651,20 @@ def test_an_operator_reads_within_bounds(log):
     assert operators.database_path(Log(Locks).replica) is None
 
 
-def test_a_repair_is_tried_first_and_is_one_transaction_on_each_server(log):
-    for sql, why in [
-        ("SELECT 1", "nothing"),
-        ("DROP TABLE t", "@migration"),
-        (f"INSERT INTO t (v) {ENDLESS}", "the repair .* 50 ms.* narrower WHERE"),
-    ]:
-        with pytest.raises(DatabaseError, match=why):
-            operators.repair_entry(log.replica, sql)
-    entry = operators.repair_entry(log.replica, "INSERT INTO t (v) VALUES (random()), ('once')")
-    assert values(log) == ["first"]
-    assert operators.repaired(log.append(entry)) == 2
-    for refused, why in [(entry, "UNIQUE"), (entry[:2] + b"DROP TABLE t", "only a @migration")]:
-        with pytest.raises(DatabaseError, match=why):
-            operators.repaired(log.append(refused))
+REPAIR = b"\xc0\xc4"
+"""The prefix of the entries that `raftctl sql --write` made up to release 0.5. Old logs still have it."""
+
+
+def test_a_repair_in_an_old_log_is_one_transaction_on_each_server(log):
+    entry = REPAIR + b"INSERT INTO t (v) VALUES (random()), ('once')"
+    assert log.append(entry) == b"=2"
+    for refused, why in [(entry, "UNIQUE"), (REPAIR + b"DROP TABLE t", "only a @migration")]:
+        assert why in error_in(log.append(refused))
     assert len(values(log)) == 3
     assert digest(log.replayed(Open)) == digest(log.replica)
 
 
 def test_a_repair_does_nothing_as_a_query_or_inside_of_a_call(log):
-    entry = operators.repair_entry(log.replica, "DELETE FROM t")
+    entry = REPAIR + b"DELETE FROM t"
     assert b"=" not in (log.replica.query(entry)[:1], log.append(wrap(Open.write, entry))[:1])
     assert values(log) == ["first"]

@@ -22,7 +22,7 @@ from txraft.errors import DatabaseFailed
 from txraft.parts import Database, DatabaseError, InvalidStatement
 from txraft.parts.database import engine, operators
 from txraft.parts.database.connection import Connection
-from txraft.typed.calls.prefixes import SWITCH, UPGRADE
+from txraft.typed.calls.prefixes import REPAIR, SWITCH, UPGRADE
 from txraft.typed.model.revisions import REVISION
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration_entries import _entries
@@ -262,10 +262,11 @@ def test_neither_a_query_nor_a_command_learns_of_an_earlier_insert(tmp_path):
     # On a disk, commands share a transaction.
     log.replica.txraft_files.keep_in(str(tmp_path))
     log.replica.restore(log.replica.snapshot())
-    for insert in (lambda sql: log.call(Base.write, sql), lambda sql: operators.repair_entry(log.replica, sql)):
+    for insert in (lambda sql: log.call(Base.write, sql), lambda sql: log.append(REPAIR + sql.encode())):
         insert("INSERT INTO t (rowid) SELECT 77 + count(*) FROM t")
         assert log.ask(Base.read, "SELECT last_insert_rowid()") == [[0]]
         assert log.call(Base.write, "SELECT last_insert_rowid()") == [[0]]
+    assert log.ask(Base.read, "SELECT rowid FROM t") == [[77], [78]]
 
 
 # -- counters

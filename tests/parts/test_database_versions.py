@@ -6,7 +6,8 @@ from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
 from txraft.errors import WrongVersion
 from txraft.parts import Database, DatabaseError, InvalidStatement
-from txraft.parts.database import operators, pages
+from txraft.parts.database import pages
+from txraft.typed.calls.prefixes import REPAIR
 from txraft.typed.replica.offline_checks import require_fit
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -74,7 +75,7 @@ def test_a_changed_schema_without_a_migration_is_refused(schema, why, version):
 def test_spaces_comments_case_and_order_are_no_change():
     first, second, _ = SCHEMA.lower().replace("guests (", '"guests" /* all */ (\n').split(";")
     log = booked(Hotel)
-    log.append(operators.repair_entry(log.replica, "DELETE FROM stays"))
+    log.append(REPAIR + b"DELETE FROM stays")
     other = hotel(f"{second};{first}", 1)
     require_fit(other, None, enumerate(log.entries))
     assert log.replayed(other).snapshot() == log.replica.snapshot()
