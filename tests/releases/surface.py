@@ -1,19 +1,17 @@
 """
-Lists what programs may rely on: Python names with their signatures, flags, keys, routes and JSON fields.
+Lists what the manual teaches: the API reference's names with their signatures, and flags, keys, routes and JSON fields.
 
-    python tests/releases/surface.py > tests/releases/surface/0.14.txt
+    python -m tests.releases.surface > tests/releases/surface.txt
 
-Run that in the checkout of a release. It prints only what differs from the previous release: a line for each new name
-or changed signature, and `-NAME` for a name that is gone. The files of earlier releases are never changed.
+Run that for a release, and after a deliberate removal. A line that disappears needs an upgrade step in the changelog.
 """
 
 from __future__ import annotations
 
 import argparse
-import contextlib
 import enum
+import fnmatch
 import importlib
-import importlib.util
 import inspect
 import pathlib
 import re
@@ -23,60 +21,15 @@ from unittest import mock
 from zope.interface.interface import InterfaceClass, Method
 
 import txraft
-from txraft.reference import render_reference
+from txraft.admin.http import api
+from txraft.config.reference import render_reference
+from txraft.server.tap import Options
 
 ROOT = pathlib.Path(txraft.__file__).parents[1]
-BESIDE_THE_REFERENCE = {
-    "txraft": [],
-    "txraft.client": [],
-    "txraft.interfaces": [],
-    "txraft.seams": [],
-    "txraft.errors": [],
-    "txraft.typed.machine": ["Machine", "command", "query"],
-    "txraft.server.embedding": ["serve", "AsyncServer", "RaftService"],
-    "txraft.reference": ["render_reference"],
-    "txraft.admin.asking": ["Asker", "Answered", "Saving", "problem_in"],
-    "txraft.testing": [],
-    "txraft.testing.checks.linearizability": [],
-    "txraft.node": ["RaftNode", "Session"],
-    "txraft.node.settings": ["NodeSettings"],
-    "txraft.node.status": ["NodeStatus", "MemberStatus", "CatchingUp"],
-    "txraft.core.change": ["Change"],
-    "txraft.admin.client": ["AdminClient", "Asker"],
-}
-"""Names that the manual uses, or that an earlier reference has listed or needed. An empty list means all."""
-
-MOVED_BEFORE_A_RELEASE = {("txraft.interfaces", "ISnapshotArchive")}
-
-FILES = pathlib.Path(__file__).with_suffix("")
-FROZEN = sorted((path.stem for path in FILES.glob("*.txt")), key=lambda release: [*map(int, release.split("."))])
-"""The releases that have a file, oldest first."""
-
-
-def frozen_surface(release: str) -> list[str]:
-    """Return what `surface` returned in a release."""
-    by_name = {}
-    for each in FROZEN[: FROZEN.index(release) + 1]:
-        for line in (FILES / f"{each}.txt").read_text().splitlines():
-            if line.startswith("-"):
-                del by_name[line[1:]]
-            else:
-                by_name[_name_in(line)] = line
-    return sorted(by_name.values())
-
-
-def differences(before: list[str], now: list[str]) -> list[str]:
-    """Return the lines of a release's file, given the surfaces of the previous release and of that one."""
-    gone = {*map(_name_in, before)} - {*map(_name_in, now)}
-    return sorted({*now} - {*before} | {f"-{name}" for name in gone})
-
-
-def _name_in(line: str) -> str:
-    return line.partition("(")[0]
 
 
 def surface() -> list[str]:
-    """Return a line for each public thing of the txraft that is imported."""
+    """Return a line for each public name, flag, key, route and field."""
     return sorted({*_python(), *_flags(), *_keys(), *_http()})
 
 
@@ -85,16 +38,17 @@ def surface() -> list[str]:
 
 def _python() -> Iterator[str]:
     text = "\n".join(page.read_text() for page in (ROOT / "docs").rglob("*.rst"))
-    # Members that the reference leaves out with :without: count, too.
     listed = re.findall(r"^\.\. public:: (\S+)(.*(?:\n +\w.*)*)", text, re.MULTILINE)
-    earlier = "".join(path.read_text() for path in FILES.glob("*.txt"))
-    promised = sorted(set(re.findall(r"^python (\S+):(\w+)", earlier, re.MULTILINE)) | MOVED_BEFORE_A_RELEASE)
-    for path, names in [*((path, names.split()) for path, names in listed + promised), *BESIDE_THE_REFERENCE.items()]:
-        if importlib.util.find_spec(path):
-            module = importlib.import_module(path)
-            for name in names or getattr(module, "__all__", None) or _defined_in(module):
-                if hasattr(module, name):
-                    yield from describe(f"{path}:{name}", getattr(module, name))
+    internal = " ".join(re.findall(r":without:(.*(?:\n +\w.*)*)", text)).split()
+    for path, names in [*listed, ("txraft", "__version__")]:
+        module = importlib.import_module(path)
+        for name in names.split() or getattr(module, "__all__", None) or _defined_in(module):
+            for line in _describe(f"{path}:{name}", getattr(module, name)):
+                member = line.partition(":")[2].partition("(")[0]
+                if f"{member}.__init__" in internal:
+                    yield line.partition("(")[0]
+                elif not any(fnmatch.fnmatchcase(member, pattern) for pattern in internal):
+                    yield line
 
 
 def _defined_in(module) -> list[str]:
@@ -102,7 +56,7 @@ def _defined_in(module) -> list[str]:
     return [name for name in names if getattr(getattr(module, name), "__module__", "") == module.__name__]
 
 
-def describe(name: str, value: object) -> Iterator[str]:
+def _describe(name: str, value: object) -> Iterator[str]:
     """Yield the lines for a public name, and for its members."""
     if isinstance(value, InterfaceClass):
         yield f"python {name}"
@@ -141,13 +95,10 @@ def _of_interface(method: Method) -> str:
 
 
 def _signature(function, skip: int = 0) -> str:
-    """Return the parameters without their annotations. `=` marks an optional one, and `|` a former name."""
+    """Return the parameters without their annotations. `=` marks an optional one."""
     parameters = [*inspect.signature(function).parameters.values()][skip:]
     bare = [p.replace(annotation=p.empty, default=p.empty if p.default is p.empty else ...) for p in parameters]
-    text = str(inspect.Signature(bare)).replace("=Ellipsis", "=")
-    for old, new in getattr(function, "new_names", {}).items():
-        text = re.sub(rf"\b{new}\b", f"{new}|{old}", text)
-    return text
+    return str(inspect.Signature(bare)).replace("=Ellipsis", "=")
 
 
 # -- the command line and raft.conf
@@ -173,7 +124,7 @@ def _flags() -> Iterator[str]:
         # raftctl declares the arguments of a command only if that command is named.
         for line in _of_parser(program, _parser(path, [])):
             yield from _of_parser(program, _parser(path, line.split()[2:3]))
-    options = importlib.import_module("txraft.server.tap").Options()
+    options = Options()
     yield from (f"flag twistd raftcore --{name.rstrip('=')}" for name in options.longOpt)
     yield from (f"flag twistd raftcore -{letter}" for letter in options.shortOpt.replace(":", ""))
 
@@ -200,9 +151,7 @@ def _keys() -> Iterator[str]:
 
 def _http() -> Iterator[str]:
     """The tests of the admin port check that each answer fits the OpenAPI document."""
-    for path in ("txraft.admin.http.api", "txraft.admin.http_openapi"):
-        with contextlib.suppress(ModuleNotFoundError):
-            document = importlib.import_module(path).document()
+    document = api.document()
     for path, methods in document["paths"].items():
         for method, operation in methods.items():
             route = f"route {method.upper()} {path}"
@@ -225,6 +174,4 @@ def _fields(schema: dict, document: dict) -> Iterator[str]:
 
 
 if __name__ == "__main__":
-    previous = [release for release in FROZEN if not f"{txraft.__version__}.".startswith(f"{release}.")][-1]
-    for line in differences(frozen_surface(previous), surface()):
-        print(line)
+    print(*surface(), sep="\n")
