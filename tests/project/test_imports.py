@@ -18,41 +18,39 @@ ROOT = pathlib.Path(__file__).parents[2]
 
 # Part of txraft -> what of txraft it may import beside itself. The longest name that fits a module counts.
 RULES = {
-    "": "compat.moved server.embedded.embedding typed user_code.loaded util.exports",
+    "": "server.embedded.embedding typed user_code.loaded user_code.old_imports util.exports",
     "_proto": "",
     "util": "",
     "errors": "",
     "reason_codes": "",
-    "user_code": "errors util.breakpoints util.patches util.system",
-    "user_code.tracer": "config_values errors user_code util.breakpoints util.patches",
-    "machine_extras": "core.levels user_code",
+    "user_code": "errors util.patches util.system",
+    "user_code.tracer": "config_values user_code util.breakpoints util.patches",
+    "machine_extras": "user_code",
     "core": "",
-    "compat": "core seams",
-    "reference": "config.reference",
     "interfaces": "seams",
     "seams": "core.levels core.log core.membership core.messages core.snapshot errors",
     "formats": "_proto core.log core.machine_id core.messages core.snapshot errors seams",
     "formats.framing": "",
-    "sessions": "compat.moved core.levels core.quorum errors",
+    "sessions": "core.levels core.quorum errors",
     "storage": "core.cluster_id core.levels core.log core.machine_id core.messages core.snapshot errors formats seams "
     "util",
-    "net": "__version__ compat.moved core.cluster_id core.levels core.machine_id core.membership core.messages "
+    "net": "__version__ core.cluster_id core.levels core.machine_id core.membership core.messages "
     "errors formats seams util",
     "net.lookups": "util.green",
     "net.tcp": "net.addresses net.lookups",
-    "node": "__version__ compat core errors interfaces machine_extras reason_codes seams sessions util",
-    "deploy": "compat core errors interfaces machine_extras node reason_codes seams sessions user_code util",
+    "node": "__version__ core errors formats.sentences interfaces machine_extras reason_codes seams sessions util",
+    "deploy": "core errors formats.sentences interfaces machine_extras node reason_codes seams sessions user_code util",
     "deploy.switch.result_codec": "typed.values.records user_code.fingerprint user_code.ownership",
     "node.child_output": "",
     "node.forking": "errors node.child_output util.breakpoints util.system",
-    "monitoring": "__version__ compat core deploy interfaces machine_extras reason_codes seams node util",
+    "monitoring": "__version__ core deploy formats.sentences machine_extras reason_codes seams node util",
     "config_values": "errors net.addresses util.durations",
-    "frontend": "config_values core.levels errors interfaces net.addresses net.listening net.open_files net.tcp node "
+    "frontend": "config_values errors interfaces net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
-    "client": "errors formats.framing net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
+    "client": "errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.exports util.green "
     "util.real_time util.signals",
-    "typed": "compat.moved core.levels errors user_code interfaces machine_extras util.development util.duplicates "
+    "typed": "core.levels errors user_code interfaces machine_extras util.development util.duplicates "
     "util.decorators util.durations util.real_time util.replay util.signals util.tracebacks",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
@@ -60,22 +58,21 @@ RULES = {
     "typed.relay": "errors frontend typed.calls",
     "typed.calls.wire": "errors formats.framing",
     "api": "errors frontend net.http_heads net.origins sessions.idempotency typed util.presence",
-    "parts": "Machine before_sending command helper on_leader query client.Remote compat.moved errors util.exports",
+    "parts": "Machine before_sending command helper on_leader query client.Remote errors util.exports",
     "parts.database": "Machine errors typed.versions.scripts util.breakpoints util.space util.system",
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.database.sums": "errors machine_extras parts.database",
     "parts.database.values": "errors parts.database.revision_rules typed.values",
-    "parts.jobs": "Machine command helper query client.Remote compat.moved errors parts typed.calls.narrowing "
+    "parts.jobs": "Machine command helper query client.Remote errors parts typed.calls.narrowing "
     "typed.calls.round_trip typed.model.hooks typed.model.parts typed.model.revisions typed.values.encoding "
     "typed.values.records",
-    "kv": "compat.moved errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",
+    "kv": "errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",
     "kv.store": "errors interfaces machine_extras sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed user_code.libraries util",
     "config.disk": "config.keys core.machine_id errors storage",
-    "admin": "__version__ compat config config_values core deploy errors frontend interfaces kv.options "
-    "machine_extras monitoring net node "
-    "parts reason_codes seams sessions storage testing typed util",
+    "admin": "__version__ config config_values core deploy errors formats.sentences frontend interfaces "
+    "kv.options machine_extras monitoring net node parts seams sessions storage typed util",
     # These are front ends of the machine. Like a plugin, they don't see the node.
     "admin.operations.application": "admin.answers admin.problems admin.operations.watching errors frontend interfaces "
     "node.forking parts.database typed util.duplicates",
@@ -84,7 +81,7 @@ RULES = {
     "admin.operations.entries": "core interfaces kv.store.spelling sessions typed",
     "admin.operations.method_counts": "admin.answers interfaces",
     "admin.part_requests": "admin.answers admin.problems errors typed",
-    "admin.operations.sql": "admin.answers admin.problems core.levels errors frontend interfaces parts.database typed",
+    "admin.operations.sql": "admin.answers admin.problems errors frontend interfaces parts.database typed",
     "admin.operations.watching": "frontend util.presence",
     "admin.cli.active_code": "admin.cli config core.log deploy.source_archive.archives errors sessions storage typed "
     "user_code util.development",
@@ -92,8 +89,8 @@ RULES = {
     "user_code typed util.development util.working_directory",
     "admin.cli.copy_imports": "typed.versions.migration user_code",
     "admin.cli.client_port": "admin client errors net.addresses typed",
-    "server": "__version__ admin client compat config config_values core.quorum deploy errors frontend interfaces "
-    "machine_extras monitoring net node reason_codes seams storage typed user_code.ownership util",
+    "server": "admin client config config_values core.quorum deploy errors frontend interfaces "
+    "machine_extras net node reason_codes storage typed user_code.ownership util",
     "server.process.user_logging": "server.process.log_streams user_code.libraries user_code.ownership util",
     "server.check_config": "config.plugins core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
     "config_values machine_extras server.check_class sessions storage",
@@ -101,21 +98,20 @@ RULES = {
     "server.check_class": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed "
     "user_code",
     "deploy.source_archive": "config.keys config.plugins config_values core.levels core.log deploy errors interfaces "
-    "machine_extras node seams sessions storage.files storage.writer typed user_code util",
-    "server.history": "admin.operations.entries compat.sentences config.keys core errors interfaces machine_extras "
+    "machine_extras node seams sessions storage.files storage.writer user_code util",
+    "server.history": "admin.operations.entries config.keys core errors formats.sentences interfaces machine_extras "
     "node deploy server.plan sessions storage user_code util",
     "server.collector": "core.leader core.raft deploy.raft_node node util",
     "server.new_version": "config core.log errors server.check_class server.plan storage typed",
-    "server.tap": "__version__ compat.abbreviations config config_values errors net.open_files server "
-    "storage.writer util",
+    "server.tap": "__version__ config config_values errors net.open_files server storage.writer util",
     "server.assembly": "admin api config config_values deploy errors user_code frontend interfaces "
     "machine_extras monitoring net node reason_codes server storage util.development util.exiting",
     "dev": "admin.cli admin.client admin.private_files config deploy.source_archive errors interfaces net.client_tls "
     "reason_codes server storage.stopped typed user_code util",
     "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",
     "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
-    "testing": "compat config.plugins config_values core deploy errors formats interfaces machine_extras net node "
-    "seams sessions storage typed user_code.launching util.exports util.working_directory",
+    "testing": "config.plugins config_values core deploy errors formats interfaces machine_extras net node "
+    "seams storage typed user_code.launching util.exports util.working_directory",
 }
 MAY_IMPORT = {
     f"txraft.{part}".rstrip("."): [f"txraft.{name}" for name in [part, *allowed.split()]]
@@ -242,7 +238,7 @@ class ImportTests(SynchronousTestCase):
         sections = re.findall(r"(?ms)^### \d\. .*?(?=^###)", (ROOT / "ARCHITECTURE.md").read_text())
         self.assertEqual([tuple(re.findall(r"(?m)^\| `(\w+)` \|", each)) for each in sections], LAYERS)
         packages = [path.parent.name for path in ROOT.glob("txraft/*/__init__.py")]
-        self.assertEqual(sorted(packages), sorted(sum(LAYERS, ("_proto", "compat", "util"))))
+        self.assertEqual(sorted(packages), sorted(sum(LAYERS, ("_proto", "util"))))
 
     def test_raft_imports_no_other_layer(self) -> None:
         self.assertEqual(imports_between(LAYERS[0], sum(LAYERS[1:], ())), [])
@@ -267,7 +263,7 @@ class ImportTests(SynchronousTestCase):
         self.assertEqual([name for name, _, text in modules() if re.search(r"inspector\.(_|server\b)", text)], [])
 
     def test_only_raftctl_names_the_package_of_raftctl_dev(self) -> None:
-        """Even a string counts, since it could be imported. `compat.moved` has the old paths."""
+        """Even a string counts, since it could be imported."""
         found = [
             name
             for name, tree, _ in modules()
@@ -275,7 +271,7 @@ class ImportTests(SynchronousTestCase):
             for path in [*imported(tree), *(each.value for each in ast.walk(tree) if isinstance(each, ast.Constant))]
             if isinstance(path, str) and is_within(path, "txraft.dev")
         ]
-        self.assertEqual({*found}, {"txraft.admin.cli.raftctl", "txraft.compat.moved"})
+        self.assertEqual({*found}, {"txraft.admin.cli.raftctl"})
 
     def test_a_module_that_this_test_does_not_know_is_refused(self) -> None:
         unknown = [

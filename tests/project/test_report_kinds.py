@@ -6,6 +6,7 @@ import importlib.util
 import re
 from pathlib import Path
 
+from txraft.core.levels import Level
 from txraft.monitoring import reports
 from txraft.node.report_kinds import ReportKind
 
@@ -13,7 +14,7 @@ ROOT = Path(__file__).parents[2]
 PROTO = (ROOT / "proto/raft.proto").read_text()
 
 KINDS = ReportKind.__members__
-"""Unlike a loop over the enum, this also has a kind that repeats another one's prefix and level."""
+"""Unlike a loop over the enum, this also has a kind that repeats another one's prefix."""
 
 SECTIONS = re.findall(r"(?m)^// (\w+): (?:no prefix|prefix (\w+)), level (\d+)\n((?://  .*\n)*)", PROTO)
 
@@ -25,9 +26,9 @@ def test_each_kind_of_report_has_a_first_byte_of_its_own():
     assert sorted(first_bytes) == sorted({*first_bytes})
 
 
-def test_raft_proto_has_the_prefix_and_the_level_of_each_kind():
-    told = [(name, bytes.fromhex(prefix), int(level)) for name, prefix, level, _ in SECTIONS]
-    assert told == [(name, kind.prefix, kind.level) for name, kind in KINDS.items()]
+def test_raft_proto_has_the_prefix_of_each_kind():
+    told = [(name, bytes.fromhex(prefix)) for name, prefix, _, _ in SECTIONS]
+    assert told == [(name, kind.prefix) for name, kind in KINDS.items()]
 
 
 def test_raft_proto_explains_each_kind():
@@ -48,4 +49,5 @@ def test_the_page_on_formats_has_each_prefix_with_its_first_release():
         subject = name or subject
         if "reports" in subject:
             told += [(bytes.fromhex(prefix), release) for prefix in re.findall(r"`([0-9a-f]{2})`", row)]
-    assert sorted(told) == sorted((kind.prefix, kind.level.release) for kind in KINDS.values() if kind.prefix)
+    levels = {bytes.fromhex(prefix): Level(int(level)) for _, prefix, level, _ in SECTIONS if prefix}
+    assert sorted(told) == sorted((prefix, level.release) for prefix, level in levels.items())
