@@ -3,7 +3,7 @@ The `public` directive: documents the public names of a module, from its source.
 
     .. public:: txraft.errors
     .. public:: txraft.node RaftNode Session
-       :without: RaftNode.arm_flush Session.__init__
+       :without: RaftNode.fail_with Session.__init__
 
 These are warnings, which fail `make docs`: a public name without a docstring, and a class of txraft that a listed
 signature needs, but that isn't listed itself.

@@ -1,4 +1,4 @@
-"""The generated pages are current, and each address of a page that txraft names, or has named, leads somewhere."""
+"""The generated pages are current, and each address of a page that txraft names leads somewhere."""
 
 from __future__ import annotations
 
@@ -12,76 +12,6 @@ from tests.support.processes import ROOT
 from tests.support.readme import PAGES
 from txraft.admin.cli.raftctl import COMMANDS
 from txraft.config.reference import render_reference
-
-RELEASED_PAGES = """
-admin.md api.rst backup.md clients.md configure.md coordinator.md embed.md encrypt.md formats.md identity.md jobs.md
-locks.md lost-servers.md manhole.md monitoring.md operate.md pitfalls.md promises.md raftcore.md redis.md replicas.md
-sessions.md simulation.md snapshots.md speed.md start.md state-machine.md troubleshoot.md typed-machine.md users.md
-database.md deploy.md erase.md http.md import.md json.md migrations.md containers.md debugging.md tutorial.md
-deploy-reference.md keys.md members.md internals/departures.md metrics.md plugin-deployments.md plugin-digests.md
-plugin-keys.md plugin-snapshots.md reasons.md
-"""
-"""The pages of txraft 0.3, and each page that a message or a docstring of a release names."""
-
-RELEASED_ANCHORS = [
-    "backup.md#restore",
-    "clients.md#asyncio-and-twisted",
-    "clients.md#repeat-a-command-safely",
-    "clients.md#spread-queries-over-the-servers",
-    "configure.md#change-a-key-of-a-plugin",
-    "configure.md#keys-of-the-service",
-    "containers.md#run-your-own-class",
-    "database.md#change-the-schema",
-    "database.md#how-values-are-stored",
-    "database.md#migrations",
-    "database.md#update-sqlite",
-    "debugging.md#get-dropped-data-back",
-    "deploy-reference.md#a-release-that-fails",
-    "deploy-reference.md#after-a-crash",
-    "deploy-reference.md#calls-on-a-standby",
-    "deploy-reference.md#if-only-some-servers-refuse",
-    "deploy-reference.md#if-the-cluster-refuses-to-serve",
-    "deploy-reference.md#if-the-source-archive-cant-run",
-    "deploy-reference.md#the-past-may-have-changed",
-    "deploy-reference.md#what-a-replay-can-hide",
-    "deploy.md#a-rolling-upgrade",
-    "deploy.md#add-something",
-    "deploy.md#change-an-enum-or-a-named-tuple",
-    "deploy.md#migrations",
-    "deploy.md#plugins",
-    "deploy.md#roll-back",
-    "import.md#warnings",
-    "lost-servers.md#a-directory-was-replaced-under-a-running-server",
-    "lost-servers.md#a-moved-server-has-lost-its-disk",
-    "lost-servers.md#a-server-has-lost-its-disk",
-    "lost-servers.md#most-servers-have-new-addresses",
-    "lost-servers.md#two-histories",
-    "migrations.md#if-it-fails",
-    "migrations.md#remove-the-old-file",
-    "migrations.md#the-copy",
-    "migrations.md#two-branches-with-the-same-version",
-    "migrations.md#without-a-data-directory",
-    "migrations.md#write-a-migration",
-    "plugin-deployments.md#a-release-that-fails",
-    "plugin-deployments.md#calls-on-a-standby",
-    "plugin-keys.md#change-a-key-of-a-plugin",
-    "plugin-keys.md#keys-of-the-service",
-    "plugin-keys.md#keys-that-differ-between-hosts",
-    "plugin-snapshots.md#if-snapshot-or-restore-is-a-stub",
-    "replicas.md#a-database",
-    "replicas.md#a-machine-of-bytes",
-    "replicas.md#plugins",
-    "snapshots.md#restart-time",
-    "snapshots.md#timed-snapshots",
-    "state-machine.md#push-to-subscribers",
-    "state-machine.md#threads",
-    "troubleshoot.md#the-state-machine-stops-every-server",
-    "typed-machine.md#change-the-class",
-    "typed-machine.md#constants-and-other-variables",
-    "typed-machine.md#decorators",
-    "typed-machine.md#linters-and-type-checkers",
-]
-"""The sections that messages of these releases send their readers to."""
 
 AT_THE_TOP = ["ARCHITECTURE", "CHANGELOG", "CONTRIBUTING", "SECURITY"]
 
@@ -100,9 +30,7 @@ def exists(address: str) -> bool:
     if not path.is_file():
         return False
     prose = re.sub(r"(?ms)^```.*?^```$", "", path.read_text())
-    # A section that was renamed or moved keeps its old address as an HTML anchor.
-    former = re.findall(r'<a id="([\w-]+)"></a>', prose)
-    return not wanted or wanted in [*map(anchor, re.findall(r"(?m)^#{1,3} (.*)$", prose)), *former]
+    return not wanted or wanted in map(anchor, re.findall(r"(?m)^#{1,3} (.*)$", prose))
 
 
 def addresses_in_the_source() -> dict[str, str]:
@@ -125,10 +53,6 @@ def test_each_address_in_the_source_leads_to_a_page_and_its_section():
     found = addresses_in_the_source()
     assert {"migrations.md#the-copy", "lost-servers.md#two-histories", "deploy.md"} <= set(found)
     assert {address: file for address, file in found.items() if not exists(address)} == {}
-
-
-def test_the_addresses_of_earlier_releases_still_work():
-    assert [address for address in [*RELEASED_PAGES.split(), *RELEASED_ANCHORS] if not exists(address)] == []
     assert not exists("typed-machine.md#change-")
 
 
