@@ -340,28 +340,20 @@ class Store:
         return self._timer.is_late(self._connection.sql)
 
     @contextlib.contextmanager
-    def reading(self, may_try: bool = False) -> Iterator[Connection]:
-        """
-        Yield the connection for an operator's statements, subject to the query time limit.
-
-        :param may_try: allow writes, and roll them all back at the end.
-        """
-        connection = self._flushed() if may_try else self.connection
+    def reading(self) -> Iterator[Connection]:
+        """Yield the connection for an operator's queries, subject to the query time limit."""
+        connection = self.connection
         with self._guarded():
-            if may_try:
-                connection.own("BEGIN")
             self.interrupted = ""
-            self._timer.begin_query(may_retry=self.directory is not None and not may_try)
+            self._timer.begin_query(may_retry=self.directory is not None)
             try:
                 yield connection
             except Interrupted:
                 self.interrupted = shown(connection.sql)
-                raise DatabaseError(self._timer.why_interrupted(connection.sql, is_repair=may_try)) from None
+                raise DatabaseError(self._timer.why_interrupted(connection.sql)) from None
             finally:
                 self.end_query()
                 self._require_transaction(connection)
-                if may_try and connection.raw.in_transaction:
-                    self._transaction.end(connection, "ROLLBACK")
                 connection.raw.set_last_insert_rowid(0)
 
     def repair(self, sql: str) -> int:
