@@ -37,7 +37,7 @@ HINTS = {
     "slow": "`pytest --slow` runs them, too.",
     "long": "`pytest --long` runs everything; `make all` and `make soak` share them.",
 }
-COLD = ("test_readme", "test_tutorial", "test_tap", "test_user_logging", "test_moved", "test_surface")
+COLD = ("test_readme", "test_tutorial", "test_tap", "test_user_logging")
 """Files whose names begin so test the README, the start or imports, and get the mark `cold`."""
 
 

@@ -9,12 +9,11 @@ import jsonschema
 import pytest
 
 from tests.support.awkward import Awkward
-from tests.support.simulated_api import PASSWORD, Ports, serving
+from tests.support.simulated_api import PASSWORD, serving
 from txraft import Machine, command, query
 from txraft.api.arguments import MAX_VALUES, identity_of
 from txraft.errors import ConfigError
 from txraft.sessions.users import ChangeKind
-from txraft.testing.world.cluster import Cluster
 from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_values import loads
 from txraft.typed.state_machine import TypedStateMachine
@@ -310,17 +309,6 @@ def test_a_user_at_the_limit_learns_when_a_key_expires():
 def test_an_answer_that_is_too_large_to_keep_is_gone(bank):
     first, second = (bank.ask("POST", "/call/numbers", {"count": 20_000}, Idempotency_Key="one") for _ in range(2))
     assert (first.status, second.problem) == (200, (410, "answer_not_kept"))
-
-
-def test_a_key_is_refused_while_a_member_has_an_earlier_release():
-    cluster = Cluster(1, 3, lambda: TypedStateMachine(Notes))
-    ports, cluster.servers["s3"].is_old = Ports(cluster), True
-    cluster.start("s1", "s2", "s3")
-    cluster.run(2)
-    at = next(name for name in (cluster.elect().raft.server_id, "s1") if name != "s3")
-    response = ports.ask("POST", "/call/add", {"text": "x"}, at=at, Idempotency_Key="one")
-    assert response.problem == (503, "not_done")
-    assert "upgrade or start s3" in response.json["detail"]
 
 
 def identity(name, text):

@@ -187,9 +187,6 @@ def test_a_time_has_a_format_and_a_result_may_lack_the_offset(document):
         assert [each.get("format") for each in forms if re.match(each["pattern"], text)] == [name]
 
 
-def test_errors_have_a_schema_without_a_dot_and_keep_their_old_one(document):
-    schemas = document["components"]["schemas"]
-    assert [*schemas] == ["Problem", "txraft-Problem", "txraft.Problem"]
-    assert schemas["txraft.Problem"].items() > schemas["txraft-Problem"].items()
-    assert "x-python-import" in schemas["txraft.Problem"]
+def test_errors_have_a_schema_without_a_dot(document):
+    assert [*document["components"]["schemas"]] == ["Problem", "txraft-Problem"]
     assert not [each for each in values_of("$ref", document) if "." in each]

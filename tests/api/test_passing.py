@@ -2,14 +2,12 @@
 
 import itertools
 
-import attrs
 import pytest
 
 from tests.support.simulated_api import Ports
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, extended
 from txraft.api import connection
-from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.frontend.logins import WRONG_S
 from txraft.node.report_kinds import ReportKind
@@ -270,14 +268,3 @@ def test_a_client_that_needs_a_login_at_the_standby_gets_no_rights_without_one()
     client = site.begin("POST", SELL, sale())
     site.world.run(1)
     assert (client.response, site.receipts("s1")) == (None, {})
-
-
-def test_a_standby_refuses_if_the_leader_has_release_0_4():
-    site = Site()
-    transport = site.world.node("s1")._server.transport
-    old = {name: attrs.evolve(each, level=Level.V0_4) for name, each in transport.identities().items()}
-    transport.identities = lambda: old
-    for request in ("POST", SELL, sale()), ("GET", "/call/x"), ("GET", "/openapi.json"):
-        client = site.begin(*request)
-        assert (client.response.problem, client.is_closed) == ((503, "not_done"), True)
-        assert "on standby" in client.response.json["detail"]

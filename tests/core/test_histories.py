@@ -153,7 +153,6 @@ def test_the_chain_begins_anew_after_a_recovery():
     raft = server("1:a")
     recovered = Membership("recovered", ("2",))
     raft.append(EntryKind.CONFIGURATION, [recovered.encode()])
-    raft.all_know_checksums = True
     raft.become_leader()
     assert raft.log.command(5) == CHAIN_START
 

@@ -8,11 +8,12 @@ import pytest
 
 from txraft import reason_codes
 from txraft.admin import tables
+from txraft.core.levels import CURRENT, OLDEST_PEER
 from txraft.core.membership import Membership
 from txraft.formats.codec import PROTOCOL_VERSION, Hello
 from txraft.monitoring.reports import Absence, ServerReport
 from txraft.monitoring.verdict import judge
-from txraft.net.handshake import Registry, refusal_in, refusal_of
+from txraft.net.handshake import Registry, refusal_in, refusal_of, release_refusal
 from txraft.node.reason import Reason
 from txraft.seams import Identity
 
@@ -27,6 +28,7 @@ STEPS = {
     "recover": "raftctl recover",
     "warning": "can lose acknowledged writes",
     "rebuild": "raftctl rebuild",
+    "upgrade": "upgrade txraft",
 }
 
 FINDINGS = {
@@ -45,10 +47,12 @@ def detail(server_id, state):
     hello = Hello(PROTOCOL_VERSION, "", server_id, "s1", 7, start=5)
     if state == "wiped":
         return refusal_of(hello, us, [server_id], {server_id: 2})
+    if state == "0.13":
+        return release_refusal(hello, OLDEST_PEER)
     registry = Registry()
     registry.us = Identity("", "s1", 1)
     registry.is_outdated = lambda hello: True
-    outdated = registry.refusal_of(Hello(PROTOCOL_VERSION, "test/1", server_id, "s1", 7))
+    outdated = registry.refusal_of(Hello(PROTOCOL_VERSION, "test/1", server_id, "s1", 7, level=CURRENT))
     refuses_us = refusal_in(Hello(PROTOCOL_VERSION, "", server_id, "s1", 0, refusal=outdated))
     return {"old": outdated, "refuses": refuses_us}.get(state, "")
 
@@ -56,8 +60,12 @@ def detail(server_id, state):
 def advice(states):
     """Return the steps in the order in which `raftctl health` prints them."""
     states = {f"s{number}": state for number, state in enumerate(states.split(), 1)}
-    absent = ("down", "wiped", "old", "refuses", "hung")
-    down = {name: Absence("why", 0, detail(name, state)) for name, state in states.items() if state in absent}
+    absent = ("down", "wiped", "old", "refuses", "hung", "0.13")
+    down = {
+        name: Absence("why", 0, detail(name, state), needs_upgrade=state == "0.13")
+        for name, state in states.items()
+        if state in absent
+    }
     leader_id = "s1" if 2 * len(down) < len(states) else None
     reports = {
         name: ServerReport(leader_id=leader_id, down=down, findings=[FINDINGS[state]] if state in FINDINGS else [])
@@ -95,6 +103,11 @@ def advice(states):
         ("ok behind full wiped ok", "free, catch up, wait, remove"),
         # These peers still have their data. They say that s1 doesn't.
         ("ok refuses refuses", "remove, remove, recover"),
+        ("ok ok 0.13", "upgrade"),
+        ("ok 0.13 0.13", "upgrade, upgrade"),
+        ("ok 0.13 down", "start, upgrade"),
+        ("ok 0.13 wiped", "upgrade, wait, remove"),
+        ("ok 0.13 down down down", "start, upgrade, recover"),
     ],
 )
 def test_the_step_that_restores_a_majority_comes_first(states, expected):

@@ -56,7 +56,6 @@ def test_without_a_verdict_the_state_is_unknown(health):
     status, said = health(None, None)
     assert status == 3
     assert said.startswith("Unknown: cannot connect to a:29998: Connection refused\n  Nothing was done. Check that")
-    assert health(refusal(NotFound("x"))) == (3, "Unknown: a:29998 runs a release before 0.3; use `raftctl why`\n")
 
 
 @pytest.mark.parametrize(

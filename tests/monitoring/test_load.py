@@ -46,14 +46,6 @@ def test_the_status_and_a_metric_show_how_long_the_machine_is_busy(work):
     assert scrape(cluster, "s1")["txraft_busy_seconds_total"] == pytest.approx(120 * 0.016, abs=0.02)
 
 
-def test_the_status_of_an_earlier_release_has_no_load():
-    cluster = Watched(size=1)
-    answer = cluster.operations["s1"].status()
-    with_load = tables.status(answer)
-    del answer["busy_share"]
-    assert [line.split()[0] for line in with_load if line not in tables.status(answer)] == ["load"]
-
-
 class Callers:
     """Callers in the queue of one server. Instead of a port, a timer answers each admitted command."""
 

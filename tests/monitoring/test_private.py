@@ -1,7 +1,5 @@
 """Texts that may contain users' data reach operators, but neither the token for monitoring nor the probes."""
 
-import json
-
 import pytest
 
 from tests.support.http import Admin
@@ -9,7 +7,6 @@ from txraft.admin.http.api import ROUTES
 from txraft.core.change import Change
 from txraft.errors import StorageError, WrongVersion
 from txraft.frontend import Host, Reason
-from txraft.monitoring import reports
 from txraft.monitoring.monitor import Monitor
 from txraft.node.reason import HIDDEN
 from txraft.testing.world.cluster import Cluster
@@ -107,29 +104,3 @@ def test_a_digest_that_raises():
     site.cluster.run(1)
     site.leader.replicas.check()
     site.assert_private("/v1/status")
-
-
-@pytest.mark.parametrize(
-    "old",
-    [
-        *(
-            {"findings": [{"code": code, "sentence": sentence}]}
-            for code, sentence in {
-                "migration_failed": f"The migration of Bank from version 1 to 2 failed on a:1: KeyError: {SECRET}.",
-                "snapshot_failed": f"The log grows until a snapshot succeeds. The last one failed: {SECRET}.",
-                "check_failed": f"The plugin's check f has failed with KeyError('{SECRET}'). Fix the plugin.",
-                "learner_down": f"The learner a:1 is down (KeyError: {SECRET}).",
-                "link_down": (
-                    f"b:1 has no link to a:1 (KeyError: {SECRET}), although the leader is in contact with both."
-                ),
-            }.items()
-        ),
-        {"down": {"a:1": {"why": "stopped by itself", "for_s": 1, "detail": f"KeyError: {SECRET}."}}},
-    ],
-)
-def test_a_report_of_release_0_4(old):
-    report = reports.decode(json.dumps(old).encode())
-    assert SECRET in repr(report)
-    public = reports.public(report)
-    [text] = [*(each.sentence for each in public.findings), *(each.detail for each in public.down.values())]
-    assert SECRET not in text and HIDDEN in text

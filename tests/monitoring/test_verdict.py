@@ -6,7 +6,6 @@ import re
 
 import pytest
 
-import txraft
 from tests.support.watched import Watched, verdicts_in
 from txraft.core.change import Change
 from txraft.core.errors import TwoHistories
@@ -424,21 +423,6 @@ def test_a_follower_has_the_load_and_the_events_of_the_whole_cluster():
     assert {f"{other} has a new snapshot", "s4 is now a learner.", f"{cluster.leader_id} is the leader of term 2."} <= {
         *events
     }
-
-
-@pytest.mark.parametrize("old", ["s1", "s2", "s3"])
-def test_a_server_of_an_earlier_release_gets_no_report_and_shows_its_version(old):
-    """The simulated network fails if such a server gets a report. In one of these cases, it leads."""
-    cluster = Watched(old=old)
-    cluster.run(3)
-    new = next(server_id for server_id in cluster.ids if server_id != old)
-    seen = {each.server_id: each for each in cluster.operations[new].health.look().servers}
-    assert (seen[old].state, seen[old].uptime_s, seen[old].version) == ("up", None, "0.1")
-    assert (seen[new].version, cluster.verdict(new).state, cluster.why_not_ready(new)) == (
-        txraft.__version__,
-        "healthy",
-        "",
-    )
 
 
 @pytest.mark.parametrize(

@@ -3,17 +3,18 @@
 import pytest
 
 from tests.support.memory_links import Caller, Network, Server, hello_frame
+from txraft.core.levels import OLDEST_PEER
 from txraft.formats.codec import ConnectionRole, decode_hello
 from txraft.net.exchanges import distrust
 
 MEMBER, NEW = "127.0.0.1:1", "127.0.0.1:2"
 
 
-def reply(sender, source, receiver=MEMBER):
+def reply(sender, source, receiver=MEMBER, **fields):
     member = Server(Network(), MEMBER)
     member.transport.exchanges.answer = lambda sender, question: question + b"!"
     caller = Caller(member.network, MEMBER, source)
-    caller.say(hello_frame(sender, receiver, cluster_id="", role=ConnectionRole.JOIN, join=b"may I"))
+    caller.say(hello_frame(sender, receiver, cluster_id="", role=ConnectionRole.JOIN, join=b"may I", **fields))
     [hello] = map(decode_hello, caller.frames())
     assert caller.lost and not hello.cluster_id and not member.transport.identities()
     return hello
@@ -37,9 +38,14 @@ def test_a_question_for_another_server_is_refused():
     assert "write that id" in reply(NEW, "127.0.0.1", receiver="localhost:1").refusal
 
 
+def test_a_question_from_before_the_previous_release_is_refused():
+    hello = reply(NEW, "127.0.0.1", level=OLDEST_PEER - 1)
+    assert f"upgrade txraft on '{NEW}'" in hello.refusal and not hello.join
+
+
 def test_an_answer_from_another_host_needs_a_certificate():
     network, said = Network(), []
-    answer = hello_frame(MEMBER, NEW, level=7, join=b"welcome")
+    answer = hello_frame(MEMBER, NEW, join=b"welcome")
     Server(network, MEMBER).transport._acceptor._reply = lambda link, hello: answer
     Server(network, NEW).transport.exchanges.ask(MEMBER, MEMBER, b"may I").addCallback(said.append)
     network.run()

@@ -5,7 +5,9 @@ from __future__ import annotations
 import attrs
 import pytest
 
+from txraft import __version__
 from txraft._proto import raft_pb2
+from txraft.core.levels import CURRENT, OLDEST_PEER
 from txraft.core.membership import Contact
 from txraft.formats.codec import PROTOCOL_VERSION, Hello, decode_hello, encode_hello
 from txraft.formats.framing import HEADER_BYTES
@@ -16,12 +18,17 @@ EPOCH = "blue.0.0000000b"
 US = Identity(EPOCH, "s1", 11)
 FOUNDER = Identity("blue", "s1", 11)
 PASSIVE = Identity("", "s1", 11)
-GOOD = Hello(PROTOCOL_VERSION, EPOCH, "s2", "s1", 22, "s2:8877", "s2:29998")
+GOOD = Hello(PROTOCOL_VERSION, EPOCH, "s2", "s1", 22, "s2:8877", "s2:29998", level=CURRENT)
 LOST = "'s2' has lost its data, or has another server's data: remove it from the cluster and add it again"
 REJOIN = "give it an empty data directory, and run `raftctl add`"
 WHICH = (
     "If they should not be connected, correct the address in raft.conf. Otherwise, find out which cluster has your "
     f"data. Then, for each server of the other one: {REJOIN}"
+)
+TOO_OLD = (
+    f"'s2' runs a release of txraft before {OLDEST_PEER.release}, but its peer runs {__version__}, and needs "
+    f"{OLDEST_PEER.release} or later: upgrade txraft on 's2'. No data is lost; see "
+    "docs/upgrade.md#from-an-older-release"
 )
 WRONG_IN_EVERYTHING = Hello(9, "red", "s9", "s7", 99)
 
@@ -73,6 +80,10 @@ WRONG_IN_EVERYTHING = Hello(9, "red", "s9", "s7", 99)
             "'s2' belongs to cluster 'blue.0.0000000c', but 's1' belongs to another one. " + WHICH,
         ),
         ({"refusal": "no"}, None),
+        ({"level": OLDEST_PEER}, None),
+        ({"level": CURRENT + 1}, None),
+        ({"level": OLDEST_PEER - 1}, TOO_OLD),
+        ({"level": 0}, TOO_OLD),
     ],
 )
 def test_a_hello_is_accepted_or_refused_with_what_to_do(changes: dict[str, object], refusal: str | None) -> None:
@@ -251,12 +262,6 @@ def test_a_claim_is_that_another_cluster_has_this_member_with_another_directory(
     assert claimants == ["'s2'"] * is_claim
 
 
-def test_a_removed_founder_of_an_earlier_release_is_told_to_give_up_its_vote() -> None:
-    """M16"""
-    founder = attrs.evolve(GOOD, cluster_id="blue")
-    assert decode_hello(registry_of("s1").refuse(founder, "not a member")[HEADER_BYTES:]).lost_data
-
-
 SECRETS = (EPOCH, "s1", "s2", "s3", "10.1.1.1:8877", "10.1.1.1:29998", 1111, 2222)
 """The ids of our cluster, servers and data directories, and our addresses."""
 
@@ -275,14 +280,3 @@ def test_a_refused_stranger_learns_nothing(us: Identity, name: str, version: int
     answer = decode_hello(registry.refuse(stranger, refusal)[HEADER_BYTES:])
     told = attrs.astuple(answer)
     assert not [secret for secret in SECRETS for field in told if secret == field or str(secret) in str(field)], told
-
-
-def test_a_server_of_another_cluster_is_not_told_that_it_has_lost_its_data() -> None:
-    """M11: it would believe that. Both clusters may have a server with this id."""
-    registry = registry_of("s2")
-    registry.learn(GOOD)
-    for cluster_id, lost_data in (("red", False), ("blue", True)):
-        stranger = attrs.evolve(GOOD, cluster_id=cluster_id, incarnation=23)
-        refusal = registry.refusal_of(stranger)
-        assert refusal is not None
-        assert decode_hello(registry.refuse(stranger, refusal)[HEADER_BYTES:]).lost_data is lost_data

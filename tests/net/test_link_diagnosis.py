@@ -4,8 +4,9 @@ import pytest
 from twisted.internet.error import ConnectionDone
 from twisted.internet.protocol import Factory, Protocol
 
-from tests.support.memory_links import Network, Server, pair, vote
-from txraft.compat.links import diagnose_link, read_link_status
+from tests.support.memory_links import Network, Server, hello_frame, log_lines, pair, vote
+from txraft.core.levels import OLDEST_PEER
+from txraft.node.link_texts import diagnose_link, read_link_status
 from txraft.seams import LinkDiagnosis, LinkState
 
 
@@ -39,6 +40,27 @@ def test_a_peer_of_another_cluster_is_refused():
     network = Network()
     Server(network, "s2", "s1 s2", cluster_id="other")
     assert first_change(network, Server(network, "s1", "s1 s2")) == LinkDiagnosis(LinkState.REFUSED)
+
+
+def test_a_peer_before_the_previous_release_needs_an_upgrade():
+    network = Network()
+    old = Server(network, "s2", "s1 s2").transport._registry
+    old.hello_to = lambda receiver_id, role=0: hello_frame("s2", receiver_id, level=OLDEST_PEER - 1)
+    with log_lines() as lines:
+        one = Server(network, "s1", "s1 s2")
+        network.run()
+    assert diagnose_link(one.transport, "s2") == LinkDiagnosis(LinkState.REFUSED, needs_upgrade=True)
+    assert any("upgrade txraft on 's2'" in line for line in lines)
+
+
+def test_a_server_that_a_later_release_refuses_needs_an_upgrade():
+    network = Network()
+    Server(network, "s2", "s1 s2")
+    one = Server(network, "s1", "s1 s2")
+    one.transport._registry.hello_to = lambda receiver_id, role=0: hello_frame("s1", receiver_id, level=OLDEST_PEER - 1)
+    network.run()
+    assert diagnose_link(one.transport, "s2") == LinkDiagnosis(LinkState.REFUSED, needs_upgrade=True)
+    assert "upgrade txraft on 's1'" in one.transport.link_status("s2")
 
 
 def test_a_peer_without_a_handshake_is_silent():

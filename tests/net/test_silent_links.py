@@ -3,9 +3,8 @@
 from __future__ import annotations
 
 import pytest
-from twisted.internet.protocol import Factory, Protocol
 
-from tests.support.memory_links import Network, Server, hello_frame, pair, vote
+from tests.support.memory_links import Network, Server, pair, vote
 from txraft.net.dialling import SILENCE_S
 
 
@@ -76,35 +75,12 @@ def test_a_pause_of_this_process_does_not_close_its_links(pauses_s: float) -> No
     assert not link.gone
 
 
-class OldServer(Protocol):
-    """Accepts every connection, and doesn't know confirmations."""
-
-    def dataReceived(self, data: bytes) -> None:
-        if not self.connected_before:
-            self.transport.write(hello_frame("s2", "s1"))  # type: ignore[union-attr]
-        self.connected_before = True
-
-    connected_before = False
-
-
-def test_a_server_of_an_earlier_version_takes_no_requests() -> None:
+def test_a_peer_takes_requests_while_its_link_is_up() -> None:
     network = Network()
     one, _ = pair(network)
     assert one.transport.takes_requests("s2") is True
-    network.listening["s2"] = Factory.forProtocol(OldServer)
-    network.link("s1", "s2").abortConnection()
-    network.advance(1)
-    assert one.transport.link_status("s2") == "connected"
-    assert one.transport.takes_requests("s2") is False
-
-
-def test_a_server_of_an_earlier_version_need_not_confirm() -> None:
-    network = Network()
-    network.listening["s2"] = Factory.forProtocol(OldServer)
-    one = Server(network, "s1", "s1 s2")
-    network.run()
-    send_for(network, one, 3 * SILENCE_S)
-    assert network.attempts == ["s2"]
+    network.link("s1", "s2").cut()
+    assert one.transport.takes_requests("s2") is None
 
 
 def test_only_a_refused_connection_to_a_server_without_a_link_counts_as_a_closed_port() -> None:

@@ -4,8 +4,6 @@ from __future__ import annotations
 
 import pytest
 
-from txraft.kv.store.entries import pack_set
-from txraft.kv.store.machine import KeyValueMachine
 from txraft.testing.workloads.operators import parse_change
 from txraft.testing.workloads.registers import LEASE_MS, LeaseMachine
 from txraft.testing.world.cluster import Cluster
@@ -108,42 +106,6 @@ def test_new_leaders_neither_cut_nor_prolong_a_lease(seed):
     assert ended(cluster) == [0, 0, 0]
     cluster.run(2 * LATE_S)
     assert ended(cluster) == [1, 1, 1]
-
-
-def test_time_begins_when_no_member_has_an_earlier_version():
-    """Such a server doesn't keep the elapsed time of entries, so replicas would see different times."""
-    cluster = Cluster(machine=LeaseMachine)
-    cluster.servers["s1"].is_old = True
-    cluster.start()
-    cluster.elect()
-    take_lease(cluster)
-    cluster.run(2)
-    assert {node.raft.log.last_elapsed_ms for node in cluster.running()} == {0}
-    cluster.crash("s1")
-    cluster.run(1)
-    assert {node.raft.log.last_elapsed_ms for node in cluster.running()} == {0}
-    cluster.servers["s1"].is_old = False
-    cluster.start("s1")
-    cluster.run(1 + LEASE_S)
-    assert ended(cluster) == [1, 1, 1]
-
-
-def test_an_active_version_of_the_machine_is_no_proof_that_all_know_elapsed_time():
-    """The store's version 1 is active from the start. A snapshot with elapsed time would be refused by release 0.1."""
-    cluster = Cluster(machine=KeyValueMachine)
-    cluster.servers["s1"].is_old = True
-    cluster.servers["s1"].machine_id = ""
-    cluster.start()
-    cluster.elect()
-    cluster.crash("s1")
-    cluster.run(1)
-    leader = cluster.elect()
-    leader.propose(pack_set(b"k", b"v"))
-    cluster.run(1)
-    taken = []
-    leader.take_snapshot().addCallback(taken.append)
-    assert cluster.run_until(lambda: bool(taken))
-    assert taken[0].meta.elapsed_ms == 0
 
 
 def test_time_begins_although_a_founder_has_never_had_an_entry():

@@ -11,7 +11,7 @@ from twisted.internet.defer import Deferred
 
 from txraft.core.change import Change
 from txraft.core.log import EntryKind
-from txraft.core.messages import Message, PreVote, Propose, Proposed, ProposeOutcome, ReadIndex, ReadIndexResponse
+from txraft.core.messages import Message, PreVote, Propose, Proposed, ProposeOutcome, ReadIndexResponse
 from txraft.errors import NotLeader, OutcomeUnknown
 from txraft.node import RaftNode
 from txraft.node.requests.forwarding import WINDOW, Inbox, Outbox
@@ -28,15 +28,11 @@ def outcome(deferred: Deferred[Any]) -> list[Any]:
     return fired
 
 
-def led(is_mixed: bool = False) -> tuple[Cluster, RaftNode, RaftNode]:
-    """A cluster, its leader and a follower. `is_mixed`: the third server is old, so that others may go back, too."""
+def led() -> tuple[Cluster, RaftNode, RaftNode]:
+    """A cluster, its leader and a follower."""
     cluster = Cluster(seed=1)
-    cluster.servers["s3"].is_old = is_mixed
     cluster.start()
     leader = cluster.elect()
-    if is_mixed and leader is cluster.node("s3"):
-        leader.transfer_leadership("s1")
-        leader = cluster.node("s1")
     cluster.run(0.5)
     return cluster, leader, next(node for node in cluster.running() if node is not leader)
 
@@ -183,31 +179,15 @@ def test_a_new_server_that_loses_its_leader_while_it_catches_up_does_not_say_tha
     assert "unless this server is new" in " ".join(new.status().waiting_for)
 
 
-def test_a_leader_of_an_earlier_version_is_not_asked():
-    cluster, leader, follower = led(is_mixed=True)
+def test_a_follower_redirects_if_its_transport_carries_no_requests():
+    cluster, leader, follower = led()
     leader_id, follower_id = leader.settings.server_id, follower.settings.server_id
-    cluster.network.reset()
-    cluster.servers[leader_id].transport.is_old = True
-    cluster.run(0.5)
+    cluster.servers[follower_id].transport.takes_requests = lambda server_id: False
     cluster.network.frames.clear()
     fired = [outcome(follower.propose(b"x")), outcome(follower.read(b""))]
     cluster.run(0.1)
     assert [error.leader_id for [error] in fired] == [leader_id] * 2
     assert {name for sender, _, name in cluster.network.frames if sender == follower_id} <= RAFT_MESSAGES
-
-
-def test_a_server_that_went_back_to_an_earlier_version_gets_no_late_answer():
-    cluster, leader, follower = led(is_mixed=True)
-    follower_id = follower.settings.server_id
-    cluster.network.reset()
-    cluster.servers[follower_id].transport.is_old = True
-    cluster.run(0.5)
-    cluster.network.frames.clear()
-    leader._forwarder.receive(leader.raft, follower_id, Propose(leader.raft.term, 7, 1, RUNS))
-    leader._forwarder.receive(leader.raft, follower_id, ReadIndex(leader.raft.term, 7, 1))
-    leader.arm_flush()
-    cluster.run(0.5)
-    assert {name for _, receiver, name in cluster.network.frames if receiver == follower_id} <= RAFT_MESSAGES
 
 
 def test_a_removed_server_cannot_write():

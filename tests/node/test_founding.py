@@ -17,6 +17,7 @@ from txraft.formats.codec import decode_hello
 from txraft.interfaces import Identity, Recovered
 from txraft.node.members.cluster_identity import REDIAL_S
 from txraft.node.startup import without_unfinished_bootstrap
+from txraft.seams import LinkDiagnosis, LinkState
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.network import SimulatedTransport
@@ -201,6 +202,16 @@ def test_bootstrap_leaves_out_the_missing_servers_which_then_wait_to_be_added(si
     cluster.run(2)
     assert are_empty(cluster, late)
     assert result(cluster, leader.change_membership(Change(voters=(late,)))).voters == tuple(cluster.ids)
+
+
+def test_bootstrap_is_refused_beside_a_server_whose_release_is_too_old():
+    """Its handshake is refused, so it is unknown whether it has data."""
+    cluster = Cluster()
+    cluster.start("s1")
+    too_old = LinkDiagnosis(LinkState.REFUSED, needs_upgrade=True)
+    cluster.servers["s1"].transport.diagnose_link = lambda server_id: too_old
+    assert "needs an upgrade of txraft" in str(result(cluster, cluster.node("s1").bootstrap()))
+    assert are_empty(cluster, "s1")
 
 
 def test_bootstrap_is_refused_by_a_server_that_is_not_listed_and_ends_with_the_server():

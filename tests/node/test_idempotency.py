@@ -13,8 +13,7 @@ from tests.support.nodes import Outcome, started
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped
-from txraft.core.levels import Level
-from txraft.errors import AnswerNotKept, NotAllowed, NotLeader, OutcomeUnknown, Refusal, UpgradePending
+from txraft.errors import AnswerNotKept, NotAllowed, OutcomeUnknown, Refusal
 from txraft.node.requests.session import repeat_if_unknown
 from txraft.sessions import idempotency
 from txraft.sessions.idempotency import KeyedCommand, KeyReused, TooManyKeys, hash_of
@@ -165,72 +164,17 @@ def test_a_clock_that_jumps_ahead_drops_no_key():
     assert call(cluster, b"one") == b"a 1"
 
 
-def test_keys_wait_for_all_members_and_then_keep_earlier_releases_out():
-    cluster = Cluster(1, 3, Echo)
-    cluster.servers["s3"].is_old = True
-    cluster.start()
-    cluster.run(2)
-    for name in ("s1", "s2"):
-        refusal = call(cluster, b"one", node=cluster.node(name))
-        assert isinstance(refusal, UpgradePending)
-        assert "upgrade or start s3" in str(refusal)
-    cluster.crash("s3")
-    cluster.servers["s3"].is_old = False
-    cluster.start("s3")
-    cluster.run(2)
-    assert call(cluster, b"one", node=follower(cluster)) == b"a 1"
-    cluster.run(0.5)
-    assert {node.upgrades.active_level for node in cluster.running()} == {Level.V0_4}
-
-
-def test_the_leader_refuses_a_key_from_a_server_that_overlooks_an_old_member(monkeypatch):
-    cluster, leader = started(3, Echo, forward_timeout=500)
-    cluster.run(0.5)
-    monkeypatch.setattr(leader.upgrades, "behind", lambda level: ["s9"] if level >= Level.V0_4 else [])
-    assert isinstance(call(cluster, b"one", node=follower(cluster)), NotLeader | OutcomeUnknown)
-    assert not leader.sessions.idempotency.is_used
-
-
 def test_either_hash_may_match_also_after_a_restart_from_snapshots():
     cluster, _ = started(3, Echo)
     cluster.run(0.5)
     assert [call(cluster, b"old"), call(cluster, b"new", values=b"v")] == [b"a 1", b"a 2"]
     restart_from_snapshots(cluster)
     cluster.run(1)
-    assert {node.upgrades.active_level for node in cluster.running()} == {Level.V0_5}
     retries = [(b"a", b""), (b"a", b"w"), (b"b", b"v")]
     assert [call(cluster, b"new", word, node=follower(cluster), values=v) for word, v in retries] == [b"a 2"] * 3
     assert call(cluster, b"old", values=b"v") == b"a 1"
     for key, values in (b"new", b"w"), (b"new", b""), (b"old", b"v"), (b"old", b""):
         assert isinstance(call(cluster, key, b"b", values=values), KeyReused)
-
-
-def with_a_member_of_0_4(monkeypatch, node):
-    monkeypatch.setattr(node.upgrades, "behind", lambda level: ["s9"] if level >= Level.V0_5 else [])
-
-
-def test_values_count_once_all_members_have_0_5_and_then_keep_0_4_out(monkeypatch):
-    cluster, leader = started(3, Echo)
-    cluster.run(0.5)
-    with monkeypatch.context() as patch:
-        with_a_member_of_0_4(patch, leader)
-        assert [call(cluster, b"one", node=node, values=b"v") for node in cluster.running()] == [b"a 1"] * 3
-        cluster.run(0.5)
-        assert {node.upgrades.active_level for node in cluster.running()} == {Level.V0_4}
-    assert [call(cluster, b"one", values=b"v"), call(cluster, b"two", values=b"v")] == [b"a 1", b"a 2"]
-    cluster.run(0.5)
-    assert {node.upgrades.active_level for node in cluster.running()} == {Level.V0_5}
-    assert call(cluster, b"two", b"b", node=follower(cluster), values=b"v") == b"a 2"
-
-
-def test_the_leader_refuses_values_from_a_server_that_overlooks_a_member_of_0_4(monkeypatch):
-    cluster, leader = started(3, Echo, forward_timeout=500)
-    cluster.run(0.5)
-    call(cluster, b"one")
-    with_a_member_of_0_4(monkeypatch, leader)
-    monkeypatch.setattr(follower(cluster).upgrades, "all_know", lambda level: True)
-    assert isinstance(call(cluster, b"two", node=follower(cluster), values=b"v"), NotLeader | OutcomeUnknown)
-    assert not leader.sessions.idempotency.has_values
 
 
 def test_a_refusal_after_an_unknown_outcome_does_not_say_that_nothing_was_done():

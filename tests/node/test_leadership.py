@@ -13,7 +13,6 @@ from tests.support.seeds import seeds
 from tests.support.watched import Watched
 from txraft.admin.operations.operations import Operations
 from txraft.core.change import Change
-from txraft.core.messages import AppendEntriesResponse, TimeoutNow
 from txraft.node import leadership, slow_leader
 from txraft.testing.checks.endings import Endings
 from txraft.testing.faults.profiles import PROFILES
@@ -35,30 +34,18 @@ def short_waits(monkeypatch):
 
 
 class Ranked(Cluster):
-    """Its servers have `priorities`, in the order of their ids. Those in `mute` speak as release 0.3 does."""
+    """Its servers have `priorities`, in the order of their ids."""
 
-    def __init__(self, *priorities, mute=(), seed=1, **settings):
+    def __init__(self, *priorities, seed=1, **settings):
         super().__init__(seed, len(priorities), **settings)
         self.segment_bytes = 1 << 18
-        self._priorities, self._mute = dict(zip(self.ids, priorities, strict=True)), mute
+        self._priorities = dict(zip(self.ids, priorities, strict=True))
         self.record.compares, self.record.skews = True, {}
         self.start()
         self.elect()
 
     def _node_settings(self, server):
         return attrs.evolve(super()._node_settings(server), leader_priority=self._priorities[server.server_id])
-
-    def _start(self, server):
-        super()._start(server)
-        if server.server_id in self._mute:
-            send = server.transport.send
-
-            def send_as_old(receiver, message):
-                if isinstance(message, AppendEntriesResponse):
-                    message.readiness = message.priority = 0
-                send(receiver, TimeoutNow(message.term) if isinstance(message, TimeoutNow) else message)
-
-            server.transport.send = send_as_old
 
 
 def leader_id(cluster):
@@ -441,33 +428,6 @@ def test_priorities_keep_every_promise_of_the_simulation(seed, monkeypatch):
     monkeypatch.setattr(Cluster, "_node_settings", ranked)
     monkeypatch.setattr(Endings, "_require_stable_leader", best_leads_and_stays)
     assert run_seed(seed).leaders
-
-
-# -- earlier releases
-
-
-def test_a_server_that_says_nothing_does_not_take_over_but_is_a_successor():
-    cluster = Ranked(0, 5, 0, mute=("s2",))
-    leader = let_lead(cluster, "s1")
-    assert leaders_during(cluster, 3 * STEADY_S) == ["s1"]
-    leader.succession.leave()
-    assert leaders_during(cluster, 0.5) == ["s1", "s2"]
-
-
-def test_a_server_that_says_that_it_is_ready_comes_before_one_that_says_nothing():
-    cluster = Ranked(1, 1, 1, mute=("s2",))
-    let_lead(cluster, "s1").succession.leave()
-    assert leaders_during(cluster, 0.5) == ["s1", "s3"]
-
-
-def test_the_speed_of_a_server_that_says_nothing_does_not_count():
-    """It may be replaying other commands."""
-    cluster = Ranked(1, 1, mute=("s2",))
-    let_lead(cluster, "s1")
-    charge(cluster, "s1", b"x", 0.04)
-    charge(cluster, "s2", b"x", 0.001)
-    keep_writing(cluster, "s1")
-    assert leaders_during(cluster, 6) == ["s1"]
 
 
 # -- preferred servers

@@ -92,7 +92,7 @@ def said_of_growth(case: SynchronousTestCase) -> list[str]:
     said: list[str] = []
 
     def observe(event: Any) -> None:
-        if "txraft.node.snapshots.keeper" in event["log_namespace"]:
+        if "txraft.node.snapshots.log_limit" in event["log_namespace"]:
             said.append(str(formatEvent(event)))
 
     globalLogPublisher.addObserver(observe)

@@ -1,11 +1,8 @@
 """Servers join, or return to, a simulated cluster whose members have moved."""
 
-import attrs
 import pytest
 
 from txraft.core.change import Change
-from txraft.errors import ChangeFailed
-from txraft.formats.codec import decode_hello, encode_hello
 from txraft.testing.world.cluster import Cluster
 
 THREE = ("s1", "s2", "s3")
@@ -157,18 +154,3 @@ def test_a_member_that_has_missed_moves_continues_to_catch_up_under_the_next_mov
     assert not returned.membership.addresses
     cluster.crash("s3")
     assert catches_up(cluster)
-
-
-@pytest.mark.parametrize(("version", "has_advice"), [("0.9.0", True), ("0.11.0", True), ("0.12.0", False)])
-def test_a_moved_leader_advises_a_transfer_only_for_a_server_of_an_earlier_release(version, has_advice):
-    cluster = begun()
-    move(cluster, "s1")
-    lead(cluster, "s1")
-    cluster.start("s4")
-    transport = cluster.servers["s4"].transport
-    hello_to = transport.hello_to
-    transport.hello_to = lambda name: encode_hello(attrs.evolve(decode_hello(hello_to(name)), version=version))
-    cluster.network.cut("s4", "s1")
-    error = change(cluster, voters=("s4",)).value
-    assert isinstance(error, ChangeFailed)
-    assert ("transfer leadership to a server that hasn't moved" in str(error)) == has_advice

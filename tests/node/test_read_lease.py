@@ -11,7 +11,6 @@ from twisted.internet.selectreactor import SelectReactor
 
 from tests.support.nodes import Outcome, started
 from tests.support.seeds import seeds
-from txraft.core.levels import Level
 from txraft.errors import NotLeader
 from txraft.node.requests.waiters import PortWaiter
 from txraft.testing.faults.kinds import DRIFTS
@@ -285,24 +284,6 @@ def test_a_lease_that_ends_between_two_heartbeats_is_reported():
     _, leader = leasing(80)
     assert "read_lease=80ms expires between two heartbeats" in remarks(leader)[0]
     assert remarks(started(1, read_lease=80)[1]) == []
-
-
-def test_it_stays_off_beside_an_earlier_release_and_then_keeps_that_out():
-    cluster = Cluster(seed=1, read_lease=100)
-    cluster.servers["s1"].is_old = True
-    cluster.start()
-    cluster.elect().transfer_leadership("s2")
-    cluster.run(2)
-    assert lengths(cluster) == {0}
-    assert remarks(cluster.node("s2")) == [
-        "read_lease stays off until all members are up and run txraft 0.8 or later: s1."
-    ]
-    cluster.servers["s1"].is_old = False
-    restart(cluster, "s1")
-    assert cluster.run_until(lambda: lengths(cluster) == {100})
-    restart(cluster, "s3", read_lease=None)
-    cluster.run(0.1)
-    assert {node.upgrades.active_level for node in cluster.running()} == {Level.V0_8}
 
 
 def test_it_outlasts_a_snapshot_and_a_restart_of_all():

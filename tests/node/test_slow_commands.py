@@ -176,18 +176,6 @@ def test_a_follower_with_a_backlog_of_slow_commands_votes_when_its_leader_dies()
     assert cluster.node(behind_id).raft.applied_index < 100
 
 
-def test_a_restarted_follower_makes_the_leaders_reads_wait_for_all_that_it_may_have_shared():
-    cluster, leader_id, followers = led()
-    propose(cluster, leader_id, b"quick")
-    cluster.run(0.5)
-    leader = cluster.node(leader_id).raft
-    assert leader.leader().reads.min_index < leader.log.last_index
-    last_index = leader.log.last_index
-    cluster.crash(followers[0])
-    cluster.start(followers[0])
-    assert cluster.run_until(lambda: leader.leader().reads.min_index == last_index, 2)
-
-
 def test_followers_that_were_much_slower_than_their_leader_elect_one_as_soon_as_they_are_idle():
     cluster, leader_id, followers = led()
     slow_down(cluster, **{leader_id: 1.0}, **dict.fromkeys(followers, 4.0))

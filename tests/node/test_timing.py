@@ -48,12 +48,3 @@ def test_nothing_is_said_after_the_correction() -> None:
     cluster.elect()
     cluster.run(1)
     assert [node.status().waiting_for for node in cluster.running()] == [()] * 3
-
-
-def test_a_server_of_an_earlier_version_says_nothing_about_its_times() -> None:
-    cluster = MixedCluster()
-    cluster.servers["s1"].is_old = True
-    cluster.start()
-    cluster.elect()
-    cluster.run(1)
-    assert [node.status().waiting_for for node in cluster.running()] == [(SENTENCE,), (), ()]

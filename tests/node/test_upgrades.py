@@ -3,9 +3,10 @@
 from __future__ import annotations
 
 import attrs
+import pytest
 
 from txraft.core.change import Change
-from txraft.core.levels import Level
+from txraft.core.levels import CURRENT, OLDEST_PEER
 from txraft.formats.codec import decode_hello, encode_hello
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
@@ -97,52 +98,67 @@ def test_an_upgrade_that_was_lost_is_proposed_again():
     assert versions(cluster) == {VERSION}
 
 
-def test_checksums_wait_for_a_member_that_runs_0_2(monkeypatch):
-    """`is_old` alone is release 0.1, which is behind at every level."""
+@pytest.fixture
+def previous(monkeypatch):
+    """The ids of the servers whose handshake states the previous release's level."""
+    server_ids: set[str] = set()
     hello_to = SimulatedTransport.hello_to
 
-    def hello_of_0_2(transport, receiver_id):
-        return encode_hello(attrs.evolve(decode_hello(hello_to(transport, receiver_id)), knows_users=True))
+    def hello(transport, receiver_id):
+        found = decode_hello(hello_to(transport, receiver_id))
+        return encode_hello(attrs.evolve(found, level=OLDEST_PEER) if found.server_id in server_ids else found)
 
-    monkeypatch.setattr(SimulatedTransport, "hello_to", hello_of_0_2)
+    monkeypatch.setattr(SimulatedTransport, "hello_to", hello)
+    return server_ids
+
+
+def test_only_the_leader_knows_when_the_last_member_has_this_release(previous):
+    previous.add("s3")
     cluster = Cluster()
-    cluster.servers["s3"].is_old = True
+    cluster.start()
+    cluster.elect().transfer_leadership("s1")
+    cluster.run(1)
+    assert all(node.upgrades.all_know(OLDEST_PEER) for node in cluster.running())
+    assert (cluster.node("s1").upgrades.behind(CURRENT), cluster.node("s1").upgrades.all_know(CURRENT)) == (
+        ["s3"],
+        False,
+    )
+    cluster.crash("s3")
+    previous.clear()
+    cluster.start("s3")
+    cluster.run(1)
+    assert [node.upgrades.all_know(CURRENT) for node in cluster.running()] == [True, False, False]
+
+
+def test_a_state_that_records_this_level_keeps_the_previous_release_out(previous, monkeypatch):
+    cluster = Cluster(machine=KeyValueMachine)
     cluster.start()
     cluster.elect()
-    # So that a server of this release leads.
     cluster.crash("s3")
+    monkeypatch.setattr(KeyValueMachine, "txraft_level", CURRENT)
     cluster.run(1)
-    leader = cluster.elect()
+    previous.add("s3")
     cluster.start("s3")
-    leader.propose(b"x")
     cluster.run(1)
-    assert (leader.upgrades.behind(Level.V0_2), leader.upgrades.behind(Level.V0_3)) == ([], ["s3"])
-    assert [node.upgrades.active_level for node in cluster.running()] == [Level.V0_2] * 3
-    assert not any(node.raft.log.chain.last for node in cluster.running())
+    assert f"'s3' runs a release of txraft before {CURRENT.release}" in cluster.servers["s3"].transport.refusal
 
 
-def test_checksums_begin_when_the_last_member_is_upgraded_and_then_stay():
+def test_checksums_and_elapsed_time_begin_without_a_member_and_then_stay():
     cluster = Cluster()
-    cluster.servers["s3"].is_old = True
     cluster.start()
-    cluster.elect()
-    cluster.run(1)
-    assert [node.raft.snapshot_meta().chain for node in cluster.running()] == [b""] * 3, "release 0.2 can read it"
-    assert not any(node.upgrades.all_know(Level.V0_3) for node in cluster.running())
+    assert cluster.run_until(lambda: all(node.raft.log.last_index for node in cluster.running()))
     cluster.crash("s3")
-    cluster.servers["s3"].is_old = False
-    cluster.start("s3")
+    cluster.elect().propose(b"x")
     cluster.run(1)
     [checksum] = {node.raft.log.chain.last for node in cluster.running()}
-    assert checksum
+    assert checksum and all(node.raft.log.last_elapsed_ms for node in cluster.running())
     cluster.node("s1").take_snapshot()
     cluster.run(1)
-    for server_id in cluster.ids:
+    for server_id in ("s1", "s2"):
         cluster.crash(server_id)
     for server_id in ("s1", "s2"):
         cluster.start(server_id)
-        assert cluster.node(server_id).upgrades.all_know(Level.V0_3), "from the snapshot, or from the log"
-        assert cluster.node(server_id).raft.log.chain.last == checksum
+        assert cluster.node(server_id).raft.log.chain.last == checksum, "from the snapshot, or from the log"
 
 
 def new_snapshot_formats(cluster: Cluster) -> set[int]:
@@ -154,18 +170,9 @@ def new_snapshot_formats(cluster: Cluster) -> set[int]:
     return {int.from_bytes(disk.read_file(snapshot_paths(disk, "/data/snapshots")[-1])[16:20]) for disk in disks}
 
 
-def test_snapshots_get_format_4_when_the_last_member_is_upgraded():
-    """An earlier release can't read it, and may need any server's snapshot."""
-    cluster = Cluster(machine=KeyValueMachine)
-    for server in cluster.servers.values():
-        server.machine_id = "kv/4"
-    cluster.servers["s3"].is_old, cluster.servers["s3"].machine_id = True, "kv/3"
+def test_snapshots_have_the_newest_format_whatever_the_machine_is():
+    cluster = Cluster()
     cluster.start()
-    cluster.elect().propose(pack_set(b"a", b"1"))
+    cluster.elect().propose(b"x")
     cluster.run(1)
-    assert max(new_snapshot_formats(cluster)) < 4
-    cluster.crash("s3")
-    cluster.servers["s3"].is_old, cluster.servers["s3"].machine_id = False, "kv/4"
-    cluster.start("s3")
-    cluster.run(2)
     assert new_snapshot_formats(cluster) == {4}

@@ -10,8 +10,7 @@ from twisted.internet.defer import Deferred, execute
 from twisted.internet.task import deferLater
 from twisted.logger import capturedLogs, formatEvent
 
-from txraft.core.levels import Level
-from txraft.errors import NotLeader, UserRefused
+from txraft.errors import NotLeader
 from txraft.frontend.logins import WRONG_S, Logins
 from txraft.interfaces import SnapshotWay
 from txraft.node import RaftNode
@@ -167,33 +166,6 @@ def test_a_snapshot_ends_the_login_of_a_user_that_was_removed_and_added_again():
     assert away.status().snapshots.received == 1
     assert found == [(None, BOB)]
     cluster.stop()
-
-
-def test_users_wait_until_every_member_can_read_them():
-    cluster = Cluster(seed=1)
-    cluster.servers["s3"].is_old = True
-    cluster.start()
-    leader = cluster.elect()
-    logins = with_logins(leader, cluster)
-    with pytest.raises(UserRefused, match="s3 must first run this version"):
-        logins.change(UserChange.adding(ALICE))
-    cluster.crash("s3")
-    cluster.servers["s3"].is_old = False
-    cluster.start("s3")
-    cluster.run(3)
-    assert outcome(cluster, logins.change(UserChange.adding(ALICE))) is None
-
-
-def test_no_user_is_denied_scripts_until_all_servers_know_that_right(monkeypatch):
-    cluster, leader, logins = started()
-    outcome(cluster, logins.change(UserChange.adding(ALICE)))
-    monkeypatch.setattr(leader.upgrades, "all_know", lambda level: level < Level.V0_3)
-    monkeypatch.setattr(leader.upgrades, "behind", lambda level: ["s3"] * (level == Level.V0_3))
-    assert outcome(cluster, logins.change(UserChange(ChangeKind.CHANGE, "alice", may_write=True))) is None
-    with pytest.raises(UserRefused, match="s3 must first run this version"):
-        logins.change(UserChange(ChangeKind.CHANGE, "alice", may_run_scripts=False))
-    # 0.2 refuses an entry or snapshot with any higher flag.
-    assert UserChange.adding(ALICE).encode()[2] < 16
 
 
 def test_only_the_leader_changes_users():

@@ -30,7 +30,6 @@ SHORT_LIST = (
     "tests/releases/test_files_of_",
     "tests/releases/test_entries_of_",
     "tests/releases/test_surface.py",
-    "tests/releases/test_moved.py",
     "tests/releases/test_own_classes.py",
     # With real processes: the README, kill -9, membership, a deployment, a token, a backup, TLS, and the last release.
     "tests/process/manual/test_readme.py",

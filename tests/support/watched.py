@@ -14,15 +14,13 @@ from txraft.testing.world.cluster import Cluster
 
 
 class Watched(Cluster):
-    """`leader_id` and `followers` are those after the start. The server `old` has an earlier release."""
+    """`leader_id` and `followers` are those after the start."""
 
-    def __init__(self, old: str = "", **options: Any) -> None:
+    def __init__(self, **options: Any) -> None:
         super().__init__(**{"seed": 1} | options)
         self.segment_bytes = 1 << 18
         self.operations: dict[str, Operations] = {}
         self.monitors: dict[str, Monitor] = {}
-        if old:
-            self.servers[old].is_old = True
         self.start()
         self.leader_id = self.elect().settings.server_id
         self.followers = [server_id for server_id in self.ids if server_id != self.leader_id]
@@ -33,8 +31,6 @@ class Watched(Cluster):
         for server_id in server_ids or self.ids:
             server = self.servers[server_id]
             operations = self.operations[server_id] = Operations(server.node, seconds=server.clock.seconds)
-            if server.is_old:
-                continue
             self.monitors[server_id] = Monitor(operations.health, operations.history, server.clock, self.clock.seconds)
             self.monitors[server_id].startService()
 
