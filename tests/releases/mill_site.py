@@ -19,8 +19,6 @@ from tests.support.real_servers import Server, last_term_as_leader
 from tests.support.releases import server_command
 from tests.support.rollouts import installed
 
-NEIGHBOUR = CLIENT + 1
-"""The number of a host that reaches the servers' own addresses."""
 PROGRAMS = pathlib.Path(__file__).with_name("mill_programs.py")
 
 _MACHINE = """\
@@ -106,7 +104,7 @@ class Site:
     """
 
     def __init__(self, directory: pathlib.Path, stack: contextlib.ExitStack, release: pathlib.Path, *settings: str):
-        self.hosts = stack.enter_context(Hosts(NEIGHBOUR, round_trip_ms=0.2))
+        self.hosts = stack.enter_context(Hosts(CLIENT, round_trip_ms=0.2))
         self.processes: dict[int, subprocess.Popen[bytes]] = {}
         self.directory = directory
         self._packages = directory / "site-packages"
@@ -164,12 +162,10 @@ class Site:
         return self._run([sys.executable, "-c", _PRINT_BACKUP, name]).splitlines()
 
     def program(self, kind: str, name: str, release: pathlib.Path = ROOT) -> Program:
-        """Start a program. One of an earlier release gets the servers' own addresses, because it needs them."""
-        host = CLIENT if release == ROOT else NEIGHBOUR
-        addresses = ADDRESS if release == ROOT else ",".join(map(Hosts.address, SERVERS))
-        command = [sys.executable, "-P", PROGRAMS, kind, name, addresses]
+        """Start a program with the client of a release."""
+        command = [sys.executable, "-P", PROGRAMS, kind, name, ADDRESS]
         path = self.directory / f"{name}.calls"
         with open(path, "wb") as output, open(path.with_suffix(".errors"), "wb") as errors:
             streams = {"stdin": subprocess.PIPE, "stdout": output, "stderr": errors}
-            process = self.hosts.start(host, command, cwd=self.directory, env=self._environment(release), **streams)
+            process = self.hosts.start(CLIENT, command, cwd=self.directory, env=self._environment(release), **streams)
         return Program(process, path)

@@ -1,41 +1,34 @@
-"""Three real servers of an earlier release are upgraded one by one, while a client writes."""
+"""Three real servers of the previous release are upgraded one by one, while clients of both releases write."""
 
 from __future__ import annotations
 
-import contextlib
+import functools
 import importlib
 import itertools
-import json
 import pathlib
 import re
 import shutil
 import signal
 import threading
-import urllib.request
 from datetime import timedelta
 
 import pytest
-import redis
 
 import txraft
 from tests.releases import bakery, mill_site
+from tests.releases.upgrading import Caller, OldClient, Servers, checked_out, output_of
 from tests.support import balancer
 from tests.support.hosts import Hosts
 from tests.support.processes import (
     DEADLINE_S,
-    RAFTCTL,
-    ask,
     free_ports,
-    run,
-    started,
     terminate,
     wait_until,
 )
-from tests.support.real_servers import Writer, assert_all_is_there, three_servers
-from tests.support.releases import check_out, numbers_of, post_with_key, server_command, since
+from tests.support.real_servers import Writer, assert_all_is_there
+from tests.support.releases import PREVIOUS, post_with_key
 from tests.support.rollouts import LOGGED_ALARM
 from txraft.client import connect
-from txraft.parts import Coordinator
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -44,108 +37,10 @@ WORKS = pathlib.Path(__file__).parent / "data" / "0.4" / "works.py"
 YARDS = pathlib.Path(__file__).parent / "data" / "0.5"
 
 
-@pytest.fixture(scope="module")
+@pytest.fixture(params=[pytest.param(PREVIOUS, id="last")])
 def release(request, tmp_path_factory):
-    """A directory with the packages of a release, from the repository's history. It is named like the release."""
-    directory = tmp_path_factory.mktemp("release") / request.param
-    directory.mkdir()
-    return check_out(request.param, directory)
-
-
-class Servers:
-    """Each runs the release or this checkout. A snapshot leaves nothing of the log."""
-
-    def __init__(self, directory, stack, release, *settings, port_key="kv_port"):
-        self.all = three_servers(directory, "log_keep_entries=0", *settings, port_key=port_key)
-        self._admin_ports = dict(zip((server.rpc_port for server in self.all), free_ports(3), strict=True))
-        self._stack, self._release = stack, release
-        self.old_snapshot_format = 4 if numbers_of(release.name) >= (0, 4) else 3
-        self.old_shows_versions = numbers_of(release.name) >= (0, 3)
-        for server in self.all:
-            path = server.directory / "raft.conf"
-            path.write_text(path.read_text().replace("_port=off", f"_port={self._admin_ports[server.rpc_port]}"))
-
-    def start_old(self, server):
-        command = server_command(self._release, *server.paths)
-        server.process = self._stack.enter_context(started(command, server.directory))
-
-    def start_new(self, server):
-        server.start(self._stack)
-
-    def ask(self, server, route, body=None):
-        """Return the answer of the admin port; None if it refuses or is down. `raftctl` would take much longer."""
-        url = f"http://127.0.0.1:{self._admin_ports[server.rpc_port]}/v1/{route}"
-        data = None if body is None else json.dumps(body).encode()
-        request = urllib.request.Request(url, data, {"Content-Type": "application/json"})
-        try:
-            with urllib.request.build_opener(urllib.request.ProxyHandler({})).open(request, timeout=10) as answer:
-                return json.load(answer)
-        except OSError:
-            return None
-
-    def admin_address(self, server):
-        return f"127.0.0.1:{self._admin_ports[server.rpc_port]}"
-
-    def status(self, server):
-        """Return the server's status; an empty one while it doesn't answer."""
-        return self.ask(server, "status") or {"applied_index": 0, "role": ""}
-
-    def snapshot_format(self, server):
-        """Let a server take a snapshot, and return the version in that file's header."""
-        wait_until(lambda: self.ask(server, "snapshot", {}), "the server takes a snapshot")
-        return int.from_bytes(max(server.directory.glob("*/snapshots/*.snapshot")).read_bytes()[16:20])
-
-    def let_lead(self, server):
-        def leads():
-            for other in self.all:
-                if other is not server and self.status(other)["role"] == "leader":
-                    self.ask(other, "transfer", {"server": f"127.0.0.1:{server.rpc_port}"})
-            return self.status(server)["role"] == "leader"
-
-        wait_until(leads, "the server leads")
-
-    def wait_until_equal(self):
-        """Wait for a comparison of the replicas that is newer than this call, and finds all three equal."""
-        index = max(self.status(server)["applied_index"] for server in self.all)
-
-        def are_equal():
-            for server in self.all:
-                status = self.status(server)
-                found = status.get("comparison", {})
-                if found.get("result") == "equal" and found["index"] >= index and len(found["equal"]) == 3:
-                    return True
-                if status["role"] == "leader":
-                    self.ask(server, "check", {})
-            return False
-
-        wait_until(are_equal, "the replicas are found equal")
-
-    def wait_until_all_serve(self):
-        """Wait until each server says that all three run the active code, and that nothing is wrong."""
-
-        def is_well(server):
-            health = self.ask(server, "health") or {"servers": []}
-            serving = [row["has_active_code"] for row in health["servers"]]
-            return serving == [True] * 3 and not health["verdict"]["problems"]
-
-        wait_until(lambda: all(map(is_well, self.all)), "all servers run the active code")
-
-    def restart_behind_the_log(self, server, start, writer):
-        """Stop a follower, and start it when only a snapshot can help it. Wait until it has caught up."""
-        terminate(server.process)
-        others = [other for other in self.all if other is not server]
-        last_index = max(self.status(other)["last_index"] for other in others)
-        writer.has_gone_on()
-
-        def is_gone_from(other):
-            self.ask(other, "snapshot", {})
-            return self.status(other)["first_index"] > last_index + 1
-
-        for other in others:
-            wait_until(lambda other=other: is_gone_from(other), "a snapshot replaces the log")
-        goal = self.status(others[0])["applied_index"]
-        start(server)
-        wait_until(lambda: self.status(server)["applied_index"] > goal, "the follower restores a snapshot")
+    """The directory of the previous release."""
+    return checked_out(request.param, tmp_path_factory)
 
 
 def upgrade(servers, writer, while_mixed=lambda: None):
@@ -161,10 +56,10 @@ def upgrade(servers, writer, while_mixed=lambda: None):
     servers.let_lead(c)
     servers.restart_behind_the_log(a, servers.start_new, writer)
     while_mixed()
-    members = run([*RAFTCTL, "members", "--config", "raft.conf"], c.directory)
-    assert (members.returncode, members.stderr) == (0, ""), "today's raftctl understands an old server"
-    if servers.old_shows_versions:
-        assert txraft.__version__ in members.stdout.split(), "an old server understands today's version"
+    for server, raftctl_release in [(c, None), (a, servers.release)]:
+        status, members = servers.raftctl(server, "members", release=raftctl_release)
+        versions = [members.count(f" {version} ") for version in (f"{PREVIOUS}.0", txraft.__version__)]
+        assert (status, versions) == (0, [2, 1]), "each raftctl understands a server of the other release"
     servers.let_lead(a)
     servers.restart_behind_the_log(b, servers.start_old, writer)
     while_mixed()
@@ -172,17 +67,14 @@ def upgrade(servers, writer, while_mixed=lambda: None):
     c.kill()
     writer.has_gone_on()
     servers.start_new(c)
-    assert servers.snapshot_format(a) <= servers.old_snapshot_format
     terminate(b.process)
     writer.has_gone_on()
     servers.start_new(b)
     writer.has_gone_on()
     servers.wait_until_equal()
-    wait_until(lambda: servers.snapshot_format(a) == 4, "snapshots get the new format")
-    assert not any("Replicas#error" in (each.directory / "output").read_text() for each in servers.all)
+    assert not any("Replicas#error" in output_of(each) for each in servers.all)
 
 
-@pytest.mark.parametrize("release", since("0.1"), indirect=True)
 def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stack, release):
     servers = Servers(tmp_path, stack, release)
     for server in servers.all:
@@ -193,70 +85,13 @@ def test_no_write_is_lost_and_snapshots_pass_between_the_releases(tmp_path, stac
     assert_all_is_there(servers.all, writer.stop())
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("release", ["0.7"], indirect=True)
-def test_a_read_lease_begins_with_the_last_upgrade_and_keeps_the_old_release_out(tmp_path, stack, release):
-    servers = Servers(tmp_path, stack, release)
-    *new, old = servers.all
-    for server in new:
-        with open(server.directory / "raft.conf", "a") as file:
-            file.write("read_lease=100ms\n")
-        servers.start_new(server)
-    servers.start_old(old)
-    servers.let_lead(new[0])
-    writer = Writer(servers.all)
-    stack.callback(writer.stop)
-    writer.has_gone_on()
-    status = servers.status(new[0])
-    assert status["read_lease_ms"] == 0 and "read_lease stays off" in " ".join(servers.ask(new[0], "why")["notes"])
-    terminate(old.process)
-    before = shutil.copytree(old.directory / "raft-data", tmp_path / "before")
-    servers.start_new(old)
-    wait_until(lambda: all(servers.status(each).get("read_lease_ms") == 100 for each in servers.all), "the lease is on")
-    writer.has_gone_on()
-    terminate(old.process)
-    shutil.rmtree(old.directory / "raft-data")
-    before.rename(old.directory / "raft-data")
-    servers.start_old(old)
-    assert old.process.wait(DEADLINE_S) == 1
-    assert "install txraft 0.8 or later" in (old.directory / "output").read_text()
-
-
-class Caller:
-    """Like `Writer`, for a typed machine. It calls a function again and again, and keeps the results."""
-
-    def __init__(self, call, pause_s=0.005):
-        self.results, self.errors = [], []
-        self._call, self._pause_s, self._stopping = call, pause_s, threading.Event()
-        self._thread = threading.Thread(target=self._work, daemon=True)
-        self._thread.start()
-
-    def _work(self):
-        try:
-            while not self._stopping.wait(self._pause_s):
-                self.results.append(self._call())
-        except Exception as error:
-            self.errors.append(error)
-
-    def has_gone_on(self):
-        goal = len(self.results) + 15
-        wait_until(lambda: len(self.results) >= goal or self.errors, "more calls")
-        assert not self.errors
-
-    def stop(self):
-        self._stopping.set()
-        self._thread.join()
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("release", ["0.3"], indirect=True)
 def test_each_call_of_a_typed_machine_with_parts_is_applied_once(tmp_path, stack, release, monkeypatch):
     monkeypatch.syspath_prepend(DEPOT.parent)
     servers = Servers(tmp_path, stack, release, "state_machine=depot:Depot", port_key="client_port")
     for server in servers.all:
         shutil.copy(DEPOT, server.directory)
         servers.start_old(server)
-    addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers.all)
+    addresses = servers.client_addresses
     machine = stack.enter_context(connect(importlib.import_module("depot").Depot, addresses, timeout=DEADLINE_S))
     token = machine.locks.acquire("report", "claim", timedelta(hours=1))
     caller = Caller(lambda: machine.mails.put("a mail") and machine.add(1))
@@ -293,7 +128,6 @@ def send_mails(machine, errors):
         errors.append(error)
 
 
-@pytest.mark.parametrize("release", since("0.4"), indirect=True)
 def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, stack, release, monkeypatch):
     monkeypatch.syspath_prepend(WORKS.parent)
     servers, api_ports = Servers(tmp_path, stack, release, "state_machine=works:Works", port_key="client_port"), []
@@ -303,14 +137,15 @@ def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, s
             file.write(f"api_port={port}\n")
         shutil.copy(WORKS, server.directory)
         servers.start_old(server)
-    addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers.all)
+    addresses = servers.client_addresses
     machine = stack.enter_context(connect(importlib.import_module("works").Works, addresses, timeout=DEADLINE_S))
-    numbers = itertools.count()
+    old_client = OldClient(stack, release, servers.all[0].directory, "works:Works", addresses)
+    clients, numbers = [machine.order, functools.partial(old_client.call, "order")], itertools.count()
 
     def order_twice():
         """Also repeat an earlier key, whose answer may have come in the other release's snapshot."""
         number = next(numbers)
-        ids = machine.order(f"call {number}"), order_with_key(api_ports, number)
+        ids = clients[number % 2](f"call {number}"), order_with_key(api_ports, number)
         return *ids, order_with_key(api_ports, number // 2)
 
     caller = Caller(order_twice, pause_s=0.02)
@@ -325,63 +160,89 @@ def test_rows_jobs_and_idempotency_keys_count_once_during_an_upgrade(tmp_path, s
     worker.join(DEADLINE_S)
     assert caller.errors == []
     assert caller.results == [(2 * n + 1, 2 * n + 2, n // 2 * 2 + 2) for n in range(count // 2)]
-    assert machine.counts() == (count, count)
+    assert machine.counts() == (*old_client.call("counts"),) == (count, count)
     mails = [f"'Thank you, {way} {number}'" for number in range(count // 2) for way in ("call", "key")]
     assert sorted(each for each in machine.contents() if each.startswith("'Thank")) == sorted(mails)
     servers.wait_until_equal()
 
 
+class Bakeries(Servers):
+    """Servers with the project of `bakery.py` and a read lease."""
+
+    def __init__(self, directory, stack, release, kind):
+        settings = f"state_machine={bakery.MACHINES[kind]}", "read_lease=100ms"
+        super().__init__(directory, stack, release, *settings, port_key=bakery.port_key(kind))
+        for server in self.all:
+            server.paths = (bakery.install(server.directory),)
+        self._client = bakery.client(kind, [server.client_port for server in self.all], stack)
+        self._names = map(str, itertools.count())
+
+    def order_and_read(self):
+        name = next(self._names)
+        price = self._client.order(name)
+        assert self._client.book()[name] == price, "a query sees each acknowledged command"
+        return price
+
+    def wait_until_well(self):
+        self.wait_until_all_serve()
+        wait_until(lambda: all(self.status(each).get("read_lease_ms") == 100 for each in self.all), "a lease")
+
+    def deploy(self, starts, caller, **prices):
+        """Install new prices. `starts` has a server and its start method for each step. The last server is killed."""
+        *standbys, (last, start_last) = starts
+        old_price = caller.results[-1]
+        for server, start in standbys:
+            terminate(server.process)
+            goal = self.status(last)["applied_index"]
+            bakery.install(server.directory, **prices)
+            start(server)
+            wait_until(lambda: self.status(server)["applied_index"] > goal, "it has caught up")  # noqa: B023
+        caller.has_gone_on()
+        assert caller.results[-1] == old_price, "a standby passes its calls to the old code"
+        last.kill()
+        bakery.install(last.directory, **prices)
+        start_last(last)
+        self.wait_until_all_serve()
+        caller.has_gone_on()
+
+    def assert_past_is_kept(self, caller, prices):
+        caller.stop()
+        assert (caller.errors, [price for price, _ in itertools.groupby(caller.results)]) == ([], prices)
+        assert self._client.book() == {str(name): price for name, price in enumerate(caller.results)}
+        self.wait_until_equal()
+        assert [LOGGED_ALARM.findall(output_of(each)) for each in self.all] == [[]] * 3
+
+
 @pytest.mark.parametrize("kind", bakery.MACHINES)
-@pytest.mark.parametrize("release", since("0.7"), indirect=True)
 def test_an_installed_project_stays_active_in_an_upgrade_and_its_next_deployment_keeps_the_past(
     tmp_path, stack, release, kind
 ):
-    has_lease = numbers_of(release.name) >= (0, 8)
-    settings = [f"state_machine={bakery.MACHINES[kind]}", *["read_lease=100ms"] * has_lease]
-    servers = Servers(tmp_path, stack, release, *settings, port_key=bakery.port_key(kind))
+    servers = Bakeries(tmp_path, stack, release, kind)
     for server in servers.all:
-        server.paths = (bakery.install(server.directory),)
         servers.start_old(server)
     servers.wait_until_all_serve()
-    client, names = bakery.client(kind, [server.client_port for server in servers.all], stack), itertools.count()
-
-    def order_and_read():
-        name = str(next(names))
-        price = client.order(name)
-        assert client.book()[name] == price, "a query sees each acknowledged command"
-        return price
-
-    def wait_until_well():
-        servers.wait_until_all_serve()
-        if has_lease:
-            wait_until(lambda: all(servers.status(each).get("read_lease_ms") == 100 for each in servers.all), "a lease")
-
-    caller = Caller(order_and_read)
+    caller = Caller(servers.order_and_read)
     stack.callback(caller.stop)
-    upgrade(servers, caller, wait_until_well)
-    wait_until_well()
+    upgrade(servers, caller, servers.wait_until_well)
+    servers.wait_until_well()
+    servers.deploy([(server, servers.start_new) for server in servers.all], caller, net=200, fee=15)
+    servers.assert_past_is_kept(caller, [110, 235])
 
-    def deploy(server):
-        bakery.install(server.directory, net=200, fee=15)
-        servers.start_new(server)
 
-    *others, last = servers.all
-    for server in others:
-        terminate(server.process)
-        goal = servers.status(last)["applied_index"]
-        deploy(server)
-        wait_until(lambda server=server, goal=goal: servers.status(server)["applied_index"] > goal, "it has caught up")
+@pytest.mark.parametrize("kind", bakery.MACHINES)
+def test_a_deployment_in_a_mixed_cluster_keeps_the_past(tmp_path, stack, release, kind):
+    """Each release runs the old code once, while a standby of the other release passes calls to it."""
+    servers = Bakeries(tmp_path, stack, release, kind)
+    starts = [*zip(servers.all, [servers.start_new, servers.start_old, servers.start_old], strict=True)]
+    for server, start in starts:
+        start(server)
+    servers.wait_until_well()
+    caller = Caller(servers.order_and_read)
+    stack.callback(caller.stop)
     caller.has_gone_on()
-    assert {*caller.results} == {110}, "a standby passes its calls to the old code"
-    last.kill()
-    deploy(last)
-    servers.wait_until_all_serve()
-    caller.has_gone_on()
-    caller.stop()
-    assert (caller.errors, [price for price, _ in itertools.groupby(caller.results)]) == ([], [110, 235])
-    assert client.book() == {str(name): price for name, price in enumerate(caller.results)}
-    servers.wait_until_equal()
-    assert [LOGGED_ALARM.findall((each.directory / "output").read_text()) for each in servers.all] == [[]] * 3
+    servers.deploy(starts, caller, net=200, fee=15)
+    servers.deploy(starts[::-1], caller, net=300, fee=1)
+    servers.assert_past_is_kept(caller, [110, 235, 331])
 
 
 def freeze_the_leader(site, batches, others):
@@ -403,7 +264,6 @@ def places(calls):
 
 @pytest.mark.soak
 @pytest.mark.cold
-@pytest.mark.parametrize("release", ["0.8"], indirect=True)
 def test_a_busy_cluster_behind_haproxy_serves_all_clients_in_an_upgrade_and_with_a_frozen_leader(
     tmp_path, stack, release
 ):
@@ -459,125 +319,68 @@ def test_a_busy_cluster_behind_haproxy_serves_all_clients_in_an_upgrade_and_with
     assert [LOGGED_ALARM.findall(site.log(number)) for number in balancer.SERVERS] == [[]] * 3
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("release", ["0.5"], indirect=True)
-def test_a_version_and_a_migration_begin_beside_a_member_of_0_5(tmp_path, stack, release, monkeypatch):
+@pytest.mark.parametrize("majority", ["old", "new"])
+def test_a_version_and_a_migration_begin_in_a_mixed_cluster(tmp_path, stack, release, monkeypatch, majority):
+    """The migration begins only if both releases compute the same offer, which covers the schemas and a moved enum."""
     monkeypatch.syspath_prepend(YARDS)
     servers = Servers(tmp_path, stack, release, "state_machine=yard:Yard", port_key="client_port")
-    a, b, old = servers.all
-    for server in servers.all:
+    most, last = (servers.start_old, servers.start_new)[:: 1 if majority == "old" else -1]
+    starts = [*zip(servers.all, [most, most, last], strict=True)]
+    for server, start in starts:
         for module in YARDS.glob("*.py"):
             shutil.copy(module, server.directory)
-        servers.start_old(server)
-    addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in servers.all)
-    machine = stack.enter_context(connect(importlib.import_module("yard").Yard, addresses, timeout=DEADLINE_S))
-
-    def deploy(server, start, module):
-        terminate(server.process)
-        path = server.directory / "raft.conf"
-        path.write_text(re.sub(r"\w+:Yard", f"{module}:Yard", path.read_text()))
-        index = max(servers.status(each)["applied_index"] for each in servers.all)
         start(server)
-        wait_until(lambda: servers.status(server)["applied_index"] >= index, "the server has caught up")
+    yard = importlib.import_module("yard")
+    machine = stack.enter_context(connect(yard.Yard, servers.client_addresses, timeout=DEADLINE_S))
+    assert machine.order(yard.Order("ann")) == 1
+    servers.wait_until_all_serve()
 
-    def has_new_rules():
-        return machine.attempt("SELECT '' AS data, 1 AS number", converts=True) != "DatabaseError"
+    def deploy(module, version):
+        for server, start in starts:
+            terminate(server.process)
+            path = server.directory / "raft.conf"
+            path.write_text(re.sub(r"\w+:Yard", f"{module}:Yard", path.read_text()))
+            start(server)
+            servers.wait_until_caught_up()
+        wait_until(lambda: all(servers.active_version(each) == version for each in servers.all), "the new version")
+        servers.wait_until_all_serve()
 
-    assert not has_new_rules()
+    deploy("yard_2", 2)
+    assert machine.attempt("SELECT * FROM tags") == "[]"
+    deploy("yard_3", 3)
+    assert machine.order(yard.Order("bob")) == 2
+    assert machine.attempt("SELECT id, customer FROM orders ORDER BY id") == "[(1, 'ann'), (2, 'bob')]"
     servers.wait_until_equal()
-    for server in (a, b):
-        deploy(server, servers.start_new, "yard_2")
-    terminate(old.process)
-    assert machine.attempt("SELECT * FROM tags") == "[]", "the version has come with the code"
-    deploy(old, servers.start_old, "yard_3")
-    for server in (a, b):
-        deploy(server, servers.start_new, "yard_3")
-    wait_until(lambda: machine.contents()[0] == "3", "the migration")
-    assert not has_new_rules()
-    servers.wait_until_equal()
-    deploy(old, servers.start_new, "yard_3")
-    wait_until(has_new_rules, "the new revision")
+    assert [LOGGED_ALARM.findall(output_of(each)) for each in servers.all] == [[]] * 3
 
 
-@pytest.mark.soak
-@pytest.mark.parametrize("release", ["0.3"], indirect=True)
-def test_each_raftctl_locks_and_shows_jobs_at_each_server_during_and_after_an_upgrade(tmp_path, stack, release):
+@pytest.mark.parametrize("is_raftctl_old", [True, False], ids=["old raftctl", "old servers"])
+def test_raftctl_operates_a_cluster_of_the_other_release(tmp_path, stack, release, is_raftctl_old):
     servers = Servers(tmp_path, stack, release, "state_machine=coordinator", port_key="client_port")
-    new, old, other = servers.all
     for server in servers.all:
-        servers.start_old(server)
-    servers.wait_until_equal()
-    terminate(new.process)
-    servers.start_new(new)
-    wait_until(lambda: servers.status(new).get("verdict", {}).get("state") == "healthy", "the new server serves")
-    names = map(str, itertools.count())
+        (servers.start_new if is_raftctl_old else servers.start_old)(server)
+    servers.wait_until_healthy()
+    first, second, third = servers.all
+    servers.let_lead(second)
+    second_id, third_id = (f"127.0.0.1:{server.rpc_port}" for server in (second, third))
 
-    def raftctl(is_old, command, place, *words):
-        done = run([*["env", f"PYTHONPATH={release}"] * is_old, *RAFTCTL, command, *place, *words], tmp_path)
-        return done.returncode, done.stdout + done.stderr
+    def raftctl(*words, status=0):
+        found, said = servers.raftctl(first, *words, release=release if is_raftctl_old else None)
+        assert found == status and "Traceback" not in said, said
+        return said
 
-    def once(is_old, place, *words):
-        return raftctl(is_old, "lock", place, next(names), "--once-per", "1h", *words, "--", "sh", "-c", "exit 3")
-
-    at_new, at_old = (["--server", servers.admin_address(each)] for each in (new, old))
-    as_client = ["--connect", f"127.0.0.1:{old.client_port}"]
-    assert once(True, at_new) == once(False, at_old) == (3, "")
-    for place in (at_new, at_old, as_client):
-        said = (
-            "raftctl: the failed run counts for this period; --give-back needs this release of txraft on all servers\n"
-        )
-        assert once(False, place, "--give-back") == (3, said)
-    assert [raftctl(False, "jobs", place, "put", "x") for place in (at_new, as_client)] == [(0, "1\n"), (0, "2\n")]
-    assert "2 (all due)" in raftctl(False, "jobs", at_old)[1]
-    assert raftctl(False, "jobs", at_new, "waiting")[1].count("0 of 10") == 2
-    for words in (["cancel", "1"], ["drop", "--force", "1"]):
-        assert "install this release of txraft on all servers" in raftctl(False, "jobs", at_new, *words)[1]
-        assert "a later release of txraft" in raftctl(False, "jobs", at_old, *words)[1]
-
-    for server in (old, other):
-        terminate(server.process)
-        servers.start_new(server)
-    wait_until(lambda: raftctl(False, "jobs", at_new, "cancel", "1")[0] == 0, "version 2 begins")
-    with connect(Coordinator, as_client[1], timeout=DEADLINE_S) as cluster:
-        cluster.jobs.put("y", queue="mails", attempts=1)
-        job = cluster.jobs.claim("worker", queue="mails")
-        cluster.jobs.fail(job.id, job.token, "no such user")
-    assert once(True, at_new) == once(False, as_client, "--give-back") == (3, "")
-    assert "mails" in raftctl(True, "jobs", at_new)[1]
-    assert "no such user" in raftctl(True, "jobs", at_new, "failed")[1]
-    assert raftctl(True, "jobs", at_new, "retry", "--all") == (0, "Queued again: 1 failed job.\n")
-
-
-COUNTS = "for i = 1, 25000 do redis.call('incr', KEYS[1]) end"
-"""Too much for the budget of 0.3."""
-AT_THE_OLD_BUDGET = 22239
-
-
-def counted(stack, server):
-    """Return how far `COUNTS` comes."""
-    client = stack.enter_context(redis.Redis(port=server.client_port, socket_timeout=DEADLINE_S))
-    wait_until(lambda: ask(server.client_port, "del n").startswith("OK"), "the server takes writes")
-    with contextlib.suppress(redis.ResponseError):
-        client.eval(COUNTS, 1, "n")
-    return int(client.get("n"))
-
-
-@pytest.mark.soak
-@pytest.mark.parametrize("release", ["0.3"], indirect=True)
-def test_the_larger_budget_begins_when_the_last_member_has_left_0_3(tmp_path, stack, release):
-    """The old server can't campaign in time, so a new one leads the new cluster, and chooses its first version."""
-    servers = Servers(tmp_path, stack, release)
-    *new, old = servers.all
-    with (old.directory / "raft.conf").open("a") as file:
-        file.write("min_election_timeout=30000\nmax_election_timeout=60000\n")
-    servers.start_old(old)
-    for server in new:
-        servers.start_new(server)
-    assert [counted(stack, server) for server in (new[0], old)] == [AT_THE_OLD_BUDGET] * 2
-    servers.wait_until_equal()
-
-    terminate(old.process)
-    assert counted(stack, new[1]) == AT_THE_OLD_BUDGET, "a member that is down may come back with 0.3"
-    servers.start_new(old)
-    wait_until(lambda: counted(stack, old) == 25000, "version 4 begins")
-    servers.wait_until_equal()
+    assert raftctl("health").startswith("Healthy")
+    assert second_id in raftctl("status") and third_id in raftctl("members")
+    raftctl("why")
+    assert raftctl("lock", "report", "--once-per", "1h", "--give-back", "--", "sh", "-c", "exit 3", status=3) == ""
+    assert [raftctl("jobs", "put", payload) for payload in "xy"] == ["1\n", "2\n"]
+    raftctl("jobs", "cancel", "1")
+    assert "1 (all due)" in raftctl("jobs")
+    assert "jobs.put" in raftctl("log", "--grep", "jobs.put")
+    assert raftctl("check").startswith("Replicas: equal")
+    raftctl("snapshot")
+    assert "verified" in raftctl("backup", "copy").lower()
+    raftctl("transfer", third_id)
+    assert servers.status(third)["role"] == "leader"
+    raftctl("remove", second_id)
+    assert second_id not in raftctl("members")

@@ -30,6 +30,8 @@ RELEASES = {
     "0.13": "0e0c6c68",
     "0.14": "1bf72e5a",
 }
+*_, REFUSED, PREVIOUS = RELEASES
+"""Only the `PREVIOUS` release may run beside this checkout. `REFUSED` is the newest one that may not."""
 
 
 def numbers_of(release: str) -> tuple[int, ...]:
@@ -39,7 +41,7 @@ def numbers_of(release: str) -> tuple[int, ...]:
 
 def since(first):
     """
-    Return the releases from this one on, as parameters. The gate upgrades from the last, and the soak from the rest.
+    Return the releases from this one on, as parameters. The gate runs the last, and the soak the rest.
 
     The last one has the id "last", so that a list of tests can name it once for all releases.
     """
