@@ -1,7 +1,8 @@
 """
-Messages of the peer and the client protocol, and entries that txraft itself puts into the log.
+Messages of the client and the peer protocol, and entries that txraft itself puts into the log.
 
-For each release, data/RELEASE/frames.json has those that the release knew, as it encoded them.
+For each release, data/RELEASE/frames.json has the entries and the client messages that the release knew, as it encoded
+them. Only the previous release may be a peer, so only its directory has `peer_frames.json`, with all peer messages.
 """
 
 from __future__ import annotations
@@ -18,7 +19,6 @@ import types
 import zoneinfo
 from typing import NamedTuple
 
-import attrs
 import msgspec
 from twisted.python.failure import Failure
 
@@ -26,8 +26,6 @@ from txraft import Machine, command, query
 from txraft._proto import raft_pb2
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.api import passing
-from txraft.client import wire
-from txraft.compat.sentences import NO_DIGEST, WRONG_REPLAY
 from txraft.core import messages as m
 from txraft.core.chain import Mark, encode_marks
 from txraft.core.log import EntryKind, EntryRun, LogSlice
@@ -38,59 +36,23 @@ from txraft.deploy.rules.peer_status import DeploymentStatus
 from txraft.deploy.switch import plugin_relay
 from txraft.errors import OutcomeUnknown, Overloaded
 from txraft.formats import codec
+from txraft.formats.sentences import NO_DIGEST, WRONG_REPLAY
 from txraft.interfaces import Snapshot
 from txraft.monitoring import reports
-from txraft.node.diagnosis.reason import Reason
 from txraft.node.members import join_rules
+from txraft.node.reason import Reason
 from txraft.node.requests import tunnels
 from txraft.sessions import comparisons as c
 from txraft.sessions.active_code import UNCOUNTED, Activate, CodeId
+from txraft.typed.calls import wire
 from txraft.typed.relay import Relayed
 from txraft.user_code.fingerprint import OVERWRITTEN
 
-_RUNS = [
-    EntryRun(8, 3, EntryKind.COMMAND, 1_700_000_000_000, [b"one", b"\x00\xff"], elapsed_ms=500),
-    EntryRun(10, 4, EntryKind.SESSION, 1_700_000_000_001, [b"three"], elapsed_ms=501),
-]
-MESSAGES = {
-    "PreVote": m.PreVote(5, 2, 10, 4),
-    "PreVoteResponse": m.PreVoteResponse(5, 2, False, m.Refusal(m.RefusalReason.LOG, "s2", 11, 4)),
-    "RequestVote": m.RequestVote(5, 10, 4, told_by_leader=True),
-    "RequestVoteResponse": m.RequestVoteResponse(5, False, m.Refusal(m.RefusalReason.VOTED, "s3")),
-    "AppendEntries": m.AppendEntries(5, 7, 3, 6, 9, LogSlice(8, _RUNS), ("s3",), elapsed_ms=502),
-    "AppendEntriesResponse": m.AppendEntriesResponse(5, 9, 4, True, 7, 6, 2, lacks_room=True),
-    "TimeoutNow": m.TimeoutNow(5),
-    "Propose": m.Propose(5, 2**63 + 1, 12, [(EntryKind.COMMAND, [b"a", b"b"]), (EntryKind.SESSION, [b"c"])]),
-    "Proposed": m.Proposed(5, 2**63 + 1, 12, m.ProposeOutcome.OVERLOADED, 13, "max_uncommitted_bytes", 1024),
-    "ReadIndex": m.ReadIndex(5, 21, 22),
-    "ReadIndexResponse": m.ReadIndexResponse(5, 21, 22, 23),
-}
-HELLOS = {
-    "Hello": codec.Hello(
-        *(1, "name.0.0a1b2c3d", "s1", "s2", 2**64 - 1, "h:8877", "h:29998"),
-        machine="kv/2",
-        confirms=True,
-        takes_requests=True,
-        knows_users=True,
-        start=31,
-        start_term=32,
-        start_index=33,
-        heartbeat_ms=80,
-        election_ms=150,
-    ),
-    "refusing Hello": codec.Hello(1, "", "s1", "s2", 0, refusal="no", lost_data=True, role=1, is_outdated=True),
-}
 _MEMBERS = (
     b'{"addresses":{},"cluster_id":"name.0.0a1b2c3d","incarnations":{"s1":1,"s2":2},"learners":["s2"],'
     b'"next_learners":[],"next_voters":[],"outgoing":[],"voters":["s1"]}'
 )
 assert Membership.decode(_MEMBERS).learners == ("s2",)
-SNAPSHOT_FRAMES = {
-    "offer": Snapshot(SnapshotMeta("name.0.0a1b2c3d", 40, 4, 41, _MEMBERS, 3, "kv/2", 42), 4096, bytes(range(32))),
-    "position": codec.SnapshotPosition(1024),
-    "data": codec.SnapshotData(1024, b"bytes"),
-    "end": codec.SnapshotEnd("the disk is full"),
-}
 REQUESTS = {
     "client Hello": wire.Hello(1, True, "ann", "a password"),
     "Open": wire.Open(1),
@@ -109,42 +71,10 @@ REPLIES = {
 
 # -- new in release 0.3
 
-_CHECK_RUN = EntryRun(8, 4, EntryKind.CHECK, 1_700_000_000_002, [b"check"], elapsed_ms=503)
-MESSAGES_0_3 = {
-    "PreVote 0.3": m.PreVote(5, 2, 10, 4, voter_incarnation=2**64 - 2),
-    "RequestVote 0.3": m.RequestVote(5, 10, 4, voter_incarnation=2**64 - 3),
-    "AppendEntries 0.3": m.AppendEntries(5, 7, 3, 6, 9, LogSlice(8, [_CHECK_RUN]), checksum=51, term_checksum=52),
-    "AppendEntriesResponse 0.3": m.AppendEntriesResponse(5, 9, 4, apply_ns=53),
-    "Propose 0.3": m.Propose(5, 1, 13, [(EntryKind.CHECK, [b"report"])]),
-    "Report": m.Report(b"{}"),
-}
-HELLOS_0_3 = {
-    "Hello 0.3": codec.Hello(
-        *(1, "", "s1", "s2", 7), machine="shop/2,locks=1", level=3, version="0.3.0", wish="ab", receiver_incarnation=8
-    ),
-}
-_CHAIN = encode_marks([Mark(30, 4, 54), Mark(40, 4, 55)])
-SNAPSHOT_FRAMES_0_3 = {
-    "offer 0.3": Snapshot(dataclasses.replace(SNAPSHOT_FRAMES["offer"].meta, chain=_CHAIN), 4096, bytes(range(32))),
-}
 REPLIES_0_3 = {
     "Welcome 0.3": wire.Welcome(1, ("a:1",), "", 4096, True, cluster_id="name.0.0a1b2c3d"),
     "Result 0.3": wire.Result(2, b"?", b"methods"),
 }
-SERVER_REPORT = reports.ServerReport(
-    term=5,
-    leader_id="s1",
-    applied_index=61,
-    snapshot_index=62,
-    uptime_s=1.5,
-    clients=63,
-    findings=(Reason("disk_full", "The disk is full.", "s2", True),),
-    down={"s3": reports.Absence("connection refused", 2.5, "it has stopped")},
-    lags={"s2": 64},
-    writes_per_s=3.5,
-    latency_s=0.25,
-    failure="why",
-)
 _CHECK = c.Check("name.0.0a1b2c3d", (("s1", "s2", "s3"),), {"s1": 1, "s2": 2, "s3": 3})
 COMPARISONS = {
     "Check": _CHECK,
@@ -159,13 +89,6 @@ COMPARISONS = {
 
 # -- new in release 0.4
 
-MESSAGES_0_4 = {
-    "AppendEntriesResponse 0.4": m.AppendEntriesResponse(5, 9, 4, readiness=3, priority=71),
-    "TimeoutNow 0.4": m.TimeoutNow(5, is_ordered=True),
-}
-HELLOS_0_4 = {
-    "Hello 0.4": codec.Hello(1, "", "s1", "s2", 7, machine="shop/2,locks=1,txraft-parts=2", level=4, version="0.4.0"),
-}
 REQUESTS_0_4 = {
     "client Hello 0.4": wire.Hello(1, True, packs=True),
     "Pack": wire.Pack(2, "4-26de5b64", 7, 5, b"\xc0\xc5\x92\xc4\x01a\xc4\x01b"),
@@ -175,7 +98,6 @@ REPLIES_0_4 = {
     "Welcome 0.4": wire.Welcome(1, ("a:1",), "", 4096, True, cluster_id="name.0.0a1b2c3d", answers_stale=True),
     "Costs": wire.Costs({"deposit": 73, "mails.put": 74}),
 }
-STANDING = DeploymentStatus(CodeId("9fa1b47655bc"), False, True, False, 75, "snapshot", True)
 DEPLOYMENT = {
     "Activate": Activate("9fa1b47655bc", {"bank": "0123456789ab"}, 1),
     "Check 0.4": _CHECK,
@@ -187,84 +109,26 @@ DEPLOYMENT = {
 
 # -- new in release 0.5
 
-MESSAGES_0_5 = {"AppendEntriesResponse 0.5": m.AppendEntriesResponse(5, 9, 4, shared_index=81)}
-HELLOS_0_5 = {
-    "Hello 0.5": codec.Hello(1, "", "s1", "s2", 7, machine="shop/2,db=1,txraft-parts=3", level=5, version="0.5.0"),
-}
 REPLIES_0_5 = {"Result 0.5": wire.Result(2, b"?", b"methods", 3, {"pay": 2})}
-SERVER_REPORT_0_5 = attrs.evolve(
-    SERVER_REPORT,
-    findings=(Reason("disk_full", "It says: ann.", "s2", True, private="ann"),),
-    down={"s3": reports.Absence("connection refused", 2.5, "bob", private="bob")},
-    is_failure_public=True,
-    is_stopping=True,
-)
-STANDING_0_5 = msgspec.structs.replace(
-    STANDING,
-    code=CodeId("9fa1b47655bc", {"attrs": "25.1.0"}),
-    wanted_index=82,
-    has_copy=True,
-    may_replay=True,
-    lacks_room=True,
-)
 DEPLOYMENT_0_5 = DEPLOYMENT | {
     "Activate 0.5": Activate("5bc9fa1b4765", {"bank": "ba9876543210"}, 7, {"": 2, "db": 1}, {"attrs": "25.1.0"}),
-}
-TUNNEL = tunnels._Frame(2**63, 83, 84, 85, [b"whole", b"be"], True, True)
-PASSED = {
-    "passed request": passing._Request(
-        1, b"POST", b"/call/pay", {b"idempotency-key": [b"k"]}, b"{}", "127.0.0.1", frozenset(["mails"]), True
-    ),
-    "passed next": passing._Next(2),
-    "passed cancel": passing._Cancel(3),
-    "passed response": passing._Response(1, b"7", 200, "application/json", {"Retry-After": "1"}),
-    "passed result": passing._Result(2, b"8"),
-    "passed declined": passing._Declined(3, "why", True),
 }
 
 # -- new in release 0.6
 
-MESSAGES_0_6 = {
-    "AppendEntries 0.6": m.AppendEntries(5, 7, 3, 6, 9, LogSlice(8, _RUNS), unapplied=91),
-    "AppendEntriesResponse 0.6": m.AppendEntriesResponse(5, 9, 4, unapplied=92, is_receiving=True),
-}
-HELLOS_0_6 = {
-    "Hello 0.6": codec.Hello(1, "", "s1", "s2", 7, machine="shop/2,db=1,txraft-parts=4", level=6, version="0.6.0"),
-}
-SERVER_REPORT_0_6 = attrs.evolve(SERVER_REPORT_0_5, distribution="shop 1.2")
 _FILES = {"dependencies": {"prices.json": "0a1b2c3d4e5f"}, "builds": {"Python": "3.11", "attrs": "5f4e3d2c1b0a"}}
-STANDING_0_6 = msgspec.structs.replace(
-    STANDING_0_5,
-    code=msgspec.structs.replace(STANDING_0_5.code, **_FILES),
-    unverified=(93, 94),
-    agrees={"s2": 95},
-    has_host_files=True,
-)
 DEPLOYMENT_0_6 = DEPLOYMENT_0_5 | {
     "exact Report": c.DigestReport(2, "s3", 3, 0, "typed 2, version 1", {"balances": b"same"}, exact=b"exact"),
     "Activate 0.6": msgspec.structs.replace(DEPLOYMENT_0_5["Activate 0.5"], first_index=8, **_FILES, keeps_writes=True),
 }
 CHECKPOINTS = Checkpoints("name.0.0a1b2c3d", 5, 97, {96: (0, 1), 97: (2, 2**64 - 1)})
-PASSED_0_6 = {"passed next 0.6": passing._Next(2, True), "relayed": Relayed("ann", REQUESTS["Command"])}
 
 # -- new in release 0.7
 
-HELLOS_0_7 = {"Hello 0.7": codec.Hello(1, "", "s1", "s2", 0, role=codec.ConnectionRole.JOIN, level=7, join=b"{}")}
-JOINING = {
-    "join request": join_rules.Request(2**64 - 1, "name", "kv/4", join_rules.cluster_digest("name.0.0a"), 101, 102),
-    "join answer": join_rules.Answer("0a1b", ("s1", "h:29922"), "why", 103, True),
-    "join probe": join_rules.Probe(),
-    "join mark": join_rules.Mark(False, 104, 105, 1_700_000_000_000),
-}
 REQUESTS_0_7 = {"client Hello 0.7": wire.Hello(1, True, scouts=True)}
 REPLIES_0_7 = {"Welcome 0.7": wire.Welcome(1, ("a:1",), "", 4096, True, is_cut_off=True)}
 _SALTED = {"prices.json": "1b2c3d4e5f6a", "saved.json": OVERWRITTEN + "2c3d4e5f6a7b"}
-STANDING_0_7 = msgspec.structs.replace(
-    STANDING_0_6,
-    code=msgspec.structs.replace(STANDING_0_6.code, next_dependencies=_SALTED),
-    is_verifying=True,
-    dispute=Mismatch(True, 106, 107, ("balances",)),
-)
+JOIN_MARK = join_rules.Mark(False, 104, 105, 1_700_000_000_000)
 NO_CODE = c.NoActiveCode(10)
 """The frame "no code" is this entry, and "table without code" is the table after it."""
 DEPLOYMENT_0_7 = DEPLOYMENT_0_6 | {
@@ -274,7 +138,203 @@ DEPLOYMENT_0_7 = DEPLOYMENT_0_6 | {
         DEPLOYMENT_0_6["Activate 0.6"], first_index=10, dependencies=_SALTED, stated_level=7, lacks_digests=True
     ),
 }
-PASSED_0_7 = {
+
+
+# -- new in release 0.8
+
+MEMBERSHIP_0_8 = dataclasses.replace(Membership.decode(_MEMBERS), read_lease_ms=111)
+REPLIES_0_8 = {"Welcome 0.8": wire.Welcome(1, ("a:1",), "", 4096, True, term=112, address="a:1", was_busy=True)}
+_KEYS = {"till_limit": "3d4e5f6a7b8c", "till_label": UNCOUNTED}
+DEPLOYMENT_0_8 = DEPLOYMENT_0_7 | {
+    "Activate 0.8": msgspec.structs.replace(
+        DEPLOYMENT_0_7["Activate 0.7"], first_index=12, stated_level=8, keys=_KEYS, has_keys_of_one_host=True
+    ),
+}
+
+
+def _timed_check(attempt):
+    index = 4 * attempt - 3
+    yield f"timed Check {attempt}", msgspec.structs.replace(_CHECK, attempt=attempt)
+    for server_id, value in {"s1": b"same", "s2": b"same", "s3": b"other"}.items():
+        found = {"method": "unordered", "digests": {"snapshot": value}, "problem": NO_DIGEST}
+        yield (
+            f"timed Report {attempt} of {server_id}",
+            c.DigestReport(index, server_id, _CHECK.members[server_id], **found),
+        )
+
+
+TIMED_CHECKS = dict(entry for attempt in (1, 2, 3) for entry in _timed_check(attempt))
+"""The entries 1 to 12 of a log. The frame "timed checks" is the table after them."""
+HASHED_CHUNKS = [bytes(range(256)) * 300, b"", b'{"total": 113}']
+"""The frame "snapshot hash" is what a child reports for a snapshot with these chunks."""
+
+# -- new in release 0.9
+
+REQUESTS_0_9 = {
+    "client Hello 0.9": wire.Hello(1, True, packs=True, withdraws=True),
+    "Forget, given up": wire.Forget(121, wire.Cause.GIVEN_UP),
+    "Forget, must run": wire.Forget(122, wire.Cause.MUST_RUN),
+    "Forget, moves": wire.Forget(123, wire.Cause.MOVES),
+}
+
+# -- new in release 0.10
+
+REPLIES_0_10 = {"Welcome 0.10": wire.Welcome(1, ("a:1",), "", 4096, True, term=131, was_stalled=True)}
+
+
+# -- new in release 0.14
+
+
+class Access(enum.Flag):
+    READ = 1
+    WRITE = 2
+    ALL = 3
+
+
+class Drink(enum.Enum):
+    TEA = "tea"
+    COFFEE = "café"
+
+
+class Seat(NamedTuple):
+    row: int
+    column: int
+
+
+class Cafe(Machine):
+    """The frame "meanings" describes the types of these methods. The frame "reader" describes `PAYLOAD`."""
+
+    @command
+    def order(self, drink: Drink, seat: Seat) -> None: ...
+
+    @query
+    def seat_of(self, access: Access) -> Seat: ...
+
+
+PAYLOAD = tuple[Drink, Seat]
+REPLIES_0_14 = {
+    "Welcome 0.14": wire.Welcome(1, ("a:1",), "", 4096, True, meanings=b"meant", marks={"pay": 2}, is_provisional=True),
+    "Result 0.14": wire.Result(2, b"?", b"methods", 3, {"pay": 2}, meanings=b"meant"),
+}
+WITHHELD_REPORT = c.DigestReport(153, "s1", 1, problem=WRONG_REPLAY)
+
+# -- between the servers of the previous release
+
+_RUNS = [
+    EntryRun(8, 3, EntryKind.COMMAND, 1_700_000_000_000, [b"one", b"\x00\xff"], elapsed_ms=500),
+    EntryRun(10, 4, EntryKind.SESSION, 1_700_000_000_001, [b"three"], elapsed_ms=501),
+    EntryRun(11, 4, EntryKind.CHECK, 1_700_000_000_002, [b"check"], elapsed_ms=502),
+]
+_TIME_RUN = EntryRun(8, 4, EntryKind.CHECK, 1_700_000_000_003, [b""], elapsed_ms=151)
+_PROPOSALS = [(EntryKind.COMMAND, [b"a", b"b"]), (EntryKind.SESSION, [b"c"]), (EntryKind.CHECK, [b"report"])]
+MESSAGES = {
+    "PreVote": m.PreVote(5, 2, 10, 4, voter_incarnation=2**64 - 2),
+    "PreVoteResponse": m.PreVoteResponse(5, 2, False, m.Refusal(m.RefusalReason.LOG, "s2", 11, 4)),
+    "RequestVote": m.RequestVote(5, 10, 4, told_by_leader=True, voter_incarnation=2**64 - 3),
+    "RequestVoteResponse": m.RequestVoteResponse(5, False, m.Refusal(m.RefusalReason.VOTED, "s3")),
+    "AppendEntries": m.AppendEntries(
+        5, 7, 3, 6, 9, LogSlice(8, _RUNS), ("s3",), elapsed_ms=503, checksum=51, term_checksum=52, unapplied=91
+    ),
+    "time entry": m.AppendEntries(5, 7, 3, 6, 9, LogSlice(8, [_TIME_RUN])),
+    "AppendEntriesResponse": m.AppendEntriesResponse(
+        5, 9, 4, apply_ns=53, readiness=3, priority=71, unapplied=92, is_receiving=True, is_patient=True
+    ),
+    "refusing AppendEntriesResponse": m.AppendEntriesResponse(5, 9, 4, True, 7, 6, 2, lacks_room=True),
+    "TimeoutNow": m.TimeoutNow(5, is_ordered=True),
+    "Propose": m.Propose(5, 2**63 + 1, 12, _PROPOSALS),
+    "Proposed": m.Proposed(5, 2**63 + 1, 12, m.ProposeOutcome.OVERLOADED, 13, "max_uncommitted_bytes", 1024),
+    "ReadIndex": m.ReadIndex(5, 21, 22, needs_round=True),
+    "ReadIndexResponse": m.ReadIndexResponse(5, 21, 22, 23),
+    "Report": m.Report(b"{}"),
+}
+HELLOS = {
+    "Hello": codec.Hello(
+        *(1, "name.0.0a1b2c3d", "s1", "s2", 2**64 - 1, "h:8877", "h:29998"),
+        machine="shop/2,db=1,txraft-parts=12",
+        confirms=True,
+        takes_requests=True,
+        knows_users=True,
+        start=31,
+        start_term=32,
+        start_index=33,
+        heartbeat_ms=80,
+        election_ms=150,
+        level=10,
+        version="0.14.0",
+        wish="ab",
+        receiver_incarnation=8,
+        address="h:29922",
+    ),
+    "refusing Hello": codec.Hello(1, "", "s1", "s2", 0, refusal="no", role=1, is_outdated=True),
+    "joining Hello": codec.Hello(1, "", "s1", "s2", 0, role=codec.ConnectionRole.JOIN, level=10, join=b"{}"),
+}
+_CHAIN = encode_marks([Mark(30, 4, 54), Mark(40, 4, 55)])
+_META = SnapshotMeta("name.0.0a1b2c3d", 40, 4, 41, _MEMBERS, 3, "kv/2", 42, chain=_CHAIN)
+SNAPSHOT_FRAMES = {
+    "offer": Snapshot(_META, 4096, bytes(range(32))),
+    "position": codec.SnapshotPosition(1024),
+    "data": codec.SnapshotData(1024, b"bytes"),
+    "end": codec.SnapshotEnd("the disk is full"),
+}
+SERVER_REPORT = reports.ServerReport(
+    term=5,
+    leader_id="s1",
+    applied_index=61,
+    snapshot_index=62,
+    regular_index=141,
+    uptime_s=1.5,
+    clients=63,
+    findings=(Reason("disk_full", "It says: ann.", "s2", True, private="ann"),),
+    down={"s3": reports.Absence("connection refused", 2.5, "bob", private="bob")},
+    lags={"s2": 64},
+    writes_per_s=3.5,
+    latency_s=0.25,
+    failure="why",
+    is_failure_public=True,
+    is_stopping=True,
+    distribution="shop 1.2",
+)
+_PLAIN_STATUS = CodeId("9fa1b47655bc", {}), False, True, False, 75, "snapshot", True
+STATUSES = {
+    "plain status": DeploymentStatus(*_PLAIN_STATUS, is_on_probation=False, overridden_index=0),
+    "full status": DeploymentStatus(
+        CodeId("9fa1b47655bc", {"attrs": "25.1.0"}, **_FILES, next_dependencies=_SALTED, keys=_KEYS),
+        *_PLAIN_STATUS[1:],
+        wanted_index=82,
+        has_copy=True,
+        may_replay=True,
+        lacks_room=True,
+        unverified=(93, 94),
+        agrees={"s2": 95},
+        has_host_files=True,
+        is_verifying=True,
+        dispute=Mismatch(True, 106, 107, ("balances",)),
+        has_failed=True,
+        is_on_probation=True,
+        is_hashing=True,
+        is_restoring=True,
+        overridden_index=152,
+        is_suspect=True,
+    ),
+}
+JOINING = {
+    "join request": join_rules.Request(
+        2**64 - 1, "name", "kv/4", join_rules.cluster_digest("name.0.0a"), 101, 102, knows_moves=True
+    ),
+    "join answer": join_rules.Answer("0a1b", ("s1", "h:29922"), "why", 103, True),
+    "join probe": join_rules.Probe(),
+}
+TUNNEL = tunnels._Frame(2**63, 83, 84, 85, [b"whole", b"be"], True, True)
+PASSED = {
+    "passed request": passing._Request(
+        1, b"POST", b"/call/pay", {b"idempotency-key": [b"k"]}, b"{}", "127.0.0.1", frozenset(["mails"]), True
+    ),
+    "passed next": passing._Next(2, True),
+    "passed cancel": passing._Cancel(3),
+    "passed response": passing._Response(1, b"7", 200, "application/json", {"Retry-After": "1"}),
+    "passed result": passing._Result(2, b"8"),
+    "passed declined": passing._Declined(3, "why", True),
+    "relayed": Relayed("ann", REQUESTS["Command"]),
     "plugin commands": plugin_relay._Request(1, EntryKind.COMMAND, [b"a", b"b"]),
     "plugin query": plugin_relay._Request(2, None, [b"c"]),
     "plugin results": plugin_relay._Reply(1, 108, [b"\x01", ("why",)]),
@@ -311,107 +371,3 @@ RESULTS = {
     "errors": [Failure(KeyError("ann")), Overloaded("max_pending_reads", 109), OutcomeUnknown(110, "why")],
 }
 """What a leader sends to a standby as a plugin's results."""
-
-# -- new in release 0.8
-
-MESSAGES_0_8 = {
-    "AppendEntriesResponse 0.8": m.AppendEntriesResponse(5, 9, 4, is_patient=True),
-    "ReadIndex 0.8": m.ReadIndex(5, 21, 22, needs_round=True),
-}
-HELLOS_0_8 = {"Hello 0.8": codec.Hello(1, "", "s1", "s2", 7, level=8, version="0.8.0")}
-MEMBERSHIP_0_8 = dataclasses.replace(Membership.decode(_MEMBERS), read_lease_ms=111)
-REPLIES_0_8 = {"Welcome 0.8": wire.Welcome(1, ("a:1",), "", 4096, True, term=112, address="a:1", was_busy=True)}
-_KEYS = {"till_limit": "3d4e5f6a7b8c", "till_label": UNCOUNTED}
-STANDING_0_8 = msgspec.structs.replace(
-    STANDING_0_7, code=msgspec.structs.replace(STANDING_0_7.code, keys=_KEYS), has_failed=True
-)
-DEPLOYMENT_0_8 = DEPLOYMENT_0_7 | {
-    "Activate 0.8": msgspec.structs.replace(
-        DEPLOYMENT_0_7["Activate 0.7"], first_index=12, stated_level=8, keys=_KEYS, has_keys_of_one_host=True
-    ),
-}
-
-
-def _timed_check(attempt):
-    index = 4 * attempt - 3
-    yield f"timed Check {attempt}", msgspec.structs.replace(_CHECK, attempt=attempt)
-    for server_id, value in {"s1": b"same", "s2": b"same", "s3": b"other"}.items():
-        found = {"method": "unordered", "digests": {"snapshot": value}, "problem": NO_DIGEST}
-        yield (
-            f"timed Report {attempt} of {server_id}",
-            c.DigestReport(index, server_id, _CHECK.members[server_id], **found),
-        )
-
-
-TIMED_CHECKS = dict(entry for attempt in (1, 2, 3) for entry in _timed_check(attempt))
-"""The entries 1 to 12 of a log. The frame "timed checks" is the table after them."""
-HASHED_CHUNKS = [bytes(range(256)) * 300, b"", b'{"total": 113}']
-"""The frame "snapshot hash" is what a child reports for a snapshot with these chunks."""
-
-# -- new in release 0.9
-
-REQUESTS_0_9 = {
-    "client Hello 0.9": wire.Hello(1, True, packs=True, withdraws=True),
-    "Forget, given up": wire.Forget(121, wire.Cause.GIVEN_UP),
-    "Forget, must run": wire.Forget(122, wire.Cause.MUST_RUN),
-    "Forget, moves": wire.Forget(123, wire.Cause.MOVES),
-}
-
-# -- new in release 0.10
-
-REPLIES_0_10 = {"Welcome 0.10": wire.Welcome(1, ("a:1",), "", 4096, True, term=131, was_stalled=True)}
-STANDING_0_10 = msgspec.structs.replace(STANDING_0_8, is_on_probation=False)
-
-# -- new in release 0.11
-
-HELLOS_0_11 = {"Hello 0.11": codec.Hello(1, "", "s1", "s2", 7, level=9, version="0.11.0")}
-STANDING_0_11 = msgspec.structs.replace(STANDING_0_10, is_hashing=True, is_restoring=True)
-SERVER_REPORT_0_11 = attrs.evolve(SERVER_REPORT_0_6, regular_index=141)
-
-# -- new in release 0.12
-
-HELLOS_0_12 = {"Hello 0.12": codec.Hello(1, "", "s1", "s2", 7, level=9, version="0.12.0", address="h:29922")}
-JOIN_REQUEST_0_12 = msgspec.structs.replace(JOINING["join request"], knows_moves=True)
-
-# -- new in release 0.14
-
-
-class Access(enum.Flag):
-    READ = 1
-    WRITE = 2
-    ALL = 3
-
-
-class Drink(enum.Enum):
-    TEA = "tea"
-    COFFEE = "café"
-
-
-class Seat(NamedTuple):
-    row: int
-    column: int
-
-
-class Cafe(Machine):
-    """The frame "meanings" describes the types of these methods. The frame "reader" describes `PAYLOAD`."""
-
-    @command
-    def order(self, drink: Drink, seat: Seat) -> None: ...
-
-    @query
-    def seat_of(self, access: Access) -> Seat: ...
-
-
-PAYLOAD = tuple[Drink, Seat]
-HELLOS_0_14 = {"Hello 0.14": codec.Hello(1, "", "s1", "s2", 7, level=10, version="0.14.0")}
-MESSAGES_0_14 = {
-    "time entry": m.AppendEntries(
-        5, 7, 3, 6, 9, LogSlice(8, [EntryRun(8, 4, EntryKind.CHECK, 1_700_000_000_003, [b""], elapsed_ms=151)])
-    ),
-}
-REPLIES_0_14 = {
-    "Welcome 0.14": wire.Welcome(1, ("a:1",), "", 4096, True, meanings=b"meant", marks={"pay": 2}, is_provisional=True),
-    "Result 0.14": wire.Result(2, b"?", b"methods", 3, {"pay": 2}, meanings=b"meant"),
-}
-STANDING_0_14 = msgspec.structs.replace(STANDING_0_11, overridden_index=152, is_suspect=True)
-WITHHELD_REPORT = c.DigestReport(153, "s1", 1, problem=WRONG_REPLAY)

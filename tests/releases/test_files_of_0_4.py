@@ -74,7 +74,7 @@ def test_each_entry_gives_the_same_result_and_the_same_state(tmp_path, name, sta
     assert [*steps.items()] == [*expected.items()]
     assert state.machine.machine.contents() == FACTS[name]["contents"]
     assert state.verification.is_trusted
-    assert digests(state) == FACTS[name]["digests"], "servers of 0.4 compare their replicas with ours"
+    assert digests(state) == FACTS[name]["digests"], "logs of 0.4 record such digests"
 
 
 @pytest.mark.parametrize("start", [0, 11, 17])

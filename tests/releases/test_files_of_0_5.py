@@ -52,7 +52,7 @@ def test_each_entry_gives_the_same_result_and_the_same_state(tmp_path, name, sta
     assert [*steps.items()] == [(index, step) for index, step in FACTS[name]["steps"].items() if int(index) > start]
     assert state.machine.machine.contents() == FACTS[name]["contents"]
     assert state.verification.is_trusted
-    assert digests(state) == FACTS[name]["digests"], "servers of 0.5 compare their replicas with ours"
+    assert digests(state) == FACTS[name]["digests"], "logs of 0.5 record such digests"
 
 
 def test_a_backup_is_loaded_as_an_object(tmp_path):

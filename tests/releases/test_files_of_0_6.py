@@ -55,7 +55,7 @@ def test_each_entry_gives_the_same_result_and_the_same_state(replayed, name, sta
     assert state.verification.is_trusted == (
         sys.version_info[:2] == (3, 11) and importlib.metadata.version("attrs") == "26.1.0"
     )
-    assert digests(state) == facts["digests"], "servers of 0.6 compare their replicas with ours"
+    assert digests(state) == facts["digests"], "logs of 0.6 record such digests"
     assert state.machine.exact_digest(lambda count: None).hex() == facts["exact"]
 
 

@@ -12,9 +12,9 @@ A real server of 0.7 wrote each archive in data/0.7, and was killed. The JSON fi
   After the kill, the price became 100. It imports no library, whose version would count as code.
 - `bakery_*`: see `test_frozen_projects.py`.
 
-`deployments.json` has what three real servers wrote and sent for each machine of `bakery.py`. They deployed other
-source and another data file, each after a kill. It has the entries of the kind CHECK by index, the table after them if
-each entry's time is 1000 + its index, and one deployment status of each shape.
+`deployments.json` has what three real servers wrote for each machine of `bakery.py`. They deployed other
+source and another data file, each after a kill. It has the entries of the kind CHECK by index, and the table after them
+if each entry's time is 1000 + its index.
 
 These files are never made again. If a test fails, servers in production lose data or differ after an upgrade.
 """
@@ -34,10 +34,8 @@ import pytest
 from tests.releases.replaying import digests, replay, unpack
 from tests.releases.serving import activations, contents_of, output_of, serve, serve_kiosk
 from tests.support.processes import DEADLINE_S, RAFTCTL, wait_until
-from txraft.deploy.rules import peer_status
 from txraft.deploy.source_archive import archives
 from txraft.node.members.join_rules import Mark
-from txraft.node.report_kinds import ReportKind
 from txraft.sessions import comparisons
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
@@ -60,7 +58,7 @@ def test_each_entry_gives_the_same_result_and_the_same_state(tmp_path, monkeypat
     assert any("notes" in each for each in scripted_in(state.machine.active.schemas["db"]).dropped)
     # Python's minor version counts as code, and 3.11 wrote these files.
     assert state.verification.is_trusted == (sys.version_info[:2] == (3, 11))
-    assert digests(state) == FACTS["digests"], "servers of 0.7 compare their replicas with ours"
+    assert digests(state) == FACTS["digests"], "logs of 0.7 record such digests"
     assert state.machine.exact_digest(lambda count: None).hex() == FACTS["exact"]
 
 
@@ -81,23 +79,17 @@ def test_the_entries_of_a_real_deployment_are_read_and_written_as_before(kind):
         assert comparisons.encode(comparisons.decode(entry)) == entry
         replayed.apply(comparisons.Point(int(index), 1000 + int(index)), entry)
     records = bytes.fromhex(DEPLOYMENTS[kind]["table"])
-    assert b"".join(replayed.records()) == records, "servers of 0.7 get these in snapshots"
+    assert b"".join(replayed.records()) == records
     assert restored.read(records, restored.read(records, 0)) == len(records)
     assert (restored.code, restored.last, restored.last.alarms) == (replayed.code, replayed.last, {})
 
 
 @pytest.mark.parametrize("kind", DEPLOYMENTS)
-def test_the_statuses_of_a_real_deployment_are_read_and_tell_the_old_code_from_the_new(kind):
+def test_the_entries_of_a_real_deployment_tell_the_old_code_from_the_new(kind):
     entries = (comparisons.decode(bytes.fromhex(text)) for text in DEPLOYMENTS[kind]["entries"].values())
     old, new = (each for each in entries if isinstance(each, comparisons.Activate))
     assert (old.level, old.libraries["taxes"], old.lacks_digests) == (7, "2.1", kind == "plain")
-    matches = []
-    for payload in map(bytes.fromhex, DEPLOYMENTS[kind]["statuses"]):
-        status = peer_status.decode_status(payload[1:])
-        assert ReportKind.DEPLOYMENT.prefix + peer_status.encode_status(status) == payload
-        assert old.has_libraries(status.code)
-        matches.append([code.has_source(status.code) for code in (old, new)])
-    assert (matches[0], matches[-1], {*map(sum, matches)}) == ([True, False], [False, True], {1})
+    assert old.has_libraries(new) and not new.has_source(old)
     assert not new.has_dependencies(old), "the data file counts"
 
 

@@ -8,8 +8,7 @@ Real servers wrote each archive in data/0.8, and were killed. The first two have
   snapshot has two of these sales. It ran a commit shortly before the release, which had the same formats.
 - `market`: the servers n1 to n3 ran `market.py`, each with its own `market_stand`. They sold 1 to 3 at a price of 3.
   At the last of these sales, n3 was on standby with code that raised an exception. Then they deployed `market_price=5`,
-  and sold 4 and 7. That made n3 differ in three timed checks, and then n1 made `backup`. `statuses.json` has one
-  deployment status of each shape that they sent.
+  and sold 4 and 7. That made n3 differ in three timed checks, and then n1 made `backup`.
 - `bakery_*`: see `test_frozen_projects.py`. `backup` is the server's snapshot.
 
 These files are never made again. If a test fails, servers in production lose data or differ after an upgrade.
@@ -18,7 +17,6 @@ These files are never made again. If a test fails, servers in production lose da
 from __future__ import annotations
 
 import contextlib
-import json
 import pathlib
 import shutil
 import sys
@@ -33,9 +31,7 @@ from txraft.core.levels import Level
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.deploy.replicas.snapshot_hash import SnapshotHash, SnapshotHasher
-from txraft.deploy.rules import peer_status
 from txraft.deploy.source_archive import archives
-from txraft.node.report_kinds import ReportKind
 from txraft.sessions import comparisons
 from txraft.sessions.table import SessionTable
 from txraft.storage.files import FileSystem
@@ -95,7 +91,7 @@ def test_the_entries_of_checks_and_the_tables_in_snapshots_are_read_and_written_
     for snapshot in snapshots:
         table = table_in(snapshot)
         assert table.comparisons.code.level == Level.V0_8
-        assert b"".join(table.chunks()) == b"".join(chunks_of(snapshot)[1]), "servers of 0.8 get this from us"
+        assert b"".join(table.chunks()) == b"".join(chunks_of(snapshot)[1])
 
 
 def test_the_log_and_a_snapshot_have_the_lease(market):
@@ -131,17 +127,6 @@ def test_the_active_code_has_the_keys_that_count(market, tmp_path):
     assert (new.uncounted_keys, new.has_keys_of_one_host) == (["market_stand"], False)
     unpack(DATA / "stall.tar.xz", tmp_path)
     assert [each.has_keys_of_one_host for each in activations_in(tmp_path / "data")] == [True]
-
-
-def test_the_statuses_of_a_real_deployment_have_the_keys_and_the_failure(market):
-    old, new = activations_in(market / "n2/data")
-    payloads = [*map(bytes.fromhex, json.loads((market / "statuses.json").read_text()))]
-    statuses = [peer_status.decode_status(payload[1:]) for payload in payloads]
-    assert [ReportKind.DEPLOYMENT.prefix + peer_status.encode_status(each) for each in statuses] == payloads
-    for code in (old, new):
-        prices = {each.code.keys["market_price"] for each in statuses if code.has_source(each.code)}
-        assert prices == {code.keys["market_price"]}
-    assert {each.code.fingerprint == old.fingerprint for each in statuses if each.has_failed} == {False}
 
 
 def test_the_keys_and_the_variables_in_a_source_archive_are_read(tmp_path):

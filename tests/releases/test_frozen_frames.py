@@ -1,4 +1,8 @@
-"""Servers and clients of earlier releases are understood. The files `frames.json` are never made again."""
+"""
+The entries and the clients of earlier releases are understood, and so are the servers of the previous release.
+
+The files `frames.json` and `peer_frames.json` are never made again.
+"""
 
 from __future__ import annotations
 
@@ -12,11 +16,11 @@ import pytest
 
 from tests.releases import frames
 from tests.releases.frames import HELLOS, MESSAGES, REPLIES, REQUESTS, SNAPSHOT_FRAMES
+from tests.support.releases import PREVIOUS
 from txraft import Machine, command
-from txraft._proto import raft_pb2
 from txraft.admin.operations import relay
 from txraft.api import passing
-from txraft.core.levels import Feature
+from txraft.core.levels import OLDEST_PEER, Feature
 from txraft.core.log import LogSlice
 from txraft.core.membership import Membership
 from txraft.deploy.replay import checksums
@@ -32,34 +36,21 @@ from txraft.sessions import comparisons
 from txraft.typed.calls import narrowing, wire
 from txraft.typed.model import numbering
 
-FRAMES = {
-    path.parent.name: {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}
-    for path in sorted(pathlib.Path(__file__).parent.glob("data/*/frames.json"))
-}
+DATA = pathlib.Path(__file__).parent / "data"
+
+
+def frames_in(path):
+    return {name: bytes.fromhex(text) for name, text in json.loads(path.read_text()).items()}
+
+
+FRAMES = {path.parent.name: frames_in(path) for path in sorted(DATA.glob("*/frames.json"))}
+PEER_FRAMES = frames_in(DATA / PREVIOUS / "peer_frames.json")
 BETWEEN_SERVERS = [
-    pytest.param(release, name, value, decode, encode, id=f"{release}-{name}")
-    for release, messages, hellos, snapshot_frames in [
-        ("0.2", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
-        ("0.3", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
-        ("0.3", frames.MESSAGES_0_3, frames.HELLOS_0_3, frames.SNAPSHOT_FRAMES_0_3),
-        ("0.4", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
-        ("0.4", frames.MESSAGES_0_3, frames.HELLOS_0_3, frames.SNAPSHOT_FRAMES_0_3),
-        ("0.4", frames.MESSAGES_0_4, frames.HELLOS_0_4, {}),
-        ("0.5", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
-        ("0.5", frames.MESSAGES_0_3, frames.HELLOS_0_3, frames.SNAPSHOT_FRAMES_0_3),
-        ("0.5", frames.MESSAGES_0_4 | frames.MESSAGES_0_5, frames.HELLOS_0_4 | frames.HELLOS_0_5, {}),
-        ("0.6", MESSAGES, HELLOS, SNAPSHOT_FRAMES),
-        ("0.6", frames.MESSAGES_0_6, frames.HELLOS_0_6, frames.SNAPSHOT_FRAMES_0_3),
-        ("0.7", MESSAGES | frames.MESSAGES_0_6, HELLOS | frames.HELLOS_0_7, frames.SNAPSHOT_FRAMES_0_3),
-        ("0.8", MESSAGES | frames.MESSAGES_0_8, HELLOS | frames.HELLOS_0_8, {}),
-        ("0.11", {}, frames.HELLOS_0_11, {}),
-        ("0.12", {}, frames.HELLOS_0_12, {}),
-        ("0.14", frames.MESSAGES_0_14, frames.HELLOS_0_14, {}),
-    ]
+    pytest.param(name, value, decode, encode, id=name)
     for values, decode, encode in [
-        (messages, codec.decode_message, codec.encode_message),
-        (hellos, codec.decode_hello, codec.encode_hello),
-        (snapshot_frames, codec.decode_snapshot_frame, codec.encode_snapshot_frame),
+        (MESSAGES, codec.decode_message, codec.encode_message),
+        (HELLOS, codec.decode_hello, codec.encode_hello),
+        (SNAPSHOT_FRAMES, codec.decode_snapshot_frame, codec.encode_snapshot_frame),
     ]
     for name, value in values.items()
 ]
@@ -73,17 +64,11 @@ def plain(message):
     return runs, {name: getattr(message, name) for name in message.__slots__ if name != "entries"}
 
 
-@pytest.mark.parametrize(("release", "name", "value", "decode", "encode"), BETWEEN_SERVERS)
-def test_a_frame_between_servers_is_read_and_written_as_before(release, name, value, decode, encode):
-    frozen = FRAMES[release][name]
-    [payload] = Splitter(4096).feed(frozen)
+@pytest.mark.parametrize(("name", "value", "decode", "encode"), BETWEEN_SERVERS)
+def test_a_frame_between_servers_is_read_and_written_as_before(name, value, decode, encode):
+    [payload] = Splitter(4096).feed(PEER_FRAMES[name])
     assert plain(decode(payload)) == plain(value)
-    if (release, name) == ("0.2", "AppendEntries"):
-        # Release 0.2 has a checksum of the previous entry. It compares nothing if that is missing.
-        envelope = raft_pb2.Envelope.FromString(payload)
-        envelope.DiscardUnknownFields()
-        frozen = frame(envelope.SerializeToString())
-    assert frame(encode(value)) == frozen
+    assert frame(encode(value)) == PEER_FRAMES[name]
 
 
 @pytest.mark.parametrize("release", FRAMES)
@@ -134,38 +119,22 @@ def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release
     assert wire.Reader(kind, 4096).feed(stream) == [*values.values()]
 
 
-@pytest.mark.parametrize(
-    ("release", "report"),
-    [
-        ("0.3", frames.SERVER_REPORT),
-        ("0.4", frames.SERVER_REPORT),
-        ("0.5", frames.SERVER_REPORT_0_5),
-        ("0.6", frames.SERVER_REPORT_0_6),
-        ("0.11", frames.SERVER_REPORT_0_11),
-    ],
-)
-def test_the_report_of_a_server_is_read(release, report):
-    assert reports.decode(FRAMES[release]["ServerReport"]) == report
+def test_the_report_of_a_server_is_read_and_keeps_each_field():
+    frozen = PEER_FRAMES["ServerReport"]
+    assert reports.decode(frozen) == frames.SERVER_REPORT
+    today = json.loads(reports.encode(frames.SERVER_REPORT))
+    del today["down"]["s3"]["needs_upgrade"]
+    assert today == json.loads(frozen)
+    assert today["marks_private"] is True
 
 
-@pytest.mark.parametrize(
-    ("release", "standing"),
-    [
-        ("0.4", frames.STANDING),
-        ("0.5", frames.STANDING_0_5),
-        ("0.6", frames.STANDING_0_6),
-        ("0.7", frames.STANDING_0_7),
-        ("0.8", frames.STANDING_0_8),
-        ("0.10", frames.STANDING_0_10),
-        ("0.11", frames.STANDING_0_11),
-        ("0.14", frames.STANDING_0_14),
-    ],
-)
-def test_what_a_server_says_about_its_code_is_read(release, standing):
-    payload = FRAMES[release]["Standing"]
-    standing = msgspec.structs.replace(standing, needs_rebuild_entry=release == "0.4")
-    assert (payload[:1], peer_status.decode_status(payload[1:])) == (ReportKind.DEPLOYMENT.prefix, standing)
-    assert msgspec.msgpack.decode(peer_status.encode_status(standing)) == msgspec.msgpack.decode(payload[1:])
+@pytest.mark.parametrize("name", frames.STATUSES)
+def test_what_a_server_says_about_its_code_is_read_and_written_as_before(name):
+    prefix, payload = PEER_FRAMES[name][:1], PEER_FRAMES[name][1:]
+    assert (prefix, peer_status.decode_status(payload)) == (ReportKind.DEPLOYMENT.prefix, frames.STATUSES[name])
+    today = msgspec.msgpack.decode(peer_status.encode_status(frames.STATUSES[name]))
+    assert today == msgspec.msgpack.decode(payload)
+    assert {"is_on_probation", "overridden_index"} <= today.keys(), "without these, 0.14 infers an older peer"
 
 
 def test_result_checksums_are_read_and_written_as_before():
@@ -174,27 +143,20 @@ def test_result_checksums_are_read_and_written_as_before():
     assert_begins_alike(frozen[1:], msgspec.msgpack.encode(frames.CHECKPOINTS))
 
 
-@pytest.mark.parametrize(
-    ("release", "name", "prefix"),
-    [
-        ("0.6", "typed", ReportKind.TYPED_TUNNEL.prefix),
-        ("0.7", "plugin", ReportKind.PLUGIN_TUNNEL.prefix),
-        ("0.7", "operator", ReportKind.OPERATOR_TUNNEL.prefix),
-    ],
-    ids=["typed", "plugin", "operator"],
-)
-def test_each_further_kind_of_tunnel_is_read(release, name, prefix):
-    frozen = FRAMES[release][f"{name} tunnel"]
-    assert (frozen[:1], tunnels._frames.decode(frozen[1:])) == (prefix, frames.TUNNEL)
+@pytest.mark.parametrize("kind", ["HTTP", "TYPED", "PLUGIN", "OPERATOR"])
+def test_each_kind_of_tunnel_is_read_and_written_as_before(kind):
+    frozen = PEER_FRAMES[f"{kind.lower()} tunnel"]
+    assert (frozen[:1], tunnels._frames.decode(frozen[1:])) == (ReportKind[f"{kind}_TUNNEL"].prefix, frames.TUNNEL)
+    assert_begins_alike(frozen[1:], msgspec.msgpack.encode(frames.TUNNEL))
 
 
 @pytest.mark.parametrize("name", frames.RESULTS)
 def test_the_results_of_a_plugin_are_read(name):
-    assert repr(decode_result(FRAMES["0.7"][name])) == repr(frames.RESULTS[name])
+    assert repr(decode_result(PEER_FRAMES[name])) == repr(frames.RESULTS[name])
 
 
 def test_an_operators_request_is_signed_as_before_and_its_answers_are_read():
-    frozen, sent, answers = FRAMES["0.7"], [], []
+    frozen, sent, answers = PEER_FRAMES, [], []
     tunnel = SimpleNamespace(peer_id="s1", send=sent.append)
     sender = relay._Sender(None, tunnel)
     tunnel.on_message(b"challenge")
@@ -206,30 +168,24 @@ def test_an_operators_request_is_signed_as_before_and_its_answers_are_read():
 
 
 @pytest.mark.parametrize("name", frames.JOINING)
-def test_what_servers_say_and_store_about_joining_is_read(name):
-    assert msgspec.json.decode(FRAMES["0.7"][name], type=type(frames.JOINING[name])) == frames.JOINING[name]
+def test_what_servers_say_about_joining_is_read_and_written_as_before(name):
+    assert msgspec.json.decode(PEER_FRAMES[name], type=type(frames.JOINING[name])) == frames.JOINING[name]
+    assert msgspec.json.encode(frames.JOINING[name]) == PEER_FRAMES[name]
 
 
-def test_a_join_request_of_0_12_says_that_it_knows_moved_leaders():
-    request = frames.JOIN_REQUEST_0_12
-    assert msgspec.json.decode(FRAMES["0.12"]["join request"], type=type(request)) == request
+def test_the_stored_progress_of_a_join_is_read():
+    assert msgspec.json.decode(FRAMES["0.7"]["join mark"], type=type(frames.JOIN_MARK)) == frames.JOIN_MARK
 
 
-@pytest.mark.parametrize(
-    ("release", "passed"),
-    [("0.5", frames.PASSED), ("0.6", frames.PASSED | frames.PASSED_0_6), ("0.7", frames.PASSED_0_7)],
-)
-def test_a_tunnel_and_the_requests_in_it_are_read_and_written_as_before(release, passed):
-    frozen = FRAMES[release]
-    assert tunnels._frames.decode(frozen["tunnel"].removeprefix(ReportKind.HTTP_TUNNEL.prefix)) == frames.TUNNEL
-    assert_begins_alike(frozen["tunnel"][1:], msgspec.msgpack.encode(frames.TUNNEL))
-    for name, message in passed.items():
-        assert msgspec.msgpack.decode(frozen[name], type=type(message)) == message
-        assert_begins_alike(frozen[name], passing._encode(message))
+@pytest.mark.parametrize("name", frames.PASSED)
+def test_the_requests_in_a_tunnel_are_read_and_written_as_before(name):
+    message = frames.PASSED[name]
+    assert msgspec.msgpack.decode(PEER_FRAMES[name], type=type(message)) == message
+    assert_begins_alike(PEER_FRAMES[name], passing._encode(message))
 
 
 def assert_begins_alike(frozen, today):
-    """An earlier release ignores further fields at the end of an array."""
+    """The previous release ignores further fields at the end of an array."""
     fields = msgspec.msgpack.decode(frozen)
     assert msgspec.msgpack.decode(today)[: len(fields)] == fields
 
@@ -253,7 +209,7 @@ def test_the_entries_of_a_deployment_and_their_table_give_the_same_active_code(r
     assert restored.read(records, restored.read(records, 0)) == len(records)
     assert replayed.code == restored.code == [*entries.values()][-1]
     assert restored.of("name.0.0a1b2c3d").changed == {"s2": ("balances",)}
-    assert b"".join(replayed.records()) == records, "servers of that release get these in snapshots"
+    assert b"".join(replayed.records()) == records
 
 
 def test_the_entry_that_ends_the_active_code_and_its_table_are_read():
@@ -275,7 +231,7 @@ def test_the_entries_of_comparisons_and_their_table_give_the_same_alarm():
     findings = restored.of("name.0.0a1b2c3d")
     assert findings.alarms == {"s3": comparisons.Alarm(3, ("keys",), is_quarantined=True, rebuild_index=5)}
     assert (replayed.of("name.0.0a1b2c3d"), replayed.is_stale) == (findings, restored.is_stale)
-    assert replayed.records() == [record], "servers of 0.3 get this in snapshots"
+    assert replayed.records() == [record]
 
 
 def test_a_membership_with_a_lease_is_read_and_written_as_before():
@@ -291,7 +247,7 @@ def test_the_entries_of_timed_checks_and_their_table_give_the_same_suspicion():
     record = FRAMES["0.8"]["timed checks"]
     assert restored.read(record, 0) == len(record)
     assert restored.of("name.0.0a1b2c3d").outliers({"s1": 1, "s2": 2, "s3": 3}) == ["s3"]
-    assert replayed.records() == [record], "servers of 0.8 get this in snapshots"
+    assert replayed.records() == [record]
 
 
 def test_a_snapshot_has_the_hash_that_it_had():
@@ -299,14 +255,17 @@ def test_a_snapshot_has_the_hash_that_it_had():
     assert [*hasher.read(lambda: frames.HASHED_CHUNKS, lambda: None)] == frames.HASHED_CHUNKS
     found = msgspec.msgpack.decode(hasher.summary())
     del found["exact"]
-    assert found == msgspec.msgpack.decode(FRAMES["0.8"]["snapshot hash"]), "servers of 0.8 compare theirs with ours"
-    assert hasher.summary() == FRAMES["0.9"]["snapshot hash"], "servers of 0.9 also compare the ordinary hash"
+    assert found == msgspec.msgpack.decode(FRAMES["0.8"]["snapshot hash"]), "logs of 0.8 record such hashes"
+    assert hasher.summary() == FRAMES["0.9"]["snapshot hash"], "later logs also record the ordinary hash"
 
 
-def test_the_formats_of_0_14_need_the_level_that_its_servers_state():
-    [payload] = Splitter(4096).feed(FRAMES["0.14"]["Hello 0.14"])
-    needed = {Feature.RANDOM_SECRET, Feature.TIME_ENTRIES, Feature.PARTS_REVISION_12}
-    assert needed == {codec.decode_hello(payload).level}
+def test_the_oldest_peer_has_the_level_that_the_previous_release_states():
+    [payload] = Splitter(4096).feed(PEER_FRAMES["Hello"])
+    assert (OLDEST_PEER, OLDEST_PEER.release) == (codec.decode_hello(payload).level, PREVIOUS)
+
+
+def test_the_formats_of_0_14_keep_the_level_that_its_logs_record():
+    assert {Feature.RANDOM_SECRET, Feature.TIME_ENTRIES, Feature.PARTS_REVISION_12} == {10}
 
 
 def test_the_report_that_withholds_a_wrong_replay_is_read():

@@ -1,6 +1,6 @@
 """Code compares these sentences with those that other releases have stored or sent, so they never change."""
 
-from txraft.compat import sentences
+from txraft.formats import sentences
 from txraft.net.handshake import not_added
 
 
