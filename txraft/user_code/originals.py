@@ -27,13 +27,12 @@ from urllib.parse import quote
 import attrs
 
 from txraft.user_code.libraries import locate
-from txraft.user_code.old_imports import COPY_DOCSTRING
 from txraft.user_code.overlay import split_database
 from txraft.util.system import IS_WINDOWS
 
 ATTRIBUTE = "_txraft_original"
 """The name of the variable that holds the `Original` in the `__init__.py` of a package made by `raftctl copy-code`."""
-HEAD = f'"""{COPY_DOCSTRING}"""\n'
+HEAD = '"""A copy by `raftctl copy-code`. Never edit it."""\n'
 """The first line of the `__init__.py` that `raftctl copy-code` generates, by which such a file is recognized."""
 
 Content = bytes | list[str] | None
