@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import pytest
 
-from tests.support.core_text import answer, append_entries, flush, make_leader, make_server, sent
+from tests.support.core_text import answer, append_entries, flush, make_leader, make_server, propose, sent
 from txraft.core.errors import NotLeading
 from txraft.core.messages import AppendEntriesResponse
 from txraft.core.raft import Raft
@@ -123,3 +123,19 @@ class TestReads:
         leader = make_leader(voters="1")
         leader.request_read(1)
         assert leader.ready().reads == [(1, 2)]
+
+
+def test_a_fenced_read_waits_until_the_last_entry_is_committed():
+    """C12: the next leader may not have that entry, so a read that waited for it might never end."""
+    leader = make_leader()
+    for voter in "23":
+        answer(leader, voter, 2)
+    leader.request_read(7)
+    flush(leader)
+    propose(leader, [b"a"])
+    leader.leader().fence_reads()
+    flush(leader)
+    answer(leader, "2", 2, round=1)
+    assert (leader.commit_index, leader.ready().reads) == (2, [])
+    answer(leader, "2", 3, round=1)
+    assert (leader.commit_index, leader.ready().reads) == (3, [(7, 3)])

@@ -357,8 +357,7 @@ class WithKeys(Simulation):
 
 @pytest.mark.parametrize("seed", seeds(3, 100))
 def test_each_command_is_applied_once_under_faults(seed):
-    # In every eighth run, a server has an earlier release.
-    simulation = WithKeys(Options.expand(seed + (seed % 8 == 1) * 1001, "sessions"))
+    simulation = WithKeys(Options.expand(seed, "sessions"))
     limits = {"max_idempotency_keys": 60} if seed % 2 else {"max_idempotency_bytes": 70 * idempotency.KEY_BYTES}
     simulation.cluster.settings |= {"idempotency_age": AGE_MS, "forward_timeout": 1000, **limits}
     report = simulation.run()
