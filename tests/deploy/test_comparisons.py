@@ -147,7 +147,7 @@ def test_a_damaged_entry_is_ignored(data):
 
 
 def test_hashes_of_snapshots_change_nothing_in_the_table_before_the_first_timed_check():
-    """Servers of release 0.7 must have the same table."""
+    """Entries from release 0.7 must replay to the same table."""
     log = Log()
     log.check("")
     for word in ("a1", "b1", "c2"):

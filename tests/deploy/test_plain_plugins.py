@@ -8,7 +8,6 @@ from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import plain, plain_capped, plain_tight
 from txraft.core.change import Change
-from txraft.core.levels import Level
 from txraft.deploy.rules import recording, recovery
 from txraft.testing.world import server as simulated
 
@@ -213,7 +212,7 @@ def test_protection_waits_for_a_member_that_is_down():
 def test_a_new_cluster_with_mixed_code_is_protected_once_all_have_the_same():
     world = World(kind=PLUGIN, code={"s1": plain, "s2": plain, "s3": plain_capped})
     assert (world.sell(20), world.active("s1")) == (20, None)
-    assert world.node("s1").upgrades.active_level is Level.V0_7
+    assert world.node("s1").sessions.comparisons.no_code is not None
     world.stop(*world.ids)
     crash_into(world, plain)
     world.wait(lambda: world.all_serve(plain))

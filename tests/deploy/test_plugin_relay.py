@@ -29,7 +29,7 @@ from txraft.errors import (
 from txraft.frontend import Host
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
-from txraft.node.requests.tunnels import Tunnel, Tunnels
+from txraft.node.requests.tunnels import Tunnel
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.model.stores import fingerprinted
@@ -386,19 +386,6 @@ def test_a_failing_standby_says_which_commands_may_have_run():
     for call in calls:
         call.addErrback(lambda failure: errors.append(failure.type))
     assert errors == [OutcomeUnknown, Stopped]
-
-
-def test_under_a_leader_without_such_tunnels_the_standby_refuses_at_once(monkeypatch):
-    world = Rollout()
-    node = world.standby()
-    watch = Host(node, world.cluster.clock).watch(b"", bool)
-    world.wait(lambda: [each for each in node.watches.waiting.values() if each.index == node.raft.applied_index])
-    monkeypatch.setattr(Tunnels, "is_too_old", lambda self, peer_id: True)
-    world.wait(node.why_not_serving)
-    world.write(world.leader)
-    assert type(world.outcome(watch)) is Quarantined
-    with pytest.raises(Quarantined):
-        node.submit(b"a", Deferred())
 
 
 @pytest.mark.parametrize("size", [1, 3])

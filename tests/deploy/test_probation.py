@@ -1,6 +1,5 @@
 """A start in the wrong environment can be taken back, although `max_replay_time` causes frequent snapshots."""
 
-import msgspec
 import pytest
 
 from tests.support.machine_kinds import HASHED, TYPED, UNPROTECTED
@@ -118,21 +117,12 @@ def test_the_server_with_the_only_checksums_may_start_late():
     assert not with_extras(world)
 
 
-def as_release_0_9(world, name):
-    deployments = world.node(name).deployments
-    status = deployments.status
-    deployments.status = lambda *facts: msgspec.structs.replace(status(*facts), is_on_probation=None)
-
-
-@pytest.mark.parametrize("are_peers_old", [False, True])
 @pytest.mark.parametrize("have_peers_crashed", [False, True])
-def test_only_a_check_with_a_peer_that_has_kept_running_ends_it(are_peers_old, have_peers_crashed):
+def test_only_a_check_with_a_peer_that_has_kept_running_ends_it(have_peers_crashed):
     world = working_world(HASHED)
     sell_after_a_digest(world)
     *peers, crashed = roles(world)
     world.start_again(crashed, *peers * have_peers_crashed)
-    for name in peers * are_peers_old:
-        as_release_0_9(world, name)
     assert (crashed in saving(world)) != have_peers_crashed
 
 

@@ -12,7 +12,7 @@ from twisted.python.failure import Failure
 from txraft.core.change import Change
 from txraft.deploy.replicas.checks import DELAY_S
 from txraft.deploy.replicas.digests import Digest
-from txraft.errors import ChangeRefused, CheckRefused, OutcomeUnknown, Quarantined, SnapshotRefused
+from txraft.errors import ChangeRefused, OutcomeUnknown, Quarantined, SnapshotRefused
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.testing.checks.snapshot_truth import DIRECTORY
 from txraft.testing.world.cluster import Cluster
@@ -177,18 +177,6 @@ def test_a_server_that_replays_its_log_digests_only_at_the_last_check_and_correc
     digester.digest = lambda *how: digests.append(how) or digest(*how)
     cluster.run(2)
     assert (len(digests), shown(cluster).quarantined) == (1, (odd,))
-
-
-def test_no_check_is_appended_while_a_member_has_an_earlier_release():
-    cluster = Cluster()
-    cluster.record.compares = True
-    cluster.start()
-    cluster.elect().upgrades.all_know = lambda level: False
-    cluster.elect().upgrades.behind = lambda level: ["s9"]
-    write(cluster)
-    cluster.run(2 * DELAY_S)
-    assert (shown(cluster).index, shown(cluster).why_unchecked) == (0, "s9 must run txraft 0.3 or later first")
-    assert isinstance(check(cluster), CheckRefused)
 
 
 def test_a_machine_without_a_digest_is_checked_only_on_request():

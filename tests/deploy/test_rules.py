@@ -2,18 +2,21 @@
 
 import itertools
 
+import attrs
 import pytest
 from msgspec.structs import replace
 
+from tests.support.tills import plain
 from txraft.core.membership import Membership
 from txraft.deploy.replay.checksums import Mismatch
 from txraft.deploy.replicas.confirmation import Result
-from txraft.deploy.rules import peer_codes, recovery, switch
+from txraft.deploy.rules import own_code, peer_codes, recovery, switch
 from txraft.deploy.rules.facts import Facts, Replay, Unconfirmed, Verdict
 from txraft.deploy.rules.peer_status import SNAPSHOT, DeploymentStatus
 from txraft.deploy.rules.recovery import OverrideReason
 from txraft.deploy.rules.switch import MAY, Stage, Step
 from txraft.sessions.active_code import Activate, CodeId
+from txraft.user_code.fingerprint import code_of
 
 THREE = Membership("c", ("s1", "s2", "s3"))
 OLD = Activate("old", {}, 1, {"": 1}, {"rates": "1"})
@@ -30,7 +33,7 @@ def peer(fingerprint="new", confirmed=False, served_index=20, rates="1", **more)
 def leader(fingerprint="new", rates="1", **facts):
     """Return the facts of s1, which leads. The keywords `s2` and `s3` are the standings of the servers that are up."""
     others = {name: facts.pop(name) for name in ("s2", "s3") if name in facts}
-    usual = {"membership": THREE, "served_index": 20, "last_index": 20, "is_current": True, "level": 5, "active": OLD}
+    usual = {"membership": THREE, "served_index": 20, "last_index": 20, "is_current": True, "active": OLD}
     has_inactive_code = (fingerprint, rates) != ("old", "1")
     own = {"code": CodeId(fingerprint, {"rates": rates}), "has_inactive_code": has_inactive_code}
     return Facts(server_id="s1", leader_id="s1", others=others, **own, **usual | facts)
@@ -169,14 +172,13 @@ def test_a_peer_vouches_for_no_entry_that_it_has_replayed_without_evidence(index
 
 
 PEERS = {
-    "running": peer("old", confirmed=True, unverified=(0, 9), overridden_index=0),
-    "restarted": peer("old", confirmed=True, unverified=(10, 10), overridden_index=0),
-    "suspect": peer("old", confirmed=True, unverified=(10, 10), overridden_index=0, is_suspect=True),
-    "unverified": peer("old", confirmed=True, unverified=(4, 12), overridden_index=0),
-    "unconfirmed": peer("old", unverified=(0, 9), overridden_index=0),
+    "running": peer("old", confirmed=True, unverified=(0, 9)),
+    "restarted": peer("old", confirmed=True, unverified=(10, 10)),
+    "suspect": peer("old", confirmed=True, unverified=(10, 10), is_suspect=True),
+    "unverified": peer("old", confirmed=True, unverified=(4, 12)),
+    "unconfirmed": peer("old", unverified=(0, 9)),
     "overridden": peer("old", confirmed=True, unverified=(12, 12), overridden_index=5),
     "overridden-earlier": peer("old", confirmed=True, unverified=(4, 4), overridden_index=4),
-    "of-0.13": peer("old", confirmed=True, unverified=(10, 10)),
     "down": None,
 }
 
@@ -212,7 +214,6 @@ def after_a_wrong_replay(peers, learners=(), outgoing=(), **facts):
         (after_a_wrong_replay("running down running running", outgoing=("s1", "s4", "s5")), "copies"),
         (after_a_wrong_replay("overridden down"), "copies"),
         (after_a_wrong_replay("overridden-earlier down"), "lacks witnesses"),
-        (after_a_wrong_replay("of-0.13 down"), "copies"),
         (after_a_wrong_replay("running down", accepted_entry=4), "copies"),
         (after_a_wrong_replay("running down", accepted_entry=3), "lacks witnesses"),
         (after_a_wrong_replay("running down", accepted_entry=21), "lacks witnesses"),
@@ -231,4 +232,11 @@ def test_a_wrong_process_copies_a_state_only_if_it_cannot_outvote_its_witnesses(
 def test_a_copying_leader_sends_nothing_before_its_final_snapshot(snapshot_index, sent):
     asking = replace(peer(wanted_index=12), wants=SNAPSHOT)
     facts = leader("old", s2=asking, s3=peer(wanted_index=15), is_leaving=True, is_handing_over=True, is_copying=True)
-    assert switch.follower_repairs(facts, changed_index=20, snapshot_index=snapshot_index) == (sent, False, [])
+    assert switch.follower_repairs(facts, changed_index=20, snapshot_index=snapshot_index) == (sent, False)
+
+
+@pytest.mark.parametrize(("level", "recorded"), [(None, "unsalted"), (7, "salted")], ids=["0.6", "0.7"])
+def test_unchanged_files_match_the_hashes_that_an_earlier_release_has_recorded(level, recorded):
+    code = attrs.evolve(code_of(plain.Till), dependencies={"rates": "salted"}, changes_for_0_6={"rates": "unsalted"})
+    active = Activate(code.fingerprint, {}, 1, {}, dependencies={"rates": recorded}, stated_level=level)
+    assert own_code.difference_from(active, own_code.id_of(code, active)) is Unconfirmed.NONE

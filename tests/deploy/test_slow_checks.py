@@ -88,7 +88,7 @@ def test_a_standby_waits_for_peers_that_hash_for_over_30_seconds(own_s):
 
 
 def test_a_standbys_30_seconds_begin_when_its_own_digest_ends(monkeypatch):
-    # Servers of 0.10 don't say that they are hashing.
+    # A peer's notice that it is hashing would extend the wait.
     monkeypatch.setattr("txraft.deploy.replicas.own_digest.OwnDigest.is_hashing", False)
     world = rollout_world()
     put_on_standby(world, "s1")
@@ -154,7 +154,7 @@ def test_a_check_waits_for_digests_that_are_still_running():
     assert compare(world).result == "equal"
 
 
-def test_a_check_gives_peers_of_an_earlier_release_twice_the_time_of_the_leaders_digest(monkeypatch):
+def test_a_check_gives_silent_peers_twice_the_time_of_the_leaders_digest(monkeypatch):
     monkeypatch.setattr("txraft.deploy.replicas.own_digest.OwnDigest.is_hashing", False)
     world = rollout_world()
     world.set_times(digest_s=43)
@@ -165,11 +165,11 @@ def test_a_check_gives_peers_of_an_earlier_release_twice_the_time_of_the_leaders
 # -- the last check of the old code
 
 
-@pytest.mark.parametrize("event", ["nothing", "kill", "check", "successor of 0.10"])
+@pytest.mark.parametrize("event", ["nothing", "kill", "check", "successor without a check"])
 def test_the_log_gets_a_digest_of_the_state_that_the_old_code_leaves(event):
     world = before_switch(rollout_world(), restore_s=2)
     changed_index = world.node("s3")._state.changed_index
-    for name in STANDBYS if event == "successor of 0.10" else ():
+    for name in STANDBYS if event == "successor without a check" else ():
         world.node(name).replicas.check_copied_state = lambda leader: None
     signal(world)
     if event == "kill":

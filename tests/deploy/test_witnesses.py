@@ -1,6 +1,5 @@
 """A server that has replayed wrongly can't outvote one that is right. `tests.rig.environments` searches the orders."""
 
-import msgspec
 import pytest
 
 from tests.rig.environments import DEARER, PRICE, SHOPS
@@ -440,33 +439,6 @@ def test_a_random_value_in_the_snapshots_causes_no_refusal():
     world.start_again("s1", "s2", **STAMPS)
     world.run(5)
     assert all(map(world.serves, world.ids))
-
-
-# -- an earlier release
-
-
-def as_release_0_13(world, name):
-    deployments = world.node(name).deployments
-    status = deployments.status
-    deployments.status = lambda *facts: msgspec.structs.replace(status(*facts), overridden_index=None)
-
-
-@pytest.mark.parametrize("shop", ["price", long("plugin")])
-def test_a_peer_with_an_earlier_release_is_copied_without_witnesses(shop):
-    world = open_shop_yesterday(shop)
-    as_release_0_13(world, "s3")
-    world.start_again("s1", "s2", **TOMORROW)
-    await_prices(world, PRICE)
-    world.sell(PRICE)
-    await_prices(world, PRICE, 2 * PRICE)
-
-
-def test_beside_an_earlier_release_the_message_says_to_stop_all_servers_first():
-    world = open_shop()
-    world.start_again(*world.ids, **DEARER)
-    as_release_0_13(world, "s3")
-    world.wait(world.all_refuse, 10)
-    assert ["stopping all of them first" in world.refusal(name) for name in world.ids] == [True, True, False]
 
 
 # -- evidence that a wrong start has left

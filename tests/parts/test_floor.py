@@ -11,7 +11,6 @@ from tests.support.lone_parts import seconds
 from txraft import Machine, migration
 from txraft.admin.cli.recover import carry_out, disk_state_of, plan_recovery
 from txraft.config.plugins import id_of
-from txraft.core.levels import Level
 from txraft.parts import Coordinator, LockLost, Locks
 from txraft.storage.writer import InlineWriter
 from txraft.testing.world.cluster import Cluster
@@ -208,12 +207,6 @@ def test_new_members_get_no_vote_before_the_floor_is_in_the_log(old: Cluster, mo
     new.run(0.5)
     new.crash("s1")
     assert call(new, locks.acquire, "b", "x") > 1000 * NOW_MS
-
-
-def test_a_recovered_server_refuses_release_0_3_from_its_start(old: Cluster) -> None:
-    new = recovered(old, ("s1", "s2"))
-    new.start("s1")
-    assert new.node("s1").upgrades.active_level == Level.V0_4
 
 
 def test_a_cluster_that_was_never_recovered_counts_on_after_a_restart(old: Cluster) -> None:
