@@ -62,9 +62,8 @@ class Replica:
         return self.store.run_script(Script([*enumerate(statements)]))
 
     def dry_run(self, sql):
-        with self.store.reading(may_try=True) as connection:
-            connection.check(sql, ())
-            return connection.run(sql, ())
+        tried = CountingTrial(self.store, 1000).run(Script([(0, sql)]))
+        return tried.problem, tried.tables
 
     def restart(self):
         image = self.store.freeze()

@@ -61,7 +61,7 @@ def test_other_values_are_still_checked_and_converted():
         pages.page(None, after=1)
 
 
-def test_a_command_is_refused_while_a_member_may_have_an_earlier_release():
+def test_a_command_is_refused_in_entries_from_before_release_0_6():
     log = Log(machine := pages_with())
     assert b"Expected `int`" in log.append(encode_call(machine.page, (), {"after": 1}))
 

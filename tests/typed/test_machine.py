@@ -18,7 +18,8 @@ from txraft import Machine, command, query
 from txraft.core.levels import CURRENT, Level
 from txraft.errors import CommandFailed
 from txraft.typed.calls.methods import decode_outcome, encode_call
-from txraft.typed.state_machine import CHUNK_BYTES, TypedStateMachine
+from txraft.typed.snapshots.image import CHUNK_BYTES
+from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.values.encoding import Codec, StateCodec
 
 UNFINISHED = NotImplementedError()

@@ -13,6 +13,7 @@ import pytest
 from tests.support.migrating import bank, bank_v1
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
+from txraft.core.levels import Level
 from txraft.errors import UpgradePending, WrongVersion
 from txraft.parts import Jobs, Locks, Schedule
 from txraft.typed.plugin import TypedPlugin
@@ -45,6 +46,26 @@ def test_the_old_class_runs_every_entry_until_the_switch():
     with pytest.raises(bank.Refused):
         log.call(bank.Bank.deposit, "ann", 5000)
     assert log.replayed(bank.Bank).snapshot() == log.replica.snapshot()
+
+
+def test_a_state_of_release_0_2_is_migrated_only_after_its_level_is_raised():
+    class Before(Machine):
+        total: int
+
+        @query
+        def get(self) -> None: ...
+
+    class After(Before):
+        version = 2
+
+        @migration
+        def from_version_1(self, old: Before) -> None: ...
+
+    replica = TypedStateMachine(After)
+    replica.apply(1, [TypedStateMachine(Before).next_upgrade(Level.V0_2, True)], 0)
+    assert not replica.switching.may_begin
+    replica.apply(2, [replica.next_upgrade(Level.V0_3, False)], 0)
+    assert replica.switching.may_begin
 
 
 def test_carried_values_are_objects_of_the_new_classes():

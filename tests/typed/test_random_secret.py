@@ -76,6 +76,13 @@ def test_only_the_entries_after_the_secret_use_it_also_in_a_replay():
     assert [decode_outcome(Dice.roll, outcomes[at]) for at in (1, 3)] == [before, drawn("4 1000", SECRET)]
 
 
+def test_an_upgrade_to_a_lower_level_carries_no_secret():
+    log = Log(Dice)
+    log.replica.use_entropy(lambda count: SECRET)
+    log.append(log.replica.next_upgrade(Level.V0_11, False))
+    assert log.call(Dice.roll) == drawn("3 1000")
+
+
 def test_the_values_for_a_secret_never_change():
     assert with_secret(Dice).call(Dice.roll) == "ebbde86684397078d1fb7011713118c2"
 

@@ -62,7 +62,7 @@ def test_a_long_integer_changes_no_value_beside_it(kind, value):
     assert repr(replica.machine.last) == repr([LONG, value])
 
 
-def test_such_a_call_waits_for_the_servers_of_release_0_2_and_others_do_not():
+def test_such_a_call_is_refused_in_entries_of_release_0_2_and_others_are_not():
     machine = machine_taking(int, Any)
     replica = founded(machine, Level.V0_2)
     assert call(replica, machine.take, LONG, "text") == (LONG, "text")
