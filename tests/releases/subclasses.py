@@ -6,7 +6,6 @@ from datetime import timedelta
 
 from txraft import Machine, command, query
 from txraft.parts import Claimed, Coordinator, Holder, Jobs, Locks, Schedule, ScheduleInfo, Slot
-from txraft.typed.calls import encode_call
 from txraft.typed.state_machine import TypedStateMachine
 
 LEASE = timedelta(seconds=1)
@@ -120,7 +119,8 @@ class Office(Coordinator):
     seen: list[Holder]
 
 
-def calls() -> list[bytes]:
+def calls(encode_call) -> list[bytes]:
+    """Return the entries of the log. Each release has `encode_call` in its own place."""
     mails, doors = Office.mails, Office.doors
     steps = [
         (Office.schedule.add, ("often",), {"every": LEASE}),
@@ -138,12 +138,13 @@ def calls() -> list[bytes]:
 
 
 if __name__ == "__main__":
+    from txraft.typed.calls import encode_call
 
     class Later(Office):
         version = 3
 
     replica, log = TypedStateMachine(Office), []
-    for index, entry in enumerate([replica.upgrade, *calls()], 1):
+    for index, entry in enumerate([replica.upgrade, *calls(encode_call)], 1):
         replica.advance(index, 700 * index, 700 * index)
         log.append((entry, replica.apply(index, [entry], 700 * index)[0]))
     later = TypedStateMachine(Later)

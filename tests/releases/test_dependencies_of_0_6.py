@@ -36,9 +36,9 @@ def test_the_new_hashes_count_once_all_members_have_shown_theirs():
 
     peer = peer_status.DeploymentStatus(code("b"), True, True, False, 0, "", False)
     members = Membership("c", ("a", "b"))
-    facts = Facts(server_id="a", membership=members, active=ACTIVE, level=7, others={"b": peer}, code=code("a"))
-    assert recorded(facts) == (7, {"key": "salted", "host": UNCOUNTED})
-    assert recorded(replace(facts, level=6)) == recorded(replace(facts, others={})) == (None, ACTIVE.dependencies)
+    facts = Facts(server_id="a", membership=members, active=ACTIVE, others={"b": peer}, code=code("a"))
+    assert recorded(facts) == (8, {"key": "salted", "host": UNCOUNTED})
+    assert recorded(replace(facts, others={})) == (None, ACTIVE.dependencies)
 
 
 def test_an_archive_fits_an_entry_by_the_hashes_of_that_entrys_release():
@@ -51,7 +51,7 @@ def test_an_archive_fits_an_entry_by_the_hashes_of_that_entrys_release():
 @pytest.mark.soak
 @pytest.mark.long
 @pytest.mark.process
-@pytest.mark.parametrize("upgrade", [Cluster.rolling_restart, Cluster.crash])
+@pytest.mark.parametrize("upgrade", [Cluster.full_restart, Cluster.crash])
 def test_the_upgrade_is_no_deployment_and_then_the_late_file_counts(tmp_path, tmp_path_factory, upgrade):
     def backup_has_plain_hash(name):
         assert cluster.hosts[0].raftctl("backup", str(tmp_path / name)).returncode == 0

@@ -1,4 +1,4 @@
-"""In a cluster of txraft 0.7, the new rules begin with an `Activate` entry, once all members have release 0.8."""
+"""In the log of a cluster of txraft 0.7, the rules of release 0.8 start with an `Activate` entry."""
 
 from msgspec.structs import replace
 
@@ -15,19 +15,19 @@ ACTIVE = Activate("f", {}, 1, {}, {}, FILES, BUILDS, stated_level=7)
 CODE = CodeId("f", {}, FILES, BUILDS)
 
 
-def facts_of(level, active=ACTIVE, code=CODE):
+def facts_of(active=ACTIVE, code=CODE):
     others = {"b": DeploymentStatus(code, True, True, False, 0, "", False)}
     members = Membership("c", ("a", "b"))
-    return Facts(server_id="a", membership=members, active=active, level=level, others=others, code=code)
+    return Facts(server_id="a", membership=members, active=active, others=others, code=code)
 
 
-def test_the_level_is_recorded_once_all_members_have_it():
-    assert not recording.may_protect(facts_of(7))
-    assert recording.may_protect(facts_of(8)) and recording.level_to_record(facts_of(8)) == 8
+def test_the_leader_records_the_newer_level_once():
+    assert recording.may_protect(facts_of()) and recording.level_to_record(facts_of()) == 8
+    assert not recording.may_protect(facts_of(replace(ACTIVE, stated_level=8)))
 
 
 def test_the_recorded_level_never_falls():
-    assert recording.level_to_record(facts_of(7, replace(ACTIVE, stated_level=8))) == 8
+    assert recording.level_to_record(facts_of(replace(ACTIVE, stated_level=99))) == 99
 
 
 def test_an_entry_has_the_level_that_it_states():
@@ -35,14 +35,14 @@ def test_an_entry_has_the_level_that_it_states():
     assert levels == [Level.V0_6, Level.V0_7, Level.V0_8, CURRENT]
 
 
-def test_keys_count_only_with_the_level():
-    code = replace(CODE, keys={"limit": "1"})
-    assert recording.keys_to_record(facts_of(7, code=code)) == (None, False)
-    assert recording.keys_to_record(facts_of(8, code=code)) == ({"limit": "1"}, False)
+def test_the_keys_start_to_count_once_all_members_have_reported_theirs():
+    facts = facts_of(code=replace(CODE, keys={"limit": "1"}))
+    assert recording.keys_to_record(replace(facts, others={})) == (None, False)
+    assert recording.keys_to_record(facts) == ({"limit": "1"}, False)
 
 
 def test_a_typed_machine_records_no_keys():
-    assert recording.keys_to_record(facts_of(8)) == (None, False)
+    assert recording.keys_to_record(facts_of()) == (None, False)
 
 
 def test_an_entry_with_keys_needs_an_archive_that_is_known_to_have_their_values():

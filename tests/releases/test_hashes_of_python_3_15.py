@@ -125,7 +125,7 @@ def with_price_5(release):
 def test_the_upgrade_is_no_deployment_and_the_new_archives_replay_the_log(old_cluster, kind, release):
     cluster = old_cluster(kind, release, 3)
     old_archives = [path for host in cluster.hosts for path in host.directory.rglob("kept-source/*.zip")]
-    cluster.rolling_restart(release)
+    cluster.full_restart(release)
     assert cluster.outcome() == KEPT and "has changed" not in cluster.logs()
     assert len(old_archives) == 3
     for path in old_archives:

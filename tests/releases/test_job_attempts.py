@@ -1,17 +1,16 @@
-"""Revision 3 of `Jobs` beside the real releases: their workers keep to its rules, and logs of 0.4 replay alike."""
+"""Revision 3 of `Jobs`: logs of 0.4 replay without its rules, and workers follow them after the upgrade."""
 
 from __future__ import annotations
 
 import contextlib
 import pickle
-import signal
 import sys
 
 import pytest
 
 from tests.support.processes import DEADLINE_S, ROOT, run, started, terminate, wait_until
 from tests.support.real_servers import three_servers
-from tests.support.releases import check_out, server_command
+from tests.support.releases import PREVIOUS, check_out, server_command
 from txraft.client import connect
 from txraft.parts import Coordinator
 from txraft.typed.state_machine import TypedStateMachine
@@ -21,7 +20,7 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 
 @pytest.fixture(scope="module")
 def releases(tmp_path_factory):
-    return {name: check_out(name, tmp_path_factory.mktemp("release")) for name in ("0.3", "0.4")} | {"now": ROOT}
+    return {name: check_out(name, tmp_path_factory.mktemp("release")) for name in ("0.4", PREVIOUS)} | {"now": ROOT}
 
 
 MACHINE = """
@@ -114,7 +113,7 @@ for job in connect(Coordinator, addresses, 60).jobs.work(queue, lease=timedelta(
 
 
 class Site:
-    """A coordinator of three servers, and workers of each release. A queue's name begins with its workers' release."""
+    """A coordinator of three servers, and its workers. A queue's name begins with its workers' release."""
 
     def __init__(self, releases, directory, stack):
         self._releases, self._directory, self._stack = releases, directory, stack
@@ -122,10 +121,12 @@ class Site:
         self._addresses = ",".join(f"127.0.0.1:{server.client_port}" for server in self.servers)
         self.jobs = stack.enter_context(connect(Coordinator, self._addresses, DEADLINE_S)).jobs
 
-    def start(self, servers, release):
-        for server in servers:
+    def start(self, release):
+        """Stop all servers, and then start them with this release."""
+        for server in self.servers:
             if server.process is not None:
                 terminate(server.process)
+        for server in self.servers:
             command = server_command(self._releases[release])
             server.process = self._stack.enter_context(started(command, server.directory))
 
@@ -138,12 +139,11 @@ class Site:
         return (self._directory / "output").read_text().count(f"{queue} begins {payload}\n")
 
     def idle_workers(self, queues):
-        """Start a worker for each queue, and return them when each has done a quick job."""
-        workers = [self.worker(queue) for queue in queues]
+        """Start a worker for each queue, and wait until each has done a quick job."""
         for queue in queues:
+            self.worker(queue)
             self.jobs.put("quick", queue=queue)
         wait_until(lambda: not any(map(self.jobs.listing, queues)), "the workers are idle")
-        return workers
 
     def runs_of_a_deadly_job(self, attempts):
         """Return how often it runs after a quick job, for each queue in `attempts`."""
@@ -170,36 +170,23 @@ def site(releases, tmp_path):
         yield Site(releases, tmp_path, stack)
 
 
-def test_a_job_that_kills_workers_of_any_release_runs_as_often_as_its_attempts(site, releases):
-    site.start(site.servers, "now")
-    attempts = {f"{release} with {count}": count for release in releases for count in (1, 2)}
+def test_a_job_that_kills_workers_of_either_release_runs_as_often_as_its_attempts(site):
+    site.start("now")
+    attempts = {f"{release} with {count}": count for release in (PREVIOUS, "now") for count in (1, 2)}
     assert site.runs_of_a_deadly_job(attempts) == attempts
 
 
 @pytest.mark.soak
-def test_the_rules_begin_with_the_last_upgraded_server_also_for_workers_that_are_idle(site, releases):
-    def state_after_put(queue):
-        """Return the state of a new job while its idle worker is paused."""
-        workers[queue].send_signal(signal.SIGSTOP)
-        site.jobs.put("quick", queue=queue)
-        [job] = site.jobs.listing(queue)
-        workers[queue].send_signal(signal.SIGCONT)
-        wait_until(lambda: not site.jobs.listing(queue), "the job is done")
-        return job.state
+def test_the_rules_start_with_the_upgrade_from_0_4_also_for_workers_that_its_log_has_as_idle(site):
+    site.start("0.4")
+    site.idle_workers(queues := ["0.4", "now"])
+    assert site.runs_of_a_deadly_job({"0.4 early": 1}) == {"0.4 early": 2}
 
-    site.start(site.servers, "0.4")
-    workers = dict(zip(releases, site.idle_workers([*releases]), strict=True))
-    site.start(site.servers[:2], "now")
-    assert site.runs_of_a_deadly_job({"now early": 1}) == {"now early": 2}
-    assert [state_after_put(each) for each in ("0.3", "now")] == ["waiting", "waiting"]
-    wait_until(lambda: state_after_put("0.4") == "running", "put starts a job for the worker of 0.4")
-
-    site.start(site.servers[2:], "now")
-    output = site.servers[2].directory / "output"
-    wait_until(lambda: "revision 12 of txraft's parts" in output.read_text(), "the upgrade")
-    for queue in releases:
+    site.start("now")
+    outputs = [server.directory / "output" for server in site.servers]
+    wait_until(lambda: all("revision 12 of txraft's parts" in each.read_text() for each in outputs), "the upgrade")
+    for queue in queues:
         site.jobs.put("holds the GIL", queue=queue)
-    attempts = {f"{release} late": 1 for release in releases}
-    assert site.runs_of_a_deadly_job(attempts) == attempts
-    wait_until(lambda: not any(map(site.jobs.listing, releases)), "the long jobs are done")
-    assert [site.runs(queue, "holds the GIL") for queue in releases] == [1, 1, 1]
+    assert site.runs_of_a_deadly_job({"now late": 1}) == {"now late": 1}
+    wait_until(lambda: not any(map(site.jobs.listing, queues)), "the long jobs are done")
+    assert [site.runs(queue, "holds the GIL") for queue in queues] == [1, 1]

@@ -1,11 +1,9 @@
-"""`Jobs` beside the real release 0.3: its logs replay alike, and each release's workers serve the other's cluster."""
+"""`Jobs` of the real release 0.3: its logs replay alike, and its jobs continue after the upgrade."""
 
 from __future__ import annotations
 
-import contextlib
 import pickle
 import sys
-from datetime import timedelta
 
 import pytest
 
@@ -13,7 +11,6 @@ from tests.support.processes import DEADLINE_S, TWISTD, free_ports, run, started
 from tests.support.releases import check_out, server_command
 from txraft import Machine
 from txraft.client import connect
-from txraft.errors import UpgradePending
 from txraft.parts import Coordinator, Jobs
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -84,55 +81,38 @@ def test_a_random_log_of_0_3_gives_the_same_outcomes_and_snapshots(release, tmp_
             assert replica.snapshot() == snapshot, index
 
 
-OLD_WORKER = """
-import sys, txraft
-from datetime import timedelta
+OLD_CLIENT = """
+import sys
 from txraft.client import connect
 from txraft.parts import Coordinator
 
-cluster = connect(Coordinator, sys.argv[1], 60)
-for job in cluster.jobs.work("old"):
+jobs = connect(Coordinator, sys.argv[1], 60).jobs
+for payload in ("bad", "waiting", "unwanted"):
+    last_id = jobs.put(payload, attempts=1)
+for job in jobs.work():
     with job:
-        if job.payload == "bad":
-            raise OSError("as asked")
-        cluster.jobs.put([txraft.__version__.rpartition(".")[0], job.payload], queue="answers")
-    if job.payload == "last":
-        break
-errors = [each.error for each in cluster.jobs.failed("old")]
-print(errors, cluster.jobs.overview()[0].name in ("old", "answers"), cluster.jobs.totals().failed)
+        raise OSError("as asked")
+    break
+print(last_id)
 """
 
 
-def test_workers_of_each_release_serve_a_cluster_before_and_after_its_upgrade(release, tmp_path):
-    def answers(*payloads):
-        """Let the old worker do jobs, and the new one those that this puts. Return if they were last attempts."""
-        for payload in payloads:
-            cluster.jobs.put(payload, queue="old", attempts=1)
-        for payload in payloads:
-            if payload != "bad":
-                with next(loop) as job:
-                    seen = job.payload
-                assert seen == ["0.3", payload]
-        cluster.jobs.put("x" * 100_000, queue="answers", attempts=1)
-        with next(loop) as job:
-            return job.is_last_attempt
-
+def test_the_upgrade_keeps_the_jobs_and_activates_the_new_revision(release, tmp_path, stack):
     rpc, client = free_ports(2)
     settings = f"servers=127.0.0.1:{rpc}\nrpc_port={rpc}\nclient_port={client}\nhttp_server_port=off\n"
     (tmp_path / "raft.conf").write_text(settings + "state_machine=coordinator\n")
-    with contextlib.ExitStack() as stack:
-        server = stack.enter_context(started(server_command(release), tmp_path))
-        line = ["env", f"PYTHONPATH={release}", sys.executable, "-c", OLD_WORKER, f"127.0.0.1:{client}"]
-        old_worker = stack.enter_context(started(line, tmp_path))
-        cluster = stack.enter_context(connect(Coordinator, f"127.0.0.1:{client}", DEADLINE_S))
-        loop = stack.enter_context(contextlib.closing(iter(cluster.jobs.work("answers", lease=timedelta(days=1)))))
-        assert answers("a", "bad", "b") is False
-        with pytest.raises(UpgradePending):
-            cluster.jobs.cancel(1)
+    with started(server_command(release), tmp_path) as server:
+        done = run(["env", f"PYTHONPATH={release}", sys.executable, "-c", OLD_CLIENT, f"127.0.0.1:{client}"], tmp_path)
+        assert done.returncode == 0, done.stderr
         terminate(server)
-        stack.enter_context(started([*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], tmp_path))
-        wait_until(lambda: "revision 12 of txraft's parts" in (tmp_path / "output").read_text(), "the upgrade")
-        wait_until(lambda: answers("c"), "the new worker uses that revision")
-        assert answers("bad", "x" * 100_000, "last") is True
-        assert old_worker.wait(DEADLINE_S) == 0
-    assert "['OSError: as asked', 'OSError: as asked'] True 2" in (tmp_path / "output").read_text()
+
+    stack.enter_context(started([*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], tmp_path))
+    wait_until(lambda: "revision 12 of txraft's parts" in (tmp_path / "output").read_text(), "the upgrade")
+    jobs = stack.enter_context(connect(Coordinator, f"127.0.0.1:{client}", DEADLINE_S)).jobs
+    assert [each.error for each in jobs.failed()] == ["OSError: as asked"]
+    assert jobs.cancel(int(done.stdout))
+    for job in jobs.work():
+        with job:
+            seen = job.payload, job.is_last_attempt
+        break
+    assert seen == ("waiting", True)

@@ -2,8 +2,8 @@
 
 import pytest
 
-from tests.support.deployed import OLD, Deployed, balance, client_of, deploy, stop
-from tests.support.processes import started, wait_until
+from tests.support.deployed import OLD, Deployed, balance, client_of, deploy
+from tests.support.processes import started
 from tests.support.releases import check_out, server_command
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
@@ -18,7 +18,7 @@ def note(is_faulty):
 """
 
 
-def deploy_old(release, count, tmp_path, stack):
+def deploy_old(release, tmp_path, stack):
     (libraries := tmp_path / "site-packages").mkdir()
     (libraries / "library.py").write_text(LIBRARY)
     command = server_command(check_out(release, tmp_path))
@@ -31,12 +31,12 @@ def deploy_old(release, count, tmp_path, stack):
 
     with pytest.MonkeyPatch.context() as patch:
         patch.setattr(Deployed, "start", start)
-        return deploy(tmp_path, stack, count, SOURCE)
+        return deploy(tmp_path, stack, 1, SOURCE)
 
 
-def deposit(*servers, amount=1):
+def deposit(server, amount=1):
     """Return the amount that was acknowledged."""
-    with client_of(*servers) as bank:
+    with client_of(server) as bank:
         try:
             bank.deposit("ann", amount)
         except KeyError:
@@ -47,7 +47,7 @@ def deposit(*servers, amount=1):
 @pytest.mark.parametrize("edit", ["", "LIMIT = 5\n"], ids=["same code", "replay in a child"])
 @pytest.mark.parametrize(("release", "total"), [pytest.param("0.5", 15, marks=pytest.mark.soak), ("0.6", 10)])
 def test_entries_keep_their_outcomes_after_a_crash_and_an_upgrade(tmp_path, stack, release, total, edit):
-    [server] = deploy_old(release, 1, tmp_path, stack)
+    [server] = deploy_old(release, tmp_path, stack)
     assert sum(deposit(server, amount=each) for each in (1, 2, 1, 10, 1)) == total
     for added in range(2):
         server.kill()
@@ -56,17 +56,4 @@ def test_entries_keep_their_outcomes_after_a_crash_and_an_upgrade(tmp_path, stac
         assert balance(server) == total + added
         assert deposit(server) == 1
         assert "than the first time" not in server.output and "a line of the library" not in server.output
-
-
-@pytest.mark.parametrize(("release", "each"), [pytest.param("0.5", 1, marks=pytest.mark.soak), ("0.6", 0)])
-def test_a_mixed_cluster_acts_as_its_old_release(tmp_path, stack, release, each):
-    servers = deploy_old(release, 3, tmp_path, stack)
-    for count, server in enumerate(servers, 1):
-        assert [deposit(one, amount=amount) for one in servers for amount in (1, 2)] == [each, 2 * each] * 3
-        stop(server)
-        server.start()
-        server.wait_until_ready()
-        assert [balance(one) for one in servers] == [9 * count * each] * 3
-    wait_until(lambda: deposit(*servers), "the cluster uses the new level")
-    assert [balance(one) for one in servers] == [27 * each + 1] * 3
-    assert deposit(*servers, amount=2) == 2
+    assert deposit(server, amount=2) == 2

@@ -24,7 +24,8 @@ def test_it_stays_as_it_is_until_the_plugin_asks_for_protection(tmp_path, tmp_pa
         stack.callback(lambda: print(cluster.logs()))
         cluster.order()
         assert not [*tmp_path.rglob("kept-source")]
-        cluster.rolling_restart(release())
+        cluster.full_restart(release())
+        cluster._wait(lambda: all(host.is_ready() for host in cluster.hosts), "all servers are ready")
         assert [host.output.count("Add `protected = True`") for host in cluster.hosts] == [1, 1, 1]
         assert not any(host.serves() for host in cluster.hosts)
         assert "unprotected" not in cluster.hosts[0].problems()

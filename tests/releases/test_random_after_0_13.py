@@ -1,4 +1,4 @@
-"""`self.random` gets its secret when the last member leaves release 0.13, and earlier entries keep their values."""
+"""`self.random` gets its secret at the upgrade from release 0.13, and earlier entries keep their values."""
 
 import json
 from random import Random
@@ -33,17 +33,14 @@ class OfRelease013(UpgradingCluster):
         return price in {str(Random(seed).getrandbits(64)) for seed in seeds}
 
 
-def test_the_secret_begins_after_the_last_upgrade_and_survives_a_crash(tmp_path, stack):
+@pytest.mark.parametrize("upgrade", [Cluster.full_restart, Cluster.crash])
+def test_the_secret_starts_with_the_upgrade_and_survives_a_crash(tmp_path, stack, upgrade):
     cluster = OfRelease013(tmp_path, stack)
     stack.callback(lambda: print(cluster.logs()))
-    for host in cluster.hosts:
-        assert cluster.can_be_guessed()
-        host.kill()
-        host.checkout = None
-        assert cluster.can_be_guessed()
-        host.start()
-        wait_until(host.serves, "the upgraded server serves")
+    assert cluster.can_be_guessed()
+    cluster.upgrade_all(upgrade)
     wait_until(lambda: all(SEEDED in host.output for host in cluster.hosts), "all servers have the secret")
+    assert cluster.outcome() == KEPT
     assert not cluster.can_be_guessed()
 
     cluster.crash(RELEASE)

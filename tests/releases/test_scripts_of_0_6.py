@@ -1,4 +1,4 @@
-"""Releases 0.6 and 0.7 and today's code apply each other's scripts alike, or 0.6 stops."""
+"""The SQL scripts in the logs of earlier releases replay as they ran."""
 
 import json
 import sys
@@ -6,7 +6,7 @@ import sys
 import pytest
 
 from tests.support.processes import ROOT, run
-from tests.support.releases import check_out
+from tests.support.releases import PREVIOUS, check_out
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -17,7 +17,7 @@ from txraft.parts import Database
 from txraft.parts.database import operators
 from txraft.typed.state_machine import TypedStateMachine
 
-Database._txraft_revision = 4  # An upgraded cluster keeps it while a member runs one of these releases.
+Database._txraft_revision = 4  # That of releases 0.6 and 0.7, so that the log's last upgrade is the same.
 
 SCHEMA = '''
     CREATE TABLE people (id INTEGER PRIMARY KEY, name);
@@ -65,7 +65,7 @@ for entry in written() if sys.argv[1:] else map(bytes.fromhex, log.read_text().s
     print(json.dumps([outcome.decode(), replica.machine.contents(), repr(replica.digest(lambda count: None))]))
 log.write_text(" ".join(entries))
 """
-BOB = "INSERT INTO people VALUES (1, 'bob') {}; INSERT INTO orders VALUES (1)"
+BOB = "INSERT INTO people VALUES (1, 'bob'); INSERT INTO orders VALUES (1)"
 EVE = "PRAGMA foreign_keys={}; DELETE FROM people; INSERT INTO people VALUES (1, 'eve'); CREATE INDEX i ON orders (who)"
 
 
@@ -79,44 +79,43 @@ def release_0_7(tmp_path_factory):
     return check_out("0.7", tmp_path_factory.mktemp("release"))
 
 
-def applied(directory, release, *steps, error=""):
+def applied(directory, release, *steps):
     """Write a log with these steps, or else replay it. Return the outcome, contents and digests after each entry."""
     (directory / "program.py").write_text(PROGRAM)
     done = run(["env", f"PYTHONPATH={release}", sys.executable, "program.py", *steps], directory)
-    assert bool(done.returncode) == bool(error) and error in done.stderr, done.stderr
+    assert done.returncode == 0, done.stderr
     return [*map(json.loads, done.stdout.splitlines())]
 
 
 def test_scripts_a_version_and_a_migration_of_0_6_replay_as_they_ran(tmp_path, old):
-    steps = applied(tmp_path, old, BOB.format(""), EVE.format("ON"), "DROP TRIGGER harm", "upgrade")
+    steps = applied(tmp_path, old, BOB, EVE.format("ON"), "DROP TRIGGER harm", "upgrade")
     assert "eve" in steps[2][1] and "harm" in steps[4][1] and "joe" in steps[-1][1]
     assert applied(tmp_path, ROOT) == steps
 
 
-def test_release_0_6_applies_our_scripts_alike_and_stops_at_one_that_sets_keys(tmp_path, old):
-    scripts = BOB.format("RETURNING id"), EVE.format("OFF"), "DROP INDEX i", EVE.format("ON")
-    steps = applied(tmp_path, ROOT, *scripts)
-    assert "eve" in steps[2][1] and "eve" not in steps[-1][1]
-    assert applied(tmp_path, old, error="ValidationError") == steps[:-1]
-
-
-def test_scripts_that_skip_cascades_are_applied_alike_by_0_6_and_0_7(tmp_path, old, release_0_7):
+def test_scripts_of_0_6_skip_cascades_as_they_did(tmp_path, old):
     scripts = (
-        BOB.format(""),
+        BOB,
         "CREATE INDEX i ON orders (who); REPLACE INTO people VALUES (1, 'eve')",
         "BEGIN; PRAGMA foreign_keys=OFF; DROP INDEX i; DELETE FROM people; INSERT INTO people VALUES (1, 'joe'); END",
     )
     steps = applied(tmp_path, old, *scripts)
     assert "eve" in steps[2][1] and "joe" in steps[3][1]
-    assert applied(tmp_path, ROOT, *scripts) == applied(tmp_path, release_0_7) == applied(tmp_path, old) == steps
+    assert applied(tmp_path, ROOT) == applied(tmp_path, ROOT, *scripts) == steps
 
 
-def test_release_0_7_and_we_apply_each_others_scripts_that_set_keys_alike(tmp_path, release_0_7):
-    steps = applied(tmp_path, release_0_7, BOB.format(""), EVE.format("OFF"), "DROP INDEX i", EVE.format("ON"))
+def test_scripts_of_0_7_that_set_foreign_keys_replay_as_they_ran(tmp_path, release_0_7):
+    steps = applied(tmp_path, release_0_7, BOB, EVE.format("OFF"), "DROP INDEX i", EVE.format("ON"))
+    assert "eve" in steps[2][1] and "eve" not in steps[-1][1]
     assert applied(tmp_path, ROOT) == steps
+
+
+def test_the_previous_release_and_this_one_apply_each_others_rebuild_of_a_table_alike(tmp_path, tmp_path_factory):
+    previous = check_out(PREVIOUS, tmp_path_factory.mktemp("release"))
     rebuild = """
         PRAGMA foreign_keys=ON; DROP TABLE people; CREATE TABLE people (id INTEGER PRIMARY KEY, name);
         INSERT INTO people VALUES (1, 'joe')
     """
-    steps = applied(tmp_path, ROOT, BOB.format(""), rebuild)
-    assert "joe" in steps[-1][1] and applied(tmp_path, release_0_7) == steps
+    for writer, reader in (ROOT, previous), (previous, ROOT):
+        steps = applied(tmp_path, writer, BOB, rebuild)
+        assert "joe" in steps[-1][1] and applied(tmp_path, reader) == steps

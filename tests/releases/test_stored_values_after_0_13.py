@@ -4,9 +4,9 @@ import shutil
 
 import pytest
 
-from tests.support.processes import RAFTCTL, run
+from tests.support.processes import RAFTCTL, run, wait_until
 from tests.support.releases import check_out
-from tests.support.rollouts import KEPT, UpgradingCluster
+from tests.support.rollouts import KEPT, Cluster, UpgradingCluster
 from tests.support.stored_statuses import FIRST, INSERTED, MOVED, require_refusal, with_statuses
 
 pytestmark = [pytest.mark.long, pytest.mark.cold]
@@ -23,24 +23,19 @@ class OfRelease013(UpgradingCluster):
         stack.callback(lambda: print(self.logs()))
 
 
-def test_a_mixed_cluster_keeps_the_record_and_deploys_a_version(tmp_path, stack):
+@pytest.mark.parametrize("upgrade", [Cluster.full_restart, Cluster.crash])
+def test_an_upgraded_cluster_gets_a_record_and_keeps_it_in_a_new_version(tmp_path, stack, upgrade):
     cluster = OfRelease013(tmp_path, stack, 3)
-    first, second, third = cluster.hosts
-    cluster.order()
-    cluster.upgrade(first)
-    cluster.make_leader(first)
-    cluster.order()
-    cluster.make_leader(second)
+    first, _, third = cluster.hosts
+    cluster.upgrade_all(upgrade)
+    assert (cluster.order(), cluster.outcome()) == ({"PAID"}, KEPT)
     first.stop()
     require_refusal(first, INSERTED, MOVED)
     first.start(FIRST)
     assert cluster.outcome() == KEPT
 
     cluster.rolling_restart(with_statuses("OPEN PAID LOST", version=2))
-    assert cluster.outcome() == KEPT
-    cluster.upgrade(second)
-    cluster.upgrade(third)
-    cluster.order()
+    assert (cluster.order(), cluster.outcome()) == ({"PAID"}, KEPT)
     third.stop()
     require_refusal(third, with_statuses("OPEN LOST PAID", version=2), "`Status.LOST` now belongs to `Status.PAID`")
     third.start(first.release)
@@ -48,10 +43,14 @@ def test_a_mixed_cluster_keeps_the_record_and_deploys_a_version(tmp_path, stack)
     assert all("could change their meaning" in line for line in cluster.logged_alarms())
 
 
-def test_a_record_that_went_stale_under_0_13_does_not_refuse_the_active_code(tmp_path, stack):
+def test_a_record_that_went_stale_under_0_13_does_not_refuse_the_active_code(tmp_path, tmp_path_factory, stack):
+    """A leader with release 0.14 has written the record, and 0.13 has deployed an edit after that."""
     cluster = OfRelease013(tmp_path, stack, 3)
     host = cluster.hosts[0]
-    cluster.upgrade(host)
+    host.stop()
+    host.checkout = check_out("0.14", tmp_path_factory.mktemp("release"))
+    host.start()
+    wait_until(host.serves, "the server of 0.14 serves")
     cluster.make_leader(host)
     cluster.order(1, name="invalid")
     host.stop()
@@ -64,8 +63,7 @@ def test_a_record_that_went_stale_under_0_13_does_not_refuse_the_active_code(tmp
     cluster.rolling_restart(INSERTED)
     assert cluster.outcome() == KEPT
 
-    cluster.upgrade(host)
-    cluster.make_leader(host)
+    cluster.upgrade_all(Cluster.full_restart)
     assert cluster.order() == {"PAID"}
     assert cluster.outcome() == KEPT
 

@@ -79,7 +79,7 @@ def test_the_new_revision_leaves_the_program_its_versions_and_its_names(recorded
     apply(replica, entry)
     assert (replica.upgrade, replica.versions(), replica.machine.plain.version) == (None, versions, 1)
     stays = restored(recorded["snapshot"])
-    differing = [call for call in calls() if apply(replica, call) != apply(stays, call)]
+    differing = [call for call in calls(encode_call) if apply(replica, call) != apply(stays, call)]
     assert differing == [encode_call(Office.mails.finish_and_claim, (5, 5, "e"), {})], "it gets no last attempt"
     apply(replica, encode_call(Office.doors.acquire, ("new", "a"), {}))
     assert replica.machine.doors.holders("new")[0].since is not None
@@ -111,7 +111,7 @@ def test_a_server_refuses_the_revision_of_a_later_release():
 
 @pytest.mark.long
 @pytest.mark.soak
-def test_a_cluster_upgrades_server_by_server(release, tmp_path):
+def test_a_cluster_is_upgraded_after_a_stop_of_all_servers(release, tmp_path):
     def start(number, command):
         return stack.enter_context(started(command, tmp_path / str(number)))
 
@@ -147,12 +147,13 @@ def test_a_cluster_upgrades_server_by_server(release, tmp_path):
     with contextlib.ExitStack() as stack:
         servers = [start(number, server_command(release)) for number in range(3)]
         office = stack.enter_context(connect(Office, clients, DEADLINE_S))
-        for number, server in enumerate(servers):
-            use(f"before {number}")
-            assert not is_upgraded()
+        use("before")
+        assert not is_upgraded()
+        for server in servers:
             terminate(server)
+        for number in range(3):
             start(number, [*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"])
         wait_until(is_upgraded, "the upgrade")
         use("after")
-        assert "before 0" in raftctl("jobs") and "as asked" in raftctl("jobs", "failed")
+        assert "before" in raftctl("jobs") and "as asked" in raftctl("jobs", "failed")
         assert raftctl("lock", "--part", "doors", "--once-per", "1d", "cron", "--", "echo", "ran") == "ran\n"

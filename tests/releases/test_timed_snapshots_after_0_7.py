@@ -1,4 +1,4 @@
-"""A plugin of a cluster of 0.7 gets timed snapshots once all members are upgraded."""
+"""A plugin of a cluster of 0.7 gets timed snapshots after the upgrade."""
 
 import contextlib
 
@@ -21,7 +21,7 @@ def test_the_table_of_an_operators_check_opens_and_the_snapshots_begin(tmp_path,
         cluster = PluginCluster(tmp_path, stack, old, 3)
         stack.callback(lambda: print(cluster.logs()))
         assert (cluster.order(), cluster.outcome()) == ({"3"}, KEPT)
-        cluster.rolling_restart(new)
+        cluster.full_restart(new)
         assert cluster.outcome() == KEPT
         await_timed_checks(cluster)
         assert (cluster.outcome(), cluster.logged_alarms()) == (KEPT, [])

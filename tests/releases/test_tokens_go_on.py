@@ -1,4 +1,4 @@
-"""Locks and schedules between release 0.3 and this one, and tokens after a real `raftctl restore` and `recover`."""
+"""Tokens rise after a real `raftctl restore` and `recover`, also with the data of release 0.3."""
 
 from __future__ import annotations
 
@@ -13,7 +13,7 @@ import pytest
 
 from tests.support.processes import DEADLINE_S, RAFTCTL, environment, free_ports, run, started, terminate, wait_until
 from tests.support.real_servers import Server
-from tests.support.releases import check_out, server_command
+from tests.support.releases import PREVIOUS, check_out, server_command
 from txraft.client import connect
 from txraft.errors import OutcomeUnknown, UpgradePending
 from txraft.parts import Coordinator, Holder
@@ -22,13 +22,13 @@ pytestmark = [pytest.mark.process, pytest.mark.long]
 
 HOUR = timedelta(hours=1)
 
-OLD_CLIENT = """
+PREVIOUS_CLIENT = """
 import sys, threading
 from datetime import timedelta
 import txraft
 from txraft.client import connect
 from txraft.parts import Coordinator, Holder, LockLost
-assert txraft.__version__.startswith("0.3.") and "release" in txraft.__file__
+assert "release" in txraft.__file__
 client = connect(Coordinator, sys.argv[1], timeout=60)
 """
 
@@ -76,8 +76,8 @@ class Site:
     def start_old(self, server: Server) -> None:
         server.process = self._stack.enter_context(started(server_command(self._release), server.directory))
 
-    def old_client(self, program: str) -> list[str]:
-        return ["env", f"PYTHONPATH={self._release}", sys.executable, "-uc", OLD_CLIENT + program, self.address]
+    def previous_client(self, checkout: pathlib.Path, program: str) -> list[str]:
+        return ["env", f"PYTHONPATH={checkout}", sys.executable, "-uc", PREVIOUS_CLIENT + program, self.address]
 
     def draw(self, name: str) -> list[int]:
         """Return a new token of a lock, and a new id and token of a job."""
@@ -102,8 +102,10 @@ def have_risen(before: list[int], after: list[int]) -> bool:
     return all(old < new < 1e6 * time.time() for old, new in zip(before, after, strict=True))
 
 
-def test_tokens_rise_after_the_restore_of_a_backup_of_0_3_and_its_holder_learns_of_the_loss(tmp_path, stack, release):
-    site = Site(tmp_path, stack, release)
+def test_tokens_rise_after_the_restore_of_a_backup_of_0_3_and_its_holder_learns_of_the_loss(
+    tmp_path, tmp_path_factory, stack, release
+):
+    site, previous = Site(tmp_path, stack, release), check_out(PREVIOUS, tmp_path_factory.mktemp("release"))
     locks, old, new = site.client.locks, site.server("old"), site.server("new")
     site.start_old(old)
     with locks.hold("a", owner="first") as first:
@@ -112,8 +114,10 @@ def test_tokens_rise_after_the_restore_of_a_backup_of_0_3_and_its_holder_learns_
     with pytest.raises(UpgradePending):
         site.client.schedule.add("new", every=HOUR, overlap=False)
     raftctl(new, "restore", "../backup")
-    holder = stack.enter_context(started(site.old_client(HOLDER), tmp_path))
-    wait_until(lambda: "holds 2" in (tmp_path / "output").read_text(), "the old client holds the lock")
+    holder = stack.enter_context(started(site.previous_client(previous, HOLDER), tmp_path))
+    wait_until(
+        lambda: "holds 2" in (tmp_path / "output").read_text(), "the client of the previous release holds the lock"
+    )
     before = site.draw("lost")
     old.kill()
 
@@ -121,7 +125,7 @@ def test_tokens_rise_after_the_restore_of_a_backup_of_0_3_and_its_holder_learns_
     assert have_risen(before, site.draw("b"))
     assert (locks.renew("a", first.token), locks.owner("a"), site.client.jobs.totals().put) == (False, "first", 1)
     site.client.schedule.add("new", cron="@daily", zone="utc", overlap=False)
-    reader = run(site.old_client(READER), tmp_path)
+    reader = run(site.previous_client(previous, READER), tmp_path)
     assert (reader.stdout, reader.stderr, locks.last_run("backup").owner) == ("new old\n", "", "")
     assert holder.wait(DEADLINE_S) == 0
     assert "the cluster has ended its lease" in (tmp_path / "output").read_text()
@@ -162,17 +166,14 @@ def test_tokens_rise_after_each_restore_and_recovery_but_not_after_a_restart(tmp
 
 
 @pytest.mark.soak
-def test_a_recovered_cluster_refuses_a_server_of_0_3_and_does_not_stop_it(tmp_path, stack, release):
+def test_tokens_rise_after_the_recovery_of_a_server_of_0_3(tmp_path, stack, release):
     site = Site(tmp_path, stack, release)
     server, other = site.server("first"), site.server("other", free_ports(3))
     site.start_old(server)
     before = site.draw("a")
     server.kill()
     raftctl(server, "recover", f"--members=127.0.0.1:{server.rpc_port},127.0.0.1:{other.rpc_port}")
-    site.start_old(other)
-    wait_until(lambda: (other.directory / "raft-data" / "raft.state").exists(), "the old server runs")
+    other.start(stack)
     server.start(stack)
     assert have_risen([n + 1000 for n in before], site.draw("b"))
     assert site.client.jobs.totals().put == 2
-    wait_until(lambda: "the members stay as they were" in (server.directory / "output").read_text(), "it gives up")
-    assert other.process.poll() is None

@@ -1,4 +1,4 @@
-"""Revision 12 of `Jobs` waits for the last server of release 0.13, and deployments in the meantime leave it out."""
+"""Revision 12 of `Jobs` starts at the upgrade from release 0.13. A migration under way until then leaves it out."""
 
 import contextlib
 import json
@@ -8,8 +8,8 @@ import sys
 import pytest
 
 from tests.support.processes import ROOT, run, started, wait_until
-from tests.support.releases import check_out
-from tests.support.rollouts import KEPT, Release, UpgradingCluster, shop
+from tests.support.releases import PREVIOUS, check_out
+from tests.support.rollouts import KEPT, Cluster, Release, UpgradingCluster, shop
 from txraft.typed.calls.prefixes import SWITCH
 from txraft.typed.versions.migration_entries import _entries
 from txraft.typed.versions.schemas import upgrades as upgrades_codec
@@ -52,21 +52,19 @@ class WithJobs(Plain):
 
 entries = []
 for old, new in ((Old, Renumbered), (Plain, WithJobs)):
-    first, replica = TypedStateMachine(old).versions_entry(Level.V0_11), TypedStateMachine(new)
+    first, replica = TypedStateMachine(old).versions_entry(Level[sys.argv[1]]), TypedStateMachine(new)
     replica.apply(1, [first], 0)
     entries += first, replica.switching.begin()
 print(pickle.dumps(entries).hex())
 """
 
 
-@pytest.fixture(scope="module")
-def earlier(tmp_path_factory):
-    return check_out("0.13", tmp_path_factory.mktemp("release"))
-
-
-def test_versions_and_migrations_beside_0_13_have_the_schemas_and_the_offer_of_0_13(earlier, tmp_path):
+@pytest.mark.parametrize(("earlier", "level"), [("0.13", "V0_11"), (PREVIOUS, "V0_11"), (PREVIOUS, "V0_14")])
+def test_versions_and_migrations_have_the_schemas_and_the_offer_of_the_earlier_release(
+    tmp_path, tmp_path_factory, earlier, level
+):
     def described(checkout):
-        done = run(["env", f"PYTHONPATH={checkout}", sys.executable, "-P", "classes.py"], tmp_path)
+        done = run(["env", f"PYTHONPATH={checkout}", sys.executable, "-P", "classes.py", level], tmp_path)
         assert done.returncode == 0, done.stderr
         entries = pickle.loads(bytes.fromhex(done.stdout))
         upgrades = [upgrades_codec.decode(each[1:]) for each in entries[::2]]
@@ -75,7 +73,7 @@ def test_versions_and_migrations_beside_0_13_have_the_schemas_and_the_offer_of_0
         return parts, [(each.offer, each.renumbered) for each in begins]
 
     (tmp_path / "classes.py").write_text(CLASSES)
-    assert described(ROOT) == described(earlier)
+    assert described(ROOT) == described(check_out(earlier, tmp_path_factory.mktemp("release")))
 
 
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
@@ -103,7 +101,7 @@ def release(version, *fields):
 class OfRelease013(UpgradingCluster):
     def __init__(self, directory, stack, checkout):
         self._directory = directory
-        super().__init__(directory, stack, release(1), 3, SETTINGS, checkout)
+        super().__init__(directory, stack, release(1, "is_urgent"), 3, SETTINGS, checkout)
 
     def versions(self):
         return json.loads(self.hosts[0].get("/v1/status")[1])["machine"]["version"]
@@ -124,30 +122,27 @@ class OfRelease013(UpgradingCluster):
 
 
 @pytest.mark.long
-def test_a_rolling_upgrade_with_a_deployment_on_the_way(earlier, tmp_path, stack):
+def test_after_the_upgrade_a_worker_skips_the_jobs_that_it_cannot_read(tmp_path, tmp_path_factory, stack):
+    earlier, previous = (check_out(each, tmp_path_factory.mktemp("release")) for each in ("0.13", PREVIOUS))
     cluster = OfRelease013(tmp_path, stack, earlier)
     stack.callback(lambda: print(cluster.logs()))
-    second, third = release(2, "is_urgent"), release(3, "is_urgent", "is_draft")
-    with cluster.worker("upgraded", ROOT, second) as output:
-        cluster.expect(output, "before")
-        for host in cluster.hosts[:-1]:
-            cluster.upgrade(host)
-        cluster.rolling_restart(second)
-        wait_until(lambda: cluster.versions() == "2,mails=1,txraft-parts=3", "version 2 without the revision")
+    first, second = release(1, "is_urgent"), release(2, "is_urgent", "is_draft")
+    with cluster.worker("upgraded", ROOT, first) as output:
         cluster.expect(output, "is_urgent")
-        assert cluster.outcome() == KEPT
+        assert cluster.versions() == "1,mails=1,txraft-parts=3"
 
-        cluster.upgrade(cluster.hosts[-1])
+        cluster.upgrade_all(Cluster.full_restart)
+        assert cluster.outcome() == KEPT
         wait_until(lambda: cluster.versions().endswith("txraft-parts=12"), "the revision is active")
         cluster.expect(output, "after")
-        cluster.rolling_restart(third)
-        wait_until(lambda: cluster.versions().startswith("3,"), "version 3 is active")
+        cluster.rolling_restart(second)
+        wait_until(lambda: cluster.versions().startswith("2,"), "version 2 is active")
         cluster.order(1, name="is_draft")
         cluster.expect(output, "behind the draft")
         assert "is_draft" not in output() and output().count("a worker skips jobs") == 1
 
-        with cluster.worker("of 0.13", earlier, third) as other:
-            wait_until(lambda: "is_draft=True" in other(), "a worker of release 0.13 gets the draft")
-    cluster.crash(third)
+        with cluster.worker("previous", previous, second) as other:
+            wait_until(lambda: "is_draft=True" in other(), "a worker of the previous release gets the draft")
+    cluster.crash(second)
     assert cluster.outcome() == KEPT
     assert cluster.logged_alarms() == []

@@ -312,6 +312,14 @@ class Cluster:
         for host in self.hosts:
             host.start(release)
 
+    def full_restart(self, release):
+        """All servers stop cleanly before the first one starts again."""
+        self.traffic()
+        for host in self.hosts:
+            host.stop()
+        for host in self.hosts:
+            host.start(release)
+
     def rolling_restart(self, release):
         """There is no fault, and clients go on while a server is down."""
         for host in self.hosts:
@@ -431,3 +439,9 @@ class UpgradingCluster(Cluster):
         host.checkout = None
         host.start()
         wait_until(host.serves, "the upgraded server serves")
+
+    def upgrade_all(self, event):
+        """Upgrade from a release that can't run beside this one. `event` is `Cluster.full_restart` or `crash`."""
+        for host in self.hosts:
+            host.checkout = None
+        event(self, self.hosts[0].release)

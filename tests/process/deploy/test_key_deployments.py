@@ -173,7 +173,7 @@ def test_three_servers_keep_each_result(start, event, has_digests):
 
 @pytest.mark.soak
 @pytest.mark.long
-@pytest.mark.parametrize("upgrade", [Cluster.rolling_restart, Cluster.crash])
+@pytest.mark.parametrize("upgrade", [Cluster.full_restart, Cluster.crash])
 def test_the_upgrade_from_0_7_is_no_deployment_and_then_a_key_counts(start, tmp_path_factory, upgrade):
     def have_new_snapshots():
         return all("SnapshotTaker" in host.output.rpartition("--- start")[2] for host in cluster.hosts)
@@ -184,8 +184,11 @@ def test_the_upgrade_from_0_7_is_no_deployment_and_then_a_key_counts(start, tmp_
         with (host.directory / "raft.conf").open("a") as file:
             print(f"shop_node={host.directory.name}", file=file)
     upgrade(cluster, new)
-    cluster._wait(have_new_snapshots, "the keys count, and each server has a snapshot")
+    warning = "The servers have differed in the key shop_node,"
+    cluster._wait(lambda: all(warning in host.output for host in cluster.hosts), "the keys count")
+    # After a clean stop, the old release's snapshots already include all commands.
+    if upgrade is Cluster.crash:
+        cluster._wait(have_new_snapshots, "each server has a snapshot")
     assert cluster.outcome() == KEPT and "from the active code" not in cluster.logs()
-    assert "The servers have differed in the key shop_node," in cluster.logs()
     cluster.crash(having(new, TXRAFT_SHOP_PRICE="5"))
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
