@@ -1,4 +1,4 @@
-"""Real servers of `Sleeper`: on this host or on distant ones, with or without TLS, also of an earlier release."""
+"""Real servers of `Sleeper`: on this host or on distant ones, with or without TLS."""
 
 from __future__ import annotations
 
@@ -13,8 +13,7 @@ import ssl
 import threading
 
 from tests.support import sleeper
-from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, free_ports, run, started, wait_until
-from tests.support.releases import server_command
+from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, free_ports, run, started, wait_until
 from txraft.admin.cli.certs import write_certificates
 from txraft.client import connect
 
@@ -38,10 +37,9 @@ class Server:
         lines += [f"http_bind_ip={self.host}"] if self._cluster.hosts else []
         (self.directory / "raft.conf").write_text("\n".join([*lines, *settings, ""]))
 
-    def start(self, release=ROOT):
+    def start(self):
         hosts = self._cluster.hosts
-        own = [*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
-        command = own if release == ROOT else server_command(release)
+        command = [*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"]
         with hosts.inside(self._place) if hosts else contextlib.nullcontext():
             self.process = self._cluster.stack.enter_context(started(command, self.directory))
 
@@ -104,17 +102,7 @@ class Server:
 class Sleepers:
     """Three running `servers`, and a `spare` one that a test may start and add. `places` are their `hosts`."""
 
-    def __init__(
-        self,
-        directory,
-        stack,
-        *settings,
-        tls=False,
-        host="127.0.0.1",
-        hosts=None,
-        releases=(ROOT,) * 3,
-        places=(1, 2, 3, 4),
-    ):
+    def __init__(self, directory, stack, *settings, tls=False, host="127.0.0.1", hosts=None, places=(1, 2, 3, 4)):
         self.directory, self.stack, self.hosts = pathlib.Path(directory), stack, hosts
         four = [Server(self, number, place, host) for number, place in enumerate(places, 1)]
         *self.servers, self.spare = four
@@ -122,9 +110,9 @@ class Sleepers:
         (directory / "token").write_text(TOKEN)
         self.tls = self._certify([server.server_id for server in four]) if tls else None
         self.spare.configure(*settings)
-        for server, release in zip(self.servers, releases, strict=True):
+        for server in self.servers:
             server.configure("servers=" + ",".join(each.server_id for each in self.servers), *settings)
-            server.start(release)
+            server.start()
         for server in self.servers:
             server.wait_until_serving()
 

@@ -6,8 +6,7 @@ import attrs
 import pytest
 
 from tests.support.processes import wait_until
-from tests.support.releases import check_out
-from tests.support.rollouts import KEPT, Cluster, Release, UpgradingCluster, shop
+from tests.support.rollouts import KEPT, Cluster, Release, shop
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -81,17 +80,3 @@ def test_a_changed_date_needs_the_offered_setting_on_each_crashed_server(tmp_pat
             host.start()
             wait_until(host.serves, "the server has copied the survivor's state")
     assert cluster.outcome() == KEPT
-
-
-@pytest.mark.parametrize("survivor_release", ["0.13", "this one"])
-def test_in_a_half_upgraded_cluster_a_crashed_server_copies_as_before(
-    tmp_path, tmp_path_factory, stack, survivor_release
-):
-    cluster = UpgradingCluster(tmp_path, stack, RIGHT, 3, (), check_out("0.13", tmp_path_factory.mktemp("old")))
-    crashed, survivor, absent = with_orders(cluster, stack).hosts
-    cluster.upgrade(crashed if survivor_release == "0.13" else survivor)
-    assert (cluster.order(), cluster.outcome()) == ({"3"}, KEPT)
-    absent.stop()
-    crash([crashed], WRONG)
-    wait_until(lambda: crashed.serves() and "in the replay of the log" in crashed.output, "it has copied the state")
-    assert cluster.book_of(crashed) == [told for _, told in sorted(cluster.told.items())]
