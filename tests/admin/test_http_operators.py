@@ -65,7 +65,7 @@ def test_a_monitor_changes_nothing_and_reads_no_data_on_any_route():
 
 def test_a_monitor_is_told_which_token_it_needs():
     _, admin = started(size=1, token=TOKEN, monitor_token=MONITOR)
-    for path in ("/v1/log", "/"):
+    for path in ("/v1/log", "/stat"):
         assert admin.ask("GET", f"{path}?payloads=false", authorization=MONITOR_BEARER).code == 200
         refused = admin.ask("GET", f"{path}?payloads=true", authorization=MONITOR_BEARER)
         assert (refused.code, "admin_token_file" in refused.text) == (403, True)

@@ -218,13 +218,13 @@ def test_older_leads_back_from_the_page_after_the_newest_entry():
 def test_values_on_the_page_are_escaped(text):
     """Original 29: content of the log, addresses from peers, and parameters."""
     cluster, admin = started(size=2)
-    before = Reader(admin.ask("GET", "/?payloads=1&count=3").text)
+    before = Reader(admin.ask("GET", "/stat?payloads=1&count=3").text)
     assert post(admin, "/append_log_entry", content=text).startswith("OK ")
     for server in cluster.servers.values():
         server.transport.advertise(type(server.node.addresses)(text, text))
         server.transport.disconnect()
     cluster.run(1)
-    answer = admin.ask("GET", "/?payloads=1&count=3")
+    answer = admin.ask("GET", "/stat?payloads=1&count=3")
     page = Reader(answer.text)
     count = {tag: len(page.all(tag)) for tag in ("script", "img", "svg", "form", "style", "title", "b", "iframe")}
     assert count == {tag: len(before.all(tag)) for tag in count}
@@ -238,7 +238,7 @@ def test_values_on_the_page_are_escaped(text):
 @pytest.mark.parametrize("text", NASTY)
 def test_errors_are_never_html(text):
     _, admin = started(size=1)
-    for target in (f"/{quote(text)}", f"/v1/{quote(text)}", f"/?first={quote(text)}", f"/v1/log?x={quote(text)}"):
+    for target in (f"/{quote(text)}", f"/v1/{quote(text)}", f"/stat?first={quote(text)}", f"/v1/log?x={quote(text)}"):
         answer = admin.ask("GET", target)
         assert answer.code in (400, 404)
         assert answer.headers["Content-Type"].startswith(("text/plain", "application/json"))

@@ -69,7 +69,7 @@ def test_the_token_for_monitoring_gets_no_state_result_argument_or_error_text(ad
     for path in ["/", "/application", "/stat", "/metrics", *(route.path for route in ROUTES if route.method == "GET")]:
         answer = admin.ask("GET", path, **MONITOR)
         assert answer.code == 200 and "private" not in answer.text, path
-    for path in ("/v1/log?payloads=true", "/stat?payloads=true", "/?payloads=true"):
+    for path in ("/v1/log?payloads=true", "/stat?payloads=true"):
         assert "private key" in admin.ask("GET", path, **OPERATOR).text
         assert admin.ask("GET", path, **MONITOR).code == 403
     assert {"/v1/methods", "/v1/call", "/v1/watch", "/v1/state", "/v1/state/page", "/v1/sql", "/v1/sql/tables"} <= {

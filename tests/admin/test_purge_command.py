@@ -17,7 +17,7 @@ from txraft.admin.cli.screen import Screen
 from txraft.admin.problems import BadRequest
 from txraft.core.change import Change
 from txraft.errors import SnapshotRefused
-from txraft.node.node import RaftNode
+from txraft.node import RaftNode
 from txraft.testing.world.cluster import Cluster
 
 SECRET = b"ann@example.com"
@@ -249,10 +249,10 @@ def test_an_unconfirmed_member_drops_nothing(monkeypatch):
 
 
 class OtherMembersTests(OperatingTestCase):
-    def test_a_member_of_0_4_and_one_without_an_admin_port_are_named(self):
+    def test_a_member_that_refuses_and_one_without_an_admin_port_are_named(self):
         found = [member("a:1", admin_address=A, is_leader=True), member("b:1", admin_address=B), member("c:1")]
         answers = {
-            "/v1/members": {"leader_id": "a:1", "members": found},
+            "/v1/members": {"leader_id": "a:1", "members": found, "membership_index": 1},
             "/v1/snapshot": {"last_index": 7, "bytes": 9, "seconds": 1.0, "stall_s": 0.0, "set_aside": []},
         }
         self.servers.handlers = {
@@ -262,7 +262,7 @@ class OtherMembersTests(OperatingTestCase):
         self.assertEqual(self.end(lambda client, screen: purge(client, screen, None), is_json=True), 1)
         problems = {each["server_id"]: each["problem"] for each in json.loads(self.out.getvalue())["servers"]}
         wanted = {
-            "b:1": "it runs a release before 0.5; upgrade it",
+            "b:1": "purge: unknown field",
             "c:1": "its admin port is closed to this host; purge it there, or set http_bind_ip",
         }
         self.assertEqual(problems, {"a:1": "", **wanted})

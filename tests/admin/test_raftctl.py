@@ -110,7 +110,7 @@ def test_status_imports_nothing_that_only_servers_or_other_commands_need(tmp_pat
     program = "import sys; from txraft.admin.cli.raftctl import main; main(sys.argv[1:]); print(*sys.modules)"
     done = run([sys.executable, "-c", program, "status", "--server", f"127.0.0.1:{free_ports(1)[0]}"], tmp_path)
     assert "Cannot connect" in done.stderr
-    ours = "testing node storage kv typed server monitoring formats admin.http.api admin.cli.dev admin.manhole"
+    ours = "testing node storage kv typed server monitoring formats.codec formats.framing admin.http.api admin.manhole"
     needless = (*(f"txraft.{name}" for name in ours.split()), "lupa", "prometheus_client", "shtab", "msgspec")
     assert [module for module in done.stdout.split() if module.startswith(needless)] == []
 
@@ -316,7 +316,8 @@ class ReconfigureTests(OperatingTestCase):
 
         def note(path: str, body: Any) -> Reply:
             if path in ("/v1/members", "/v1/status"):
-                return 200, {"members": [member("a:1", is_leader=True, link="this server"), member("d:1")]}
+                members = [member("a:1", is_leader=True, link="this server"), member("d:1")]
+                return 200, {"members": members, "comparison": {"quarantined": []}}
             bodies.append((path, body))
             constitution = {"voters": ["a:1"], "learners": [], "quorum": 1, "failures_survived": 0}
             plan = {"before": constitution, "after": constitution, "servers": [], "notes": []}

@@ -135,24 +135,6 @@ def network():
     return Network()
 
 
-def downgrade(network: Network, monkeypatch: pytest.MonkeyPatch) -> None:
-    """Let the servers take names for unknown parameters, and leave their id out of a purge's answer, as 0.8 does."""
-
-    def anonymous(purge: Any) -> Any:
-        return lambda: purge().addCallback(lambda answer: {key: answer[key] for key in answer.keys() - {"server_id"}})
-
-    monkeypatch.setattr("txraft.admin.http.api.take_text", lambda request, name, default: default)
-    for admin in network.admins.values():
-        admin.operations.purge = anonymous(admin.operations.purge)
-
-
-@pytest.fixture(params=["0.9", "0.8"])
-def any_release(request, network, monkeypatch):
-    if request.param == "0.8":
-        downgrade(network, monkeypatch)
-    return network
-
-
 # -- a request names its receiver
 
 
@@ -169,47 +151,27 @@ def test_a_server_serves_a_request_that_names_it_or_nothing(network):
 
 
 @pytest.mark.parametrize("member", IDS)
-def test_only_the_named_member_is_purged_or_takes_a_snapshot(any_release, member):
-    assert any_release.purged(member) == [member]
-    any_release.result(any_release.client.snapshot(member))
-    assert any_release.done == [f"{member} purge", f"{member} snapshot"]
+def test_only_the_named_member_is_purged_or_takes_a_snapshot(network, member):
+    assert network.purged(member) == [member]
+    network.result(network.client.snapshot(member))
+    assert network.done == [f"{member} purge", f"{member} snapshot"]
 
 
-def test_all_members_are_purged_through_a_balancer(any_release):
-    assert any_release.purged() == ["s2", "s3", "s1"]
-    assert any_release.done == ["s2 purge", "s3 purge", "s1 purge"]
+def test_all_members_are_purged_through_a_balancer(network):
+    assert network.purged() == ["s2", "s3", "s1"]
+    assert network.done == ["s2 purge", "s3 purge", "s1 purge"]
 
 
-def test_a_member_that_the_balancer_no_longer_offers_is_not_reported_as_purged(any_release):
-    any_release.targets = itertools.chain(["s1"], itertools.repeat("s2"))
-    assert (any_release.purged("s1"), any_release.done) == ([], [])
-
-
-def test_a_member_of_another_cluster_with_the_same_id_is_not_purged(any_release):
-    other = Network(seed=2)
-    any_release.admins["other"] = other.admins["s1"]
-    any_release.targets = itertools.chain(["s1"], itertools.repeat("other"))
-    assert (any_release.purged("s1"), other.done) == ([], [])
-
-
-def test_a_server_of_0_8_gets_no_request_after_its_connection_has_ended(network, monkeypatch):
-    downgrade(network, monkeypatch)
-    write = endpoints.write
-
-    def write_and_close(request, response):
-        request.setHeader("Connection", "close")
-        write(request, response)
-
-    monkeypatch.setattr("txraft.admin.http.service.write", write_and_close)
-    network.targets = itertools.chain(["s1"] * 6, itertools.repeat("s2"))
+def test_a_member_that_the_balancer_no_longer_offers_is_not_reported_as_purged(network):
+    network.targets = itertools.chain(["s1"], itertools.repeat("s2"))
     assert (network.purged("s1"), network.done) == ([], [])
 
 
-def test_a_purge_by_a_server_of_0_8_counts_only_if_the_member_has_that_snapshot(network, monkeypatch):
-    """A proxy for HTTP may pass one request of a connection to another server."""
-    downgrade(network, monkeypatch)
-    network.admins["s1"].operations.purge = network.admins["s2"].operations.purge
-    assert (network.purged("s1"), network.done) == ([], ["s2 purge"])
+def test_a_member_of_another_cluster_with_the_same_id_is_not_purged(network):
+    other = Network(seed=2)
+    network.admins["other"] = other.admins["s1"]
+    network.targets = itertools.chain(["s1"], itertools.repeat("other"))
+    assert (network.purged("s1"), other.done) == ([], [])
 
 
 def test_a_server_that_is_no_member_cannot_report_a_complete_purge(network):
@@ -218,18 +180,18 @@ def test_a_server_that_is_no_member_cannot_report_a_complete_purge(network):
     assert isinstance(network.result(network.client.purge()), BadRequest)
 
 
-def test_all_requests_for_an_earlier_state_reach_one_member(any_release):
+def test_all_requests_for_an_earlier_state_reach_one_member(network):
     states = iter(["running", "running", "ready"])
 
     def backup(prepared):
         raise BadRequest("the download")
 
-    for admin in any_release.admins.values():
+    for admin in network.admins.values():
         admin.operations.prepare_backup = lambda **_: {"state": next(states), "problem": ""}
         admin.operations.backup = backup
-    any_release.record("prepare_backup", "backup")
-    any_release.result(any_release.client.backup_before(None, {"index": 3}, None, lambda answer: None))
-    assert any_release.done == ["s1 prepare_backup"] * 3 + ["s1 backup"]
+    network.record("prepare_backup", "backup")
+    network.result(network.client.backup_before(None, {"index": 3}, None, lambda answer: None))
+    assert network.done == ["s1 prepare_backup"] * 3 + ["s1 backup"]
 
 
 def test_a_tunnel_to_the_leader_shows_its_members_at_once(network):
@@ -239,14 +201,14 @@ def test_a_tunnel_to_the_leader_shows_its_members_at_once(network):
     assert len(network.connections) == 1
 
 
-def test_another_cluster_that_takes_over_an_advertised_address_gets_no_request(any_release):
-    any_release.balance("s2")
-    any_release.direct = {**any_release.admins}
-    any_release.result(any_release.client.check())
+def test_another_cluster_that_takes_over_an_advertised_address_gets_no_request(network):
+    network.balance("s2")
+    network.direct = {**network.admins}
+    network.result(network.client.check())
     other = Network(seed=2)
-    any_release.direct = other.admins
-    any_release.result(any_release.client.check())
-    assert (other.done, any_release.done.count("s1 check")) == ([], 2)
+    network.direct = other.admins
+    network.result(network.client.check())
+    assert (other.done, network.done.count("s1 check")) == ([], 2)
 
 
 def test_a_configured_address_may_lead_to_a_new_cluster(network):

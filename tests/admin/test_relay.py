@@ -9,7 +9,7 @@ import pytest
 from twisted.internet.defer import CancelledError, Deferred, fail, succeed
 from twisted.internet.error import ConnectionRefusedError
 
-from tests.support.admin_stub import SimulatedServers, StubServers, refusal
+from tests.support.admin_stub import SimulatedServers
 from tests.support.config import parse
 from tests.support.http import Admin
 from tests.support.manhole import Telnet, log_texts
@@ -19,7 +19,7 @@ from txraft.admin.cli.screen import Screen
 from txraft.admin.http import RELAYED, RELAYED_READS
 from txraft.admin.http.api import ROUTES, Relay
 from txraft.admin.operations.relay import RelayedRequest
-from txraft.admin.problems import NotFound, problem_of
+from txraft.admin.problems import problem_of
 from txraft.errors import Quarantined
 from txraft.node.report_kinds import ReportKind
 from txraft.node.requests.tunnels import Tunnel
@@ -184,25 +184,11 @@ def test_another_cluster_at_the_advertised_addresses_gets_no_change(servers):
     assert {each.partition("/")[0] for each in servers.posts} == {"s2:29998"}
 
 
-def test_a_leader_of_0_6_is_named_with_the_reason(servers):
-    servers.cluster.node("s2").operator_tunnels.is_too_old = lambda peer_id: True
-    status, output = servers.raftctl("remove s3", seconds=6)
-    assert status == 1 and "s1, which runs a release before 0.7, and must be asked directly" in output
-
-
 def test_a_removed_server_that_cannot_pass_a_request_on_says_that_it_was_removed(servers):
     servers.raftctl("remove s2")
     servers.report_down("s2", "s1")
     status, output = servers.raftctl("add s4")
     assert status == 1 and "this server was removed from the cluster; the leader is s1, which" in output
-
-
-def test_cancel_explains_a_server_of_0_6():
-    old = StubServers()
-    old.handlers["a:1"] = lambda path, body: refusal(NotFound(f"unknown path {path!r}"))
-    failures = []
-    AdminClient(Asker(old, old.clock), ["a:1"]).cancel().addErrback(failures.append)
-    assert "a:1 runs a release before 0.7" in failures[0].getErrorMessage()
 
 
 def test_a_request_waits_for_the_next_leader_if_it_was_not_sent(servers):

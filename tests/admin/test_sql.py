@@ -24,13 +24,12 @@ from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Asker
 from txraft.admin.operations.sql import Sql
 from txraft.admin.problems import CallUnknown
-from txraft.core.levels import Level
 from txraft.errors import ProtocolError
 from txraft.parts import Coordinator
 from txraft.parts.database import query_timer, trial
-from txraft.parts.database.operators import repair_entry
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.prefixes import REPAIR
 from txraft.typed.calls.wire import Command
 from txraft.typed.model.parts import layout_of
 from txraft.typed.port import _entries
@@ -118,7 +117,7 @@ def test_a_repair_changes_all_servers(site):
 
 
 def test_no_client_can_send_a_repair(site):
-    entry = repair_entry(site.node.machine, "DELETE FROM orders")
+    entry = REPAIR + b"DELETE FROM orders"
     with pytest.raises(ProtocolError):
         _entries([Command(id=1, session=1, sequence=1, lowest=1, body=entry)])
     assert site.node.machine.query(entry)[:1] == b"!"
@@ -384,22 +383,6 @@ def test_a_dump_keeps_the_carriage_returns_in_its_values(site, tmp_path):
     (tmp_path / "a.sql").write_bytes(b"UPDATE orders SET amount = length('a\r\nb');\n")
     site.raftctl("sql", "--write", "--file", str(tmp_path / "a.sql"))
     assert site.amounts() == [[4]] * 3
-
-
-def test_beside_release_0_5_only_single_statements_run(site, monkeypatch):
-    monkeypatch.setattr(site.node.upgrades, "behind", lambda level: ["old"] * (level > Level.V0_5))
-    for words in (["DROP INDEX by_customer"], ["DELETE FROM orders;" * 2], ["DELETE FROM orders", "--dry-run"]):
-        assert "need txraft 0.6 on all members, and old" in site.raftctl("sql", "--write", *words)[2]
-    assert site.raftctl("sql", "--write", "UPDATE orders SET amount = 7;") == (0, "Changed 2 rows.\n", "")
-    assert site.amounts() == [[7]] * 3
-
-
-def test_beside_release_0_6_no_script_sets_foreign_keys(site, monkeypatch):
-    monkeypatch.setattr(site.node.upgrades, "behind", lambda level: ["old"] * (level > Level.V0_6))
-    for rest in ("foreign_keys=ON; DROP INDEX by_customer", "defer_foreign_keys=ON; DELETE FROM orders"):
-        assert "need txraft 0.7 on all members, and old" in site.raftctl("sql", "--write", f"PRAGMA {rest}")[2]
-    for rest in ("OFF; DROP INDEX by_customer; PRAGMA foreign_keys=ON", "ON; DELETE FROM orders"):
-        assert site.raftctl("sql", "--write", f"PRAGMA foreign_keys={rest}")[0] == 0
 
 
 def test_the_schema_stays_while_a_migration_waits(site):

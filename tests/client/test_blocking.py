@@ -497,13 +497,11 @@ def test_clones_pools_and_pickles_inherit_spread() -> None:
             assert all(each.protocol._choice.spreads for each in derived)
 
 
-def test_a_pickle_without_spread_has_the_form_of_earlier_releases() -> None:
+def test_a_pickle_of_release_0_14_without_spread_loads() -> None:
     with connect(Bank, "a:1", 5, user="ann", password="secret") as bank:
-        load, fields = vars(bank)["txraft_client"].__reduce__()
-    assert fields == ("a:1", 5, None, ("ann", "secret"), Numbering.of(Bank))
-    # Before release 0.5, there was no numbering.
-    for each in (fields, fields[:4]):
-        assert load(*each).settings == ClientSettings("a:1", 5, None, ("ann", "secret"), spread=False)
+        load, _ = vars(bank)["txraft_client"].__reduce__()
+    loaded = load("a:1", 5, None, ("ann", "secret"), Numbering.of(Bank))
+    assert loaded.settings == ClientSettings("a:1", 5, None, ("ann", "secret"), spread=False)
 
 
 def test_forked_processes_pick_their_servers_independently(monkeypatch: pytest.MonkeyPatch) -> None:

@@ -9,8 +9,7 @@ import pytest
 from twisted.internet.testing import StringTransport
 
 from tests.support.clients import Client
-from tests.support.simulated_clients import Network, PackingHost
-from tests.support.simulated_deployments import show_code
+from tests.support.simulated_clients import Network
 from txraft import Machine, command, query
 from txraft.client.driver import result_of
 from txraft.core.log import EntryKind
@@ -355,30 +354,7 @@ def test_under_faults_each_call_does_what_its_caller_was_told(seed):
     assert cluster.elect().raft.log.last_index < len(done) * 0.8
 
 
-def test_packs_begin_when_the_last_member_has_this_release(monkeypatch):
-    show_code(monkeypatch)
-    cluster = Cluster(machine=lambda: TypedStateMachine(Ledger))
-    network = Network(cluster, 0)
-    cluster.record.compares = True
-    cluster.servers["s3"].is_old = True
-    client = network.client(machine=Ledger, servers="s1:1,s2:1")
-    network.unreachable = {"s3"}
-
-    def packs_now():
-        cluster.run(1)
-        for _ in range(2):
-            together(cluster, client, (Ledger.add, 1), (Ledger.add, 2))
-        return len(packs_of(cluster))
-
-    cluster.start()
-    assert packs_now() == 0
-    network.crash("s3")
-    cluster.servers["s3"].is_old = False
-    cluster.start("s3")
-    assert packs_now() > 0
-
-
-def test_a_port_refuses_what_must_not_be_a_pack_in_the_log(monkeypatch):
+def test_a_port_refuses_what_must_not_be_a_pack_in_the_log():
     cluster, network = started()
 
     def ask(*requests):
@@ -396,8 +372,6 @@ def test_a_port_refuses_what_must_not_be_a_pack_in_the_log(monkeypatch):
     commands = [Command(number, "1-00000000", number, 1, add(1)) for number in (1, 2)]
     assert ask(Hello(1, True), *commands) == (True, [Welcome, Refused, Refused])
     assert ask(Hello(1, True, packs=True), *commands) == (True, [Welcome, Costs, Refused, Refused])
-    monkeypatch.setattr(PackingHost, "takes_packs", False)
-    assert ask(Pack(1, "1-00000000", 1, 1, good)) == (True, [Refused])
     assert packs_of(cluster) == []
 
 

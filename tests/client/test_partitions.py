@@ -2,45 +2,19 @@
 
 from __future__ import annotations
 
-from functools import partial
-
 import pytest
 
 from tests.support.client_bank import Bank
 from tests.support.simulated_clients import Site, Watcher
-from txraft.client import stale
-from txraft.client.connection import ServerConnection
 from txraft.client.driver import result_of
-from txraft.typed.calls.wire import VERSION, Hello, encode
 
 
-def make_old(client):
-    """Let a client greet like one of release 0.6, and ignore what that release doesn't know."""
-    protocol, connect = client.protocol, client.protocol._connect
-
-    def without_news(connection, welcome, now, home):
-        welcome.is_cut_off = False
-        return ServerConnection._welcomed(connection, welcome, now, home)
-
-    def connect_without_news(address, now):
-        server = connect(address, now)
-        protocol._connection._welcomed = partial(without_news, protocol._connection)
-        return server
-
-    protocol._hello = encode(Hello(VERSION, True, packs=True))
-    protocol._connect = connect_without_news
-
-
-@pytest.mark.parametrize("is_old", [False, True])
 @pytest.mark.parametrize("role", ["leader", "follower"])
-def test_commands_queries_and_watches_leave_a_server_that_is_cut_off_within_a_second(role, is_old):
-    """A client before 0.7 takes up to 2.5 s."""
+def test_commands_queries_and_watches_leave_a_server_that_is_cut_off_within_a_second(role):
     site, answers = Site(), []
     network, server_id = site.network, getattr(site, role)
     network.unreachable = {*site.others(server_id)}
     writer, reader, watcher = network.client(), network.client(), Watcher(network)
-    for client in (writer, reader, watcher.client) if is_old else ():
-        make_old(client)
     site.deposit(writer)
     reader.call(Bank.balance, ("ann",), {}, answers.append)
     site.cluster.run(4)
@@ -50,8 +24,8 @@ def test_commands_queries_and_watches_leave_a_server_that_is_cut_off_within_a_se
     reader.call(Bank.balance, ("ann",), {}, answers.append)
     # Until then, a follower still names its leader.
     site.cluster.run(0.3)
-    network.unreachable, left_s = set(), 2.2 if is_old else 0.7
-    assert site.cluster.run_until(lambda: (site.balances, len(answers), watcher.values[-1]) == ([1, 2], 2, 2), left_s)
+    network.unreachable = set()
+    assert site.cluster.run_until(lambda: (site.balances, len(answers), watcher.values[-1]) == ([1, 2], 2, 2), 0.7)
     assert result_of(Bank.balance, answers[1]) in (1, 2)
     site.cluster.network.heal()
     site.cluster.run(1)
@@ -98,15 +72,6 @@ def test_an_ordinary_election_sends_no_client_away(seed):
     assert (site.balances, site.network.attempts.count(site.follower)) == ([1], 1)
 
 
-def test_an_old_client_keeps_its_connection_for_a_second_without_a_quorum():
-    site = Site()
-    make_old(client := site.network.client(servers=f"{site.leader}:1"))
-    site.cluster.network.partition(*[[each] for each in site.cluster.servers])
-    site.deposit(client)
-    site.cluster.run(1.5)
-    assert site.network.attempts == [site.leader]
-
-
 def test_a_client_behind_a_load_balancer_asks_that_for_another_server():
     site = Site()
     client, picks = site.network.client(servers="balancer:1"), [site.follower, site.leader, site.leader]
@@ -139,16 +104,6 @@ def test_a_fail_over_costs_a_client_at_most_one_connection_to_each_server():
         site.deposit(client)
     assert site.has_deposits(40, 1)
     assert max(map(site.network.attempts.count, site.cluster.servers)) <= 20
-
-
-def test_an_old_client_with_stale_queries_may_stay_at_a_server_that_is_cut_off():
-    site = Site()
-    make_old(client := site.network.client(servers=f"{site.leader}:1"))
-    client.call(stale(Bank.balance), ("ann",), {}, lambda outcome: None)
-    site.cut_off(site.leader)
-    site.deposit(client)
-    site.cluster.run(3)
-    assert site.network.attempts == [site.leader]
 
 
 def test_a_client_moves_to_the_leader_on_the_connection_of_its_scout():

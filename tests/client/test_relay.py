@@ -8,7 +8,6 @@ from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped, extended, first
 from txraft.client import stale
 from txraft.client.driver import decode_watch, result_of
-from txraft.core.levels import Level
 from txraft.core.messages import Report
 from txraft.errors import NotAllowed, OutcomeUnknown, Refusal, Unavailable
 from txraft.node.report_kinds import ReportKind
@@ -256,13 +255,3 @@ def test_new_queries_do_not_overtake_postponed_ones_while_the_tunnel_is_busy(mon
     connection.send(port.encode(port.Result(100, b"")))
     assert connection.presence(101) is Presence.BEHIND
     site.wait(lambda: connection.presence(101) is Presence.WAITING)
-
-
-def test_a_leader_of_release_0_5_gets_no_frame():
-    site = with_a_standby()
-    transport = site.node("s1")._server.transport
-    old = {name: attrs.evolve(each, level=Level.V0_5) for name, each in transport.identities().items()}
-    transport.identities = lambda: old
-    with pytest.raises(Unavailable):
-        call(site, SELL, 1, 1)
-    assert site.node("s1").typed_tunnels._opened == {}

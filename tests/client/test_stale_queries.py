@@ -3,16 +3,13 @@
 import asyncio
 from datetime import timedelta
 
-import msgspec
 import pytest
 
 from tests.support.client_bank import Bank
-from tests.support.clients import Client
 from tests.support.migrating import bank, bank_v1
 from tests.support.simulated_clients import Network
 from txraft import Machine, command, helper, query
 from txraft.client import Remote, stale, watch
-from txraft.client.calls import QUERY
 from txraft.client.driver import result_of
 from txraft.client.stale_queries import max_age_ms
 from txraft.config.plugins import id_of
@@ -23,7 +20,6 @@ from txraft.sessions.users import ChangeKind, User, UserChange
 from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call
-from txraft.typed.calls.wire import VERSION, Hello, Query, StaleQuery, Welcome
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -97,17 +93,6 @@ def test_bounds_are_rounded_down_so_that_computed_ones_need_few_functions():
     expected = [300, 125_000, 3_600_000, 1240, max_age_ms(BALANCE), max_age_ms(BALANCE)]
     assert [max_age_ms(stale(BALANCE, each)) for each in bounds] == expected
     assert len({stale(Bank.balance, 60 + number / 1000) for number in range(1000)}) == 10
-
-
-def test_a_server_of_0_3_gets_an_ordinary_query():
-    welcome = Welcome(VERSION, (), "", 1000, True, "", "", "cluster", True)
-    of_0_3 = msgspec.msgpack.encode(msgspec.to_builtins(welcome)[:9])
-    for answer, kind in ((welcome, StaleQuery), (msgspec.msgpack.decode(of_0_3, type=Welcome), Query)):
-        client = Client()
-        client.protocol.calls.begin(QUERY, b"query", client.now, None, max_age_ms=5)
-        client.run()
-        client.reply(answer)
-        assert [type(each) for each in client.requests if not isinstance(each, Hello)] == [kind]
 
 
 # -- in a simulated cluster

@@ -30,6 +30,7 @@ def member(server_id: str, role: str = "voter", link: str = "connected", **facts
         "silent_s": 0.0,
         "is_leader": False,
         "is_silent": False,
+        "has_active_code": None,
     }
     return {"server_id": server_id, "role": role, "link": link, **plain, **facts}
 

@@ -16,7 +16,6 @@ from txraft import Machine
 from txraft.client.driver import Driver, Link, decode_watch, result_of
 from txraft.client.protocol import ClientSettings
 from txraft.frontend import Connection, ConnectionFactory, Host
-from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.port import listen
 from txraft.typed.state_machine import TypedStateMachine
@@ -81,12 +80,6 @@ class Replica:
         return (lambda: dict.fromkeys(found(), 20)) if name == "call_costs" else found
 
 
-class PackingHost(Host):
-    """Packs begin when the cluster activates its code. The usual simulation hides the code from its nodes."""
-
-    takes_packs = True
-
-
 class Network:
     """
     The ports of all servers of a cluster. Clients can't reach the servers in `unreachable`, and their attempts
@@ -115,8 +108,7 @@ class Network:
     def _open_port(self, server: Any) -> None:
         name = next((host for host, each in self.hosts.items() if each == server.server_id), server.server_id)
         server.node.advertise(client_address=f"{name}:1")
-        kind = Host if Witness.code is not None else PackingHost
-        host = kind(server.node, server.clock, ("127.0.0.1", 1, ""))
+        host = Host(server.node, server.clock, ("127.0.0.1", 1, ""))
         self.factories[server.server_id] = listen(host, Replica(server.machine))
         host.logins._run_in_thread = execute
         if self._has_users:
