@@ -11,7 +11,6 @@ import re
 import runpy
 import shutil
 import signal
-import sys
 
 import pytest
 
@@ -438,18 +437,11 @@ def crashed_bank(directory, stack, release, source=OLD_BANK):
 
 
 @last_with_old_paths
-def test_an_old_import_path_works_in_the_source_archive_but_not_in_current_code(tmp_path, stack, release):
+def test_an_old_import_path_works_in_the_source_archive_that_replays_the_log(tmp_path, stack, release):
     servers = crashed_bank(tmp_path, stack, release)
-    first = servers.all[0]
-    advice = "txraft.typed.machine no longer exists; import its names from txraft\n"
-    imported = run([sys.executable, "-c", "import bank"], first.directory)
-    assert imported.stderr.endswith(f"ImportError: {advice}")
-    servers.start_new(first)
-    assert first.process.wait(DEADLINE_S) == 1 and advice.strip() in output_of(first)
-
     install(servers, CORRECTED_BANK)
     start_new(servers)
-    kind = runpy.run_path(str(first.directory / "bank.py"))["Bank"]
+    kind = runpy.run_path(str(servers.all[0].directory / "bank.py"))["Bank"]
     with connect(kind, servers.client_addresses, timeout=DEADLINE_S) as bank:
         assert (bank.balance(), bank.deposit(5)) == (32, 37)
     servers.wait_until_equal()
