@@ -125,11 +125,12 @@ def with_price_5(release):
 def test_the_upgrade_is_no_deployment_and_the_new_archives_replay_the_log(old_cluster, kind, release):
     cluster = old_cluster(kind, release, 3)
     old_archives = [path for host in cluster.hosts for path in host.directory.rglob("kept-source/*.zip")]
-    cluster.full_restart(release)
+    cluster.crash(release)
     assert cluster.outcome() == KEPT and "has changed" not in cluster.logs()
     assert len(old_archives) == 3
     for path in old_archives:
-        path.unlink()
+        # A server may already have replaced it.
+        path.unlink(missing_ok=True)
     cluster.crash(with_price_5(release))
     assert (cluster.outcome(), cluster.order(), cluster.logged_alarms()) == (KEPT, {"5"}, [])
 

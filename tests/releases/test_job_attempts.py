@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import pickle
+import signal
 import sys
 
 import pytest
@@ -139,11 +140,12 @@ class Site:
         return (self._directory / "output").read_text().count(f"{queue} begins {payload}\n")
 
     def idle_workers(self, queues):
-        """Start a worker for each queue, and wait until each has done a quick job."""
+        """Start a worker for each queue, and return them when each has done a quick job."""
+        workers = [self.worker(queue) for queue in queues]
         for queue in queues:
-            self.worker(queue)
             self.jobs.put("quick", queue=queue)
         wait_until(lambda: not any(map(self.jobs.listing, queues)), "the workers are idle")
+        return workers
 
     def runs_of_a_deadly_job(self, attempts):
         """Return how often it runs after a quick job, for each queue in `attempts`."""
@@ -178,13 +180,28 @@ def test_a_job_that_kills_workers_of_either_release_runs_as_often_as_its_attempt
 
 @pytest.mark.soak
 def test_the_rules_start_with_the_upgrade_from_0_4_also_for_workers_that_its_log_has_as_idle(site):
-    site.start("0.4")
-    site.idle_workers(queues := ["0.4", "now"])
-    assert site.runs_of_a_deadly_job({"0.4 early": 1}) == {"0.4 early": 2}
+    def state_after_put():
+        """Put a job for the paused worker of 0.4, and return its state. Then let the worker do it."""
+        site.jobs.put("quick", queue="0.4")
+        [job] = site.jobs.listing("0.4")
+        old_worker.send_signal(signal.SIGCONT)
+        wait_until(lambda: not site.jobs.listing("0.4"), "the job is done")
+        return job.state
 
+    def put_starts_a_job():
+        old_worker.send_signal(signal.SIGSTOP)
+        return state_after_put() == "running"
+
+    site.start("0.4")
+    assert site.runs_of_a_deadly_job({"0.4 early": 1}) == {"0.4 early": 2}
+    old_worker, _ = site.idle_workers(queues := ["0.4", "now"])
+    wait_until(put_starts_a_job, "put starts a job for the worker of 0.4")
+
+    old_worker.send_signal(signal.SIGSTOP)
     site.start("now")
     outputs = [server.directory / "output" for server in site.servers]
     wait_until(lambda: all("revision 12 of txraft's parts" in each.read_text() for each in outputs), "the upgrade")
+    assert state_after_put() == "waiting"
     for queue in queues:
         site.jobs.put("holds the GIL", queue=queue)
     assert site.runs_of_a_deadly_job({"now late": 1}) == {"now late": 1}
