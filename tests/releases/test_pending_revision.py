@@ -1,25 +1,25 @@
 """
 Ordinary operations work while a revision of txraft's parts waits for the last member's upgrade.
 
-That member runs the release before the newest revision, so these tests move on to each new revision by themselves.
+That member runs the previous release. The others run a copy of this one with a higher revision, because not every
+release has a new one.
 """
 
 import json
 import runpy
+import shutil
 
 import pytest
 
 import txraft
-from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, run, wait_until
-from tests.support.releases import RELEASES, check_out
+from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, run, wait_until
+from tests.support.releases import PREVIOUS, check_out
 from tests.support.rollouts import KEPT, SCHEMA, Release, UpgradingCluster, shop
 from txraft.parts import Database, Jobs, Locks, Schedule
 
 pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.cold]
 
-REVISION = max(part._txraft_revision for part in (Database, Jobs, Locks, Schedule))
-EARLIER_RELEASE = [*RELEASES][REVISION]
-"""Release 0.4 has revision 2, release 0.5 has revision 3, and so on. See `txraft.typed.model.revisions`."""
+REVISION = 1 + max(part._txraft_revision for part in (Database, Jobs, Locks, Schedule))
 
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
 WITH_COLUMN = SCHEMA.replace("price TEXT", "price TEXT, note TEXT")
@@ -58,11 +58,28 @@ def release_with(price=3, version=1, schema=SCHEMA, has_subclass=False, has_migr
     return Release({"app/shop.py": source, "app/schema.sql": schema})
 
 
+def copy_with_new_revision(directory):
+    """Copy this release into a directory, and raise the revision of its `Jobs` to `REVISION`."""
+    shutil.copytree(ROOT / "txraft", directory / "txraft")
+    path, line = directory / "txraft/parts/jobs/state.py", "_txraft_revision = {}\n".format
+    source = path.read_text()
+    assert line(Jobs._txraft_revision) in source
+    path.write_text(source.replace(line(Jobs._txraft_revision), line(REVISION)))
+    return directory
+
+
 class MixedCluster(UpgradingCluster):
     def __init__(self, directory, stack, release):
         (checkout := directory / "earlier").mkdir()
-        check_out(EARLIER_RELEASE, checkout)
+        check_out(PREVIOUS, checkout)
+        self._later = copy_with_new_revision(directory / "later")
         super().__init__(directory, stack, release, 3, SETTINGS, checkout)
+
+    def upgrade(self, host):
+        host.stop()
+        host.checkout = self._later
+        host.start()
+        wait_until(host.serves, "the upgraded server serves")
 
     def active_revision(self):
         versions = json.loads(self.hosts[0].get("/v1/status")[1])["machine"]["version"]
@@ -71,7 +88,7 @@ class MixedCluster(UpgradingCluster):
 
 @pytest.fixture
 def cluster(tmp_path, stack):
-    """Three servers of the earlier release."""
+    """Three servers of the previous release."""
     cluster = MixedCluster(tmp_path, stack, release_with())
     stack.callback(lambda: print(cluster.logs()))
     cluster.order()
@@ -103,7 +120,7 @@ def raftctl(host, *arguments):
 
 def check_config(host):
     command = [*TWISTD, "raftcore", "--config", "../raft.conf", "--set", "state_machine=shop:Shop", "--check-config"]
-    return run(command, host.directory / "app")
+    return run(["env", f"PYTHONPATH={host.checkout}", *command], host.directory / "app")
 
 
 def test_the_leader_says_that_it_waits_for_txraft_and_not_for_a_new_version(cluster):

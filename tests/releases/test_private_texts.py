@@ -1,4 +1,4 @@
-"""Real servers of 0.4 and of this release in one cluster hide users' data from the token for monitoring."""
+"""Real servers of this release and the previous one hide each other's user data from the token for monitoring."""
 
 import contextlib
 import itertools
@@ -10,7 +10,7 @@ import pytest
 from tests.support.migrating import bank, bank_v1
 from tests.support.processes import DEADLINE_S, free_ports, started, terminate, wait_until
 from tests.support.real_servers import three_servers
-from tests.support.releases import check_out, server_command
+from tests.support.releases import PREVIOUS, check_out, server_command
 from txraft.client import connect
 
 pytestmark = [pytest.mark.process, pytest.mark.soak]
@@ -22,7 +22,7 @@ RAISING = NEW.replace(METHOD, METHOD + "        raise ValueError([*old.balances]
 OPERATOR, MONITOR = "o" * 20, "m" * 20
 PATHS = "/v1/health", "/v1/status", "/v1/why", "/v1/history"
 
-# A migration waits while the releases differ. So a check makes one server report a failed one, as its release would.
+# This check makes one server report a failed migration with a text that only that server has.
 CHECK = """
 import pathlib
 from txraft.frontend import Reason
@@ -31,9 +31,8 @@ from txraft.node import RaftNode
 def check():
     for file in pathlib.Path().glob("secret"):
         if secret := file.read_text():
-            private = {"private": secret} if hasattr(Reason, "private") else {}
             sentence = f"The migration of A from version 1 to 2 failed on a:1: {secret}."
-            yield Reason("migration_failed", sentence, **private)
+            yield Reason("migration_failed", sentence, private=secret)
 
 def start(self, real=RaftNode.startService):
     self.checks.append(check)
@@ -51,8 +50,8 @@ def get(port, path, token):
     return ""
 
 
-def test_an_exception_stays_hidden_from_0_4_to_this_release(tmp_path, tmp_path_factory):
-    release = check_out("0.4", tmp_path_factory.mktemp("release"))
+def test_an_exception_stays_hidden_during_a_rolling_upgrade(tmp_path, tmp_path_factory):
+    release = check_out(PREVIOUS, tmp_path_factory.mktemp("release"))
     for directory in (release, tmp_path):
         (directory / "sitecustomize.py").write_text(CHECK)
     settings = "state_machine=bank:Bank", "min_election_timeout=1000", "max_election_timeout=2000"

@@ -10,7 +10,7 @@ import pytest
 from tests.support import sleepy_mill
 from tests.support.deployed import deploy
 from tests.support.processes import DEADLINE_S, run
-from tests.support.releases import check_out
+from tests.support.releases import PREVIOUS, check_out
 from tests.support.sleepy_mill import Mill
 from txraft.client import Remote, connect
 from txraft.errors import OutcomeUnknown, Unavailable
@@ -59,15 +59,15 @@ def test_threads_and_helpers_learn_that_their_late_commands_did_nothing(tmp_path
 
 @pytest.mark.long
 @pytest.mark.parametrize("old_side", ["client", pytest.param("server", marks=pytest.mark.soak)])
-def test_with_0_8_on_either_side_a_late_command_still_runs_and_its_outcome_is_unknown(tmp_path, stack, old_side):
+def test_with_the_previous_release_on_either_side_a_withdrawn_command_does_nothing(tmp_path, stack, old_side):
     def prepare(server):
         # Python finds a package in the current directory first.
-        check_out("0.8", server.directory if old_side == "server" else tmp_path)
+        check_out(PREVIOUS, server.directory if old_side == "server" else tmp_path)
         (tmp_path / "bank.py").write_text(SOURCE)
 
     [server] = deploy(tmp_path, stack, 1, SOURCE, ("state_machine=bank:Mill",), prepare)
     address = f"127.0.0.1:{server.client_port}"
-    output = run([sys.executable, "-c", GATHER, address], tmp_path).stdout
-    assert json.loads(output)[-1] == "OutcomeUnknown"
+    outcomes = json.loads(run([sys.executable, "-c", GATHER, address], tmp_path).stdout)
+    assert outcomes[-1] == "Unavailable"
     with connect(Mill, address, timeout=DEADLINE_S) as client:
-        assert client.ground() == [*range(100)]
+        assert "Unavailable" not in {outcomes[number] for number in client.ground()}

@@ -6,7 +6,7 @@ import pytest
 
 from tests.support.joining import Servers
 from tests.support.processes import RAFTCTL, run
-from tests.support.releases import check_out, server_command
+from tests.support.releases import PREVIOUS, check_out, server_command
 
 pytestmark = pytest.mark.long
 
@@ -35,20 +35,19 @@ def test_a_new_and_a_wiped_server_become_voters(servers, has_tls):
 
 
 @pytest.mark.soak
-def test_a_server_joins_beside_release_0_6_once_this_release_leads(servers, tmp_path_factory):
-    old = server_command(check_out("0.6", tmp_path_factory.mktemp("old")))
+def test_a_server_joins_whichever_release_leads(servers, tmp_path_factory):
+    old = server_command(check_out(PREVIOUS, tmp_path_factory.mktemp("old")))
     timeouts = "min_election_timeout=1000", "max_election_timeout=2000"
     servers.start(0, "auto_join=yes", *timeouts)
     for number in 1, 2:
-        servers.start(number, *timeouts, command=old)
+        servers.start(number, "auto_join=yes", *timeouts, command=old)
     servers.logs(0, "all 3 voters are up")
     servers.raftctl(0, "transfer", servers.ids[1])
-    servers.start(3, "auto_join=yes")
-    servers.logs(3, "can't join a cluster: .* before 0.7")
+    servers.join(3, "all 4 voters are up")
     servers.raftctl(0, "transfer", servers.ids[0])
-    servers.logs(3, "all 4 voters are up")
     servers.wipe(2)
-    servers.join(2, "Degraded: .* has lost its data directory")
+    servers.start(2, "auto_join=yes", *timeouts, command=old)
+    servers.logs(2, "Degraded: .* has lost its data directory")
     servers.logs(1, "was replaced in the last ten minutes")
 
 

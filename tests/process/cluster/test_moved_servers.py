@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.joining import Servers
 from tests.support.processes import ENCRYPTION, RAFTCTL, ask, converse, free_ports, run, wait_until
-from tests.support.releases import check_out, server_command
+from tests.support.releases import PREVIOUS, check_out, server_command
 
 pytestmark = pytest.mark.long
 
@@ -21,8 +21,8 @@ def servers(tmp_path):
 
 
 @pytest.fixture
-def release_0_11(tmp_path_factory):
-    return server_command(check_out("0.11", tmp_path_factory.mktemp("old")))
+def previous_release(tmp_path_factory):
+    return server_command(check_out(PREVIOUS, tmp_path_factory.mktemp("old")))
 
 
 def raftctl(servers, number, *words):
@@ -170,26 +170,11 @@ def test_auto_join_finds_a_moved_leader_through_a_member_that_has_not_moved(serv
 
 
 @pytest.mark.soak
-def test_a_new_server_of_release_0_11_needs_a_leader_that_has_not_moved(servers, release_0_11):
+@pytest.mark.parametrize("old_side", ["leader", "new server"])
+def test_a_server_joins_a_moved_leader_of_the_other_release(servers, previous_release, old_side):
+    how = {"leader": {}, "new server": {}} | {old_side: {"command": previous_release}}
     bootstrap(servers)
-    move(servers, 0)
+    move(servers, 0, **how["leader"])
     until_done(servers, 1, "transfer", servers.ids[0])
-    servers.start(3, "auto_join=yes", command=release_0_11)
-    servers.logs(3, "can't join a cluster: .* the leader has moved")
-    assert "transfer leadership to a server that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
-    until_done(servers, 0, "transfer", servers.ids[1])
-    until_done(servers, 0, "add", servers.ids[3])
-
-
-@pytest.mark.soak
-def test_a_moved_leader_of_release_0_11_must_give_way_to_one_of_this_release(servers, release_0_11):
-    bootstrap(servers)
-    move(servers, 0, command=release_0_11)
-    for number in 1, 2:
-        move(servers, number)
-    until_done(servers, 1, "transfer", servers.ids[0])
-    start_new(servers)
-    # The leader words this refusal, so it is the text of 0.11.
-    assert "let a server lead that hasn't moved" in raftctl(servers, 0, "add", servers.ids[3]).stderr
-    until_done(servers, 0, "transfer", servers.ids[1])
-    until_done(servers, 0, "add", servers.ids[3])
+    servers.start(3, "auto_join=yes", **how["new server"])
+    servers.logs(3, "all 4 voters are up")

@@ -1,4 +1,4 @@
-"""Typed clients of several releases reach only one real server, which is the first to get new code."""
+"""Typed clients of this release and the previous one reach only one real server, which is the first to get new code."""
 
 import subprocess
 import sys
@@ -7,7 +7,7 @@ import pytest
 
 from tests.support.deployed import LIMITED, OLD, deploy, stop
 from tests.support.processes import ROOT, environment
-from tests.support.releases import check_out
+from tests.support.releases import PREVIOUS, check_out
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
@@ -44,7 +44,7 @@ def test_clients_at_a_standby_are_served_throughout_a_deployment(tmp_path, stack
         stack.callback(client.kill)
         return client
 
-    clients = [*map(client_of, ["0.2", "0.5", "this"])]
+    clients = [*map(client_of, [PREVIOUS, "this"])]
 
     def deposit(amount):
         for client in clients:
@@ -52,11 +52,11 @@ def test_clients_at_a_standby_are_served_throughout_a_deployment(tmp_path, stack
         return [int(word) for client in clients for word in client.stdout.readline().split()]
 
     # Only the old code accepts 5000.
-    assert deposit(5000) == [5000] * 9
+    assert deposit(5000) == [5000] * 6
     others[0].kill()
-    assert deposit(5000) == [10_000] * 9
+    assert deposit(5000) == [10_000] * 6
     others[0].start(LIMITED)
     others[0].wait_until_ready()
     stop(others[1])
-    assert deposit(1) == [10_001] * 9
+    assert deposit(1) == [10_001] * 6
     assert "Traceback" not in "".join(each.output for each in (standby, *others))

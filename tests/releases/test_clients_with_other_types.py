@@ -1,4 +1,4 @@
-"""Real clients and workers whose types differ from the servers', with release 0.13 on either side."""
+"""Real clients and workers whose types differ from the servers', with the previous release on either side."""
 
 import os
 import subprocess
@@ -8,8 +8,8 @@ from contextlib import ExitStack
 import pytest
 
 from tests.support.processes import DEADLINE_S, started, wait_until
-from tests.support.releases import check_out
-from tests.support.rollouts import Cluster, Host, Release
+from tests.support.releases import PREVIOUS, check_out
+from tests.support.rollouts import Cluster, Release
 
 pytestmark = pytest.mark.process
 
@@ -105,19 +105,16 @@ class Shops(Cluster):
         return subprocess.check_output(self.command(program, source, checkout), text=True, timeout=DEADLINE_S).split()
 
 
-def test_a_tuple_is_migrated_once_no_server_has_0_13_and_then_its_old_clients_are_refused(tmp_path):
-    (old := tmp_path / "0.13").mkdir()
-    check_out("0.13", old)
+def test_a_mixed_cluster_migrates_a_tuple_and_then_refuses_its_old_clients_of_both_releases(tmp_path):
+    (old := tmp_path / "previous").mkdir()
+    check_out(PREVIOUS, old)
     with ExitStack() as stack:
         shops = Shops(tmp_path, stack, 3, old)
         assert shops.run(FIRST) == ["OPEN", "3"]
-        assert shops.run(INSERTED) == ["PAID", "3"], "old servers don't describe their types"
+        assert shops.run(INSERTED) == ["refused", "3"]
         assert shops.run(REORDERED) == ["OPEN", "refused"]
         for host in shops.hosts:
             shops.restart(host, REORDERED, old if host is shops.hosts[-1] else None)
-        shops._wait(lambda: all(map(Host.serves, shops.hosts)), "all servers serve")
-        assert shops.run(FIRST) == shops.run(FIRST, old) == ["OPEN", "3"]
-        shops.restart(shops.hosts[-1], REORDERED)
         shops._wait(lambda: all("version 2 of Shop is active" in it.output for it in shops.hosts), "the migration")
         assert shops.run(REORDERED) == shops.run(REORDERED, old) == ["OPEN", "3"]
         assert shops.run(FIRST) == shops.run(FIRST, old) == ["OPEN", "refused"]
