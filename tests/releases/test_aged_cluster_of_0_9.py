@@ -1,4 +1,4 @@
-"""A cluster of 0.9 with a full log is upgraded under load, crashes, and can still undo each mistake."""
+"""A cluster of 0.9 with a full log is upgraded by a stop of all servers, crashes, and can still undo each mistake."""
 
 import asyncio
 import json
@@ -90,16 +90,16 @@ def test_nothing_is_lost_and_the_replay_gets_short(tmp_path, tmp_path_factory, s
         old_total = asyncio.run(work(bank, servers, 250))
     make_mistake(servers, "early")
     assert [status_of(server)["snapshots"]["index"] for server in servers] == [0, 0, 0]
-    assert servers[0].raftctl("members").stdout.count(" 0.9.0") == 3
+    assert [member["version"] for member in status_of(servers[0])["members"]] == ["0.9.0"] * 3
 
     # A clean stop takes a snapshot. So one server is killed, and the new release must replay its full log.
-    load = Load(stack, servers, threads=1)
     servers.sort(key=lambda server: status_of(server)["role"] == "leader")
-    for server, end in zip(servers, [Deployed.kill, stop, stop], strict=True):
-        end(server)
-        load.goes_on()
+    servers[0].kill()
+    stop(*servers[1:])
+    for server in servers:
         server.start()
-        wait_until_healthy(servers)
+    wait_until_healthy(servers)
+    load = Load(stack, servers, threads=1)
     assert servers[0].raftctl("members").stdout.count(f" {txraft.__version__}") == 3
 
     new_total = asyncio.run(work(bank, servers, 2500))

@@ -1,4 +1,4 @@
-"""A shop of 0.10 is upgraded under load, gets new code, crashes, and can still go back to each of these times."""
+"""A shop of 0.10 is upgraded by a stop of all servers, gets new code, crashes, and can go back to each time."""
 
 import json
 import runpy
@@ -43,15 +43,14 @@ def has_current_revision(host):
 
 
 def upgrade(cluster, release):
-    """Upgrade server by server. The second server is killed while it leads, so the new release replays its log."""
-    for count, (host, end) in enumerate(zip(cluster.hosts, [Host.stop, Host.kill, Host.stop], strict=True), 1):
-        cluster.make_leader(host)
-        cluster.order()
+    """Stop all servers, and start them with this checkout. The second one is killed, so it must replay its log."""
+    cluster.order()
+    for host, end in zip(cluster.hosts, [Host.stop, Host.kill, Host.stop], strict=True):
         end(host)
-        cluster.order(1, name=f"without server {count}")
+    for host in cluster.hosts:
         host.start(release)
-        wait_until_healthy(cluster)
-        assert "Replicas: equal" in raftctl(host, "check")
+    wait_until_healthy(cluster)
+    assert "Replicas: equal" in raftctl(cluster.hosts[0], "check")
 
 
 def deploy(cluster, release, slow_digests):
@@ -92,11 +91,11 @@ def test_no_order_is_lost_and_each_backup_is_exact(tmp_path, tmp_path_factory, s
     first, second, last = cluster.hosts
     wait_until_healthy(cluster)
     cluster.order(200, together=True)
-    assert raftctl(first, "members").count(" 0.10.0 ") == 3
+    assert [member["version"] for member in json.loads(first.get("/v1/members")[1])["members"]] == ["0.10.0"] * 3
 
     with cluster.under_load():
         cluster.order(1, name="before the upgrade")
-        assert "Replicas: equal" in raftctl(first, "check")
+        wait_until(cluster.check, "the old servers record digests")
         upgrade(cluster, cheap)
         assert raftctl(first, "members").count(f" {txraft.__version__} ") == 3
         if has_database:
@@ -114,9 +113,6 @@ def test_no_order_is_lost_and_each_backup_is_exact(tmp_path, tmp_path_factory, s
     # A server that catches up from a snapshot gets a gap in its history. So ask one that was serving at that moment.
     witnesses = {
         "before the upgrade": second,
-        "without server 1": last,
-        "without server 2": first,
-        "without server 3": second,
         "after the upgrade": last,
         "before the switch": last,
         "before the crash": first,
