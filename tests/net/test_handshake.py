@@ -280,3 +280,13 @@ def test_a_refused_stranger_learns_nothing(us: Identity, name: str, version: int
     answer = decode_hello(registry.refuse(stranger, refusal)[HEADER_BYTES:])
     told = attrs.astuple(answer)
     assert not [secret for secret in SECRETS for field in told if secret == field or str(secret) in str(field)], told
+
+
+@pytest.mark.parametrize("level", [0, OLDEST_PEER - 1])
+@pytest.mark.parametrize(("us", "is_remembered"), [(PASSIVE, True), (US, False)])
+def test_only_an_empty_server_remembers_a_peer_with_data_whose_release_is_too_old(us, is_remembered, level) -> None:
+    """M16: otherwise it could bootstrap a second cluster."""
+    registry, old = Registry(), attrs.evolve(GOOD, level=level)
+    registry.us = us
+    registry.refuse(old, registry.refusal_of(old))
+    assert [each.cluster_id for each in registry.identities.values()] == [EPOCH] * is_remembered

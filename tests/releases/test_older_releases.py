@@ -93,6 +93,8 @@ def test_a_refused_release_is_told_why_and_its_upgrade_loses_no_write(tmp_path, 
     health = health_when_down(servers, a, [b, c])
     assert health.startswith("Unavailable") and "recover" not in health, health
     assert f"upgrade txraft on '{id_of(b)}'" in health and f"upgrade txraft on '{id_of(c)}'" in health
+    wait_until(lambda: "No answer from" in servers.raftctl(a, "why")[1], "an election fails")
+    assert "recover" not in servers.raftctl(a, "why")[1]
     applied_index = servers.status(a)["applied_index"]
     writer.has_gone_on()
     assert servers.status(a)["applied_index"] == applied_index, "only the old servers have the latest writes"
@@ -140,6 +142,21 @@ def test_a_wiped_member_bootstraps_no_second_cluster_beside_a_refused_release(tm
     for old in old_servers:
         wait_for_refusal(old, wiped)
     assert_bootstrap_is_refused(wiped.directory, "this server")
+
+
+def test_a_wiped_founder_bootstraps_nothing_once_an_unlisted_old_member_has_connected(tmp_path, stack, release):
+    servers = joining.Servers(tmp_path, stack)
+    listed = f"servers={servers.ids[0]}"
+    for number in range(2):
+        servers.start(number, listed, command=server_command(release))
+    servers.logs(0, "leader in term")
+    servers.raftctl(0, "add", servers.ids[1])
+    servers.kill(0)
+    shutil.rmtree(tmp_path / "0" / "raft-data")
+    (tmp_path / "0" / "output").unlink()
+    servers.start(0, listed)
+    servers.logs(0, re.escape(refusal_of(servers.ids[1])))
+    assert_bootstrap_is_refused(tmp_path / "0", f"{servers.ids[1]} has data")
 
 
 def test_a_refused_release_gets_the_reason_from_raftctl_add_and_from_auto_join(tmp_path, stack, release):
