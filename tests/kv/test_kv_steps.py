@@ -7,7 +7,6 @@ from hashlib import sha1
 import pytest
 
 from tests.support.old_worlds import load_disks
-from txraft.core.levels import CURRENT
 from txraft.errors import ConfigError
 from txraft.frontend import Host
 from txraft.kv.options import parse_options
@@ -133,9 +132,8 @@ def test_a_transaction_cannot_change_the_limit():
     assert apply(machine, pack_transaction({}, [(True, pack_max_steps(MIN_WORK))])) == [CORRUPT]
 
 
-def test_version_3_is_upgraded_only_when_all_members_have_version_4():
-    assert machine_after(upgrade(3)).next_upgrade(CURRENT, False) is None
-    assert machine_after(upgrade(3)).next_upgrade(CURRENT, True) == upgrade(4)
+def test_version_3_offers_the_upgrade_to_version_4():
+    assert machine_after(upgrade(3)).upgrade == upgrade(4)
 
 
 def test_the_key_takes_only_a_number_up_to_the_default():

@@ -31,7 +31,7 @@ SHORT_LIST = (
     "tests/releases/test_entries_of_",
     "tests/releases/test_surface.py",
     "tests/releases/test_own_classes.py",
-    # With real processes: the README, kill -9, membership, a deployment, a token, a backup, TLS, and the last release.
+    # With real processes: the README, kill -9, membership, a deployment, a token, a backup, TLS, and upgrades.
     "tests/process/manual/test_readme.py",
     "tests/process/cluster/test_kill.py",
     "tests/process/manual/test_readme_grow.py::test_a_cluster_grows_and_shrinks",
@@ -44,6 +44,8 @@ SHORT_LIST = (
     "tests/process/security/test_encrypted_links.py::test_a_running_cluster_changes_to_tls",
     "tests/process/security/test_encrypted_links.py::test_only_the_owner_of_a_certificate_gets_in",
     "tests/releases/test_rolling_upgrade.py::test_no_write_is_lost",
+    "tests/releases/test_rolling_upgrade.py::test_a_version_and_a_migration_begin_in_a_mixed_cluster",
+    "tests/releases/test_older_releases.py",
     "tests/releases/test_rolling_upgrade.py::test_rows_jobs_and_idempotency_keys_count_once",
 )
 """The gate runs the tests whose ids begin so, however long they take, except for cases with the mark `soak`."""

@@ -4,7 +4,7 @@ The log's chain of checksums. Each entry's checksum covers that entry and all be
 Raft takes entries with the same index and term for equal. That fails if a disk goes back to an older copy, because its
 server may then vote twice in one term. Checksums show it: see `txraft.core.histories`.
 
-The chain begins at a no-op with the data `CHAIN_START`, which a leader appends once all members know checksums. Before
+The chain begins at a no-op with the data `CHAIN_START`, which is a leader's first entry in a log without one. Before
 that, the checksum is 0, which means "missing". Checksums aren't stored in the log. Each server computes them from the
 entries, and from the state of the chain in its snapshot.
 """

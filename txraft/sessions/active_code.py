@@ -54,15 +54,15 @@ class Activate(Struct, frozen=True, omit_defaults=True, tag="activate"):
     :ivar modules: a hash of each module that the fingerprint covers, so that messages can name a changed one.
     :ivar first_index: this code applies the entries from this index on, even those that precede this entry.
     :ivar versions: the versions of this code's class and its parts, by path. If they aren't active, the next entry
-        activates them. This is set once all members run release 0.5.
+        activates them. None in entries of release 0.4.
     :ivar libraries: set once all members have had the same library versions.
-    :ivar dependencies: set, like `builds`, once all members run release 0.6. A value may be `UNCOUNTED`.
+    :ivar dependencies: set, like `builds`, once all members have reported theirs. A value may be `UNCOUNTED`.
     :ivar keeps_writes: whether values written to new attributes since `first_index` are kept when `versions` become
         active. See `txraft.typed.versions.additions`.
     :ivar stated_level: see `level`. Set from release 0.7 on, and only together with `dependencies`.
     :ivar lacks_digests: whether this code can't hash its state, so that a replay can't be verified. Requires
         `stated_level`.
-    :ivar keys: compared like `dependencies`. Set for a plugin once all members run release 0.8.
+    :ivar keys: compared like `dependencies`. Set for a plugin once all members have reported theirs.
     :ivar has_keys_of_one_host: whether `keys` come from a single-server cluster, where it is unknown which of them are
         host-specific.
     """

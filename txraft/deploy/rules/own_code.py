@@ -140,8 +140,8 @@ def collects_writes(active: Activate | None) -> bool:
     """
     Return whether, during a rollout, the new code buffers its writes to attributes that the old class doesn't have.
 
-    The writes are kept or dropped when the new code becomes active. Buffering requires txraft 0.6 or later on all
-    members.
+    The writes are kept or dropped when the new code becomes active. Entries that a release before 0.6 has activated
+    replay without buffering.
     """
     return active is not None and active.level >= Feature.COLLECTED_WRITES
 

@@ -16,11 +16,10 @@ from zope.interface.verify import verifyObject
 
 from txraft.config.plugins import check_service_keys, find_state_machine, id_of
 from txraft.config_values import build_with
-from txraft.core.levels import Level
 from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.switch.result_codec import CannotTravel, decode_result, encode_result
 from txraft.errors import ConfigError
-from txraft.interfaces import ILeveledMachine, ISimulatedPlugin
+from txraft.interfaces import ISimulatedPlugin
 from txraft.machine_extras import MachineExtras
 from txraft.node import RaftNode
 from txraft.testing.checks.invariants import require
@@ -169,12 +168,9 @@ class MachineWorkload:
         )
         applied = Counter(step.what for step in self.chronicle.entries.values() if isinstance(step.what, bytes))
         # Ignore upgrade commands, which the node itself has proposed.
-        new = self._build()
-        applied.pop(getattr(new, "upgrade", b""), None)
+        applied.pop(getattr(self._build(), "upgrade", b""), None)
         if isinstance(self._plugin, TypedPlugin):
             applied = Counter({command: count for command, count in applied.items() if command[:1] != UPGRADE})
-        elif ILeveledMachine.providedBy(new):
-            applied.pop(new.next_upgrade(Level.V0_2, True) or b"", None)
         twice = applied - self._proposed
         require(not twice, "a command was applied more often than it was proposed", *twice)
         check_restore(self._build, self.chronicle, random.Random(self._seed))

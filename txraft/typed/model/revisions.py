@@ -49,8 +49,8 @@ ADDED_METHODS = {"_txraft_claim": (12, 3), "_txraft_readable": (12, 3)}
 For each command or query that a part has gained since release 0.5: the revision that adds it, and the part's previous
 revision.
 
-A part skips the revisions of the releases that didn't change it, and those releases refuse any other schema than their
-own. So while a member runs one of them, a deployment uses the previous revision, without these methods.
+A part skips the revisions of the releases that didn't change it. So a schema that is capped below the revision of
+a method has the previous revision, and doesn't have that method.
 """
 
 _RECORDS = {"txraft.parts.locks.state.Holder": 2, "txraft.parts.schedule.state.ScheduleInfo": 2}

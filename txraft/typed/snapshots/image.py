@@ -414,7 +414,7 @@ class _Writer:
         """
         for _ in range(3):
             for kind in {*map(type, values)} - _PLAIN - {tuple, frozenset, *_SCALARS, *_CONTAINERS.values()}:
-                # Release 0.5 omits instances of attrs classes, and its servers must be able to read this snapshot.
+                # Omit instances of attrs classes unless an annotation names one, as stored snapshots do.
                 if not self._classes.name_of(kind) or (is_attrs(kind) and not self._classes.has_attrs):
                     return False
             containers = [each for each in values if type(each) in (tuple, frozenset, *_CONTAINERS.values())]

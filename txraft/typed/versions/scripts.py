@@ -74,7 +74,7 @@ class Script(msgspec.Struct, frozen=True, omit_defaults=True):
 
     @property
     def sets_keys(self) -> bool:
-        """Whether the script turns foreign keys on, or defers them. That needs release 0.7."""
+        """Whether the script turns foreign keys on, or defers them."""
         return any(each in (Keys.ON, Keys.DEFERRED) for _, each in self.statements)
 
     def as_entry(self) -> bytes:
