@@ -19,6 +19,7 @@ import attrs
 
 from tests.support import core_text
 from txraft.core.leader import Leader
+from txraft.core.levels import CURRENT
 from txraft.core.membership import Contact
 from txraft.core.messages import ANSWERS, HardState, Message
 from txraft.formats.codec import PROTOCOL_VERSION, Hello
@@ -133,7 +134,7 @@ class Server:
 
     def _hello(self, receiver: Server) -> Hello:
         us = self._registry.us
-        return Hello(PROTOCOL_VERSION, us.cluster_id, us.server_id, receiver.server_id, us.incarnation)
+        return Hello(PROTOCOL_VERSION, us.cluster_id, us.server_id, receiver.server_id, us.incarnation, level=CURRENT)
 
     def _introduce(self) -> None:
         self.raft.introduce(self._registry.incarnations)

@@ -16,6 +16,7 @@ from functools import cache
 from types import NoneType
 from typing import Any
 
+from txraft.core.chain import Mark
 from txraft.core.membership import Membership
 from txraft.core.raft import RaftSettings
 
@@ -37,7 +38,7 @@ class Root:
     """Stands for a reference to the whole frozen object."""
 
 
-_ATOMS = frozenset((NoneType, bool, int, float, str, bytes, type, Membership, RaftSettings, LongestTimeouts))
+_ATOMS = frozenset((NoneType, bool, int, float, str, bytes, type, Mark, Membership, RaftSettings, LongestTimeouts))
 _SEQUENCES = frozenset((tuple, list, deque, bytearray))
 
 
