@@ -89,7 +89,7 @@ def test_only_rows_can_change_during_a_rollout(world):
 def test_a_script_changes_the_schema_while_a_revision_is_pending(monkeypatch):
     show_code(monkeypatch)
     with monkeypatch.context() as patch:
-        patch.setattr(Database, "_txraft_revision", Database._txraft_revision - 1)
+        patch.setattr(Database, "_txraft_revision", 4)
         of_earlier_release = importlib.util.module_from_spec(tabled.__spec__)
         tabled.__spec__.loader.exec_module(of_earlier_release)
         world = World(code=of_earlier_release)

@@ -17,9 +17,9 @@ ROOMS = "CREATE TABLE rooms (number)"
 WITH_BEDS = "CREATE TABLE rooms (number, beds)"
 
 
-def log_of_earlier_release(machine):
-    """Return a log that has activated this class with the previous revision."""
-    with mock.patch.object(Database, "_txraft_revision", Database._txraft_revision - 1):
+def log_of_earlier_release(machine, revision=4):
+    """Return a log that has activated this class with an earlier revision, by default that of release 0.10."""
+    with mock.patch.object(Database, "_txraft_revision", revision):
         return Log(machine)
 
 
@@ -50,6 +50,14 @@ def test_a_log_in_which_a_revision_has_changed_the_database_still_replays(change
     replica.apply(2, entries[1:], 1000)
     assert (replica.upgrade, replica.class_refusal, replica.table_differences) == (None, "", [])
     require_fit(changed, None, enumerate(entries, 1))
+
+
+def test_the_revision_that_waits_for_a_new_version_excuses_no_change_in_a_replay():
+    entries = log_of_earlier_release(hotel(ROOMS), revision=9).entries
+    replica = TypedStateMachine(with_limit(1 << 21))
+    replica.defer_table_check()
+    with pytest.raises(WrongVersion, match="has changed, but the version of Hotel is still 1"):
+        replica.apply(1, entries, 1000)
 
 
 def hotel_with_guests(guest_class, newcomer):

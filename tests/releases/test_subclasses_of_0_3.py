@@ -75,7 +75,7 @@ def test_the_log_gives_the_same_outcomes_and_the_same_snapshot(recorded):
 def test_the_new_revision_leaves_the_program_its_versions_and_its_names(recorded):
     replica = restored(recorded["snapshot"])
     versions, entry = replica.versions(), replica.upgrade
-    assert TypedPlugin(Office).version.endswith(",mails=2,plain=1,schedule=5,schedule.jobs=1,txraft-parts=12")
+    assert TypedPlugin(Office).version.endswith(",mails=2,plain=1,schedule=5,schedule.jobs=1,txraft-parts=13")
     apply(replica, entry)
     assert (replica.upgrade, replica.versions(), replica.machine.plain.version) == (None, versions, 1)
     stays = restored(recorded["snapshot"])

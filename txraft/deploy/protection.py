@@ -35,6 +35,7 @@ from txraft.node.reason import Reason
 from txraft.node.requests.proposals import Proposals
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.policy import Obstacle
+from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, Snapshot
 from txraft.sessions.active_code import Activate
 
@@ -64,6 +65,7 @@ class Protection(Extension):
         store: ILogStore,
         snapshots: SnapshotKeeper,
         proposals: Proposals,
+        upgrades: Upgrades,
         forker: IForker | None,
         deployments: Deployments,
     ) -> None:
@@ -79,7 +81,7 @@ class Protection(Extension):
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
         self._gate = TimedSnapshotGate(server, state, deployments)
         self.reporter = Reporter(server, state, deployments)
-        self.migrations = Migrations(server, state, snapshots, forker)
+        self.migrations = Migrations(server, state, snapshots, upgrades, forker)
         self.may_convert_state = self.migrations.switching is not None
         self.stopping = Stopping(server, state, store, snapshots, deployments)
         self.preferred_leaders = deployments.serving, deployments.confirmed, deployments.with_majority, replicas.sources

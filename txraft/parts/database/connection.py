@@ -22,7 +22,7 @@ from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, Invali
 from txraft.parts.database import dates, hooks, values
 from txraft.parts.database.engine import apsw, connect, own_parameter, wait_for_fork
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, failure, new_file
-from txraft.parts.database.revision_rules import rules_of
+from txraft.parts.database.revision_rules import Rules, rules_of
 from txraft.parts.database.tokens import lower, shown, words
 
 VERSION = apsw.sqlite_lib_version()
@@ -159,7 +159,7 @@ class Connection:
         for setting in [*settings.split(), f"cache_size=-{CACHE_KIB}"]:
             raw.execute(f"PRAGMA {setting}").fetchall()
         raw.authorizer = self._weakly(Connection._authorize)
-        raw.convert_binding = _bound
+        raw.convert_binding = functools.partial(_bound, self.rules)
         raw.set_progress_handler(self._weakly(Connection._on_progress), STEPS)
 
     def close(self) -> None:
@@ -517,8 +517,8 @@ def _refuse(name: str, *_: object) -> None:
     raise InvalidStatement(_why_refused(name))
 
 
-def _bound(_: object, number: int, value: Any) -> Any:
-    return own_parameter(value) or values.stored(number, value)
+def _bound(rules: Rules, _: object, number: int, value: Any) -> Any:
+    return own_parameter(value) or values.stored(number, value, rules)
 
 
 # -- SQLite's view of files

@@ -26,5 +26,7 @@ class Rules:
 
         self.has_sums = revision >= 9  # A table's digest is the sum of its rows' hashes; see `sums`.
 
+        self.refuses_decimals = revision >= 13  # No parameter is a `Decimal`, and `into` makes none from a float.
+
 
 rules_of = functools.cache(Rules)

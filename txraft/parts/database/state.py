@@ -35,7 +35,7 @@ class Database(Machine):
         the machine.
     """
 
-    _txraft_revision = 9
+    _txraft_revision = 13
 
     def __init__(self, schema: str = "", *, max_bytes: int = MAX_BYTES) -> None:
         if not isinstance(schema, str) or not schema.strip():
@@ -52,12 +52,12 @@ class Database(Machine):
         """
         Run one statement, and return all its rows. In a query, the statement must be read-only.
 
-        :param parameters: a tuple for `?`, or a dict for `:name`. Dates, times, decimals and UUIDs are converted to
-            text, and enum members to their values.
+        :param parameters: a tuple for `?`, or a dict for `:name`. Dates, times and UUIDs are converted to text, and
+            enum members to their values. A `Decimal` is refused, so pass whole cents.
         :param into: a dataclass, an attrs class or a struct. Each row is converted to an instance of it, with columns
-            matched to fields by name.
+            matched to fields by name. A `Decimal` field accepts a text or an integer, but not a float.
         :raises ConstraintError: the statement would violate a constraint.
-        :raises InvalidStatement: the SQL is invalid, or not allowed here.
+        :raises InvalidStatement: the SQL or a parameter is invalid, or not allowed here.
         :raises DatabaseError: the statement has failed for another reason, or a query has taken too long.
         """
         if type(sql) is not str or type(parameters) is not tuple:

@@ -68,8 +68,13 @@ def _checked(value: Any) -> Any:
     return value
 
 
-def stored(number: int, value: object) -> Any:
+def stored(number: int, value: object, rules: Rules) -> Any:
     """Convert parameter `number` to a type that SQLite supports. :raises TypeError: there is no such conversion."""
+    if isinstance(value, Decimal) and rules.refuses_decimals:
+        raise TypeError(
+            f"parameter {number} is a Decimal, which SQLite can't compare or add exactly; pass whole cents as an int, "
+            "or str(price) if SQL never compares or adds the value"
+        )
     try:
         return _stored(number, value)
     except (*_SERVER_ERRORS, *_STATEMENT_ERRORS):
@@ -105,7 +110,7 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, rules: Rules
     Convert each row to an instance of `into`, matching columns to fields by name.
 
     Depending on `rules`, this rejects texts that msgspec would misread: it would decode a text as Base64 for a bytes
-    field, and `null` in any letter case as None.
+    field, and `null` in any letter case as None. It also rejects a float for a `Decimal`, since SQLite has rounded it.
     """
     if len({*columns}) < len(columns):
         raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
@@ -121,6 +126,12 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, rules: Rules
                     raise msgspec.ValidationError(f"`{columns[at]}` has a text, and not bytes; use CAST(… AS BLOB)")
                 if len(text) == 4 and text.lower() == "null":
                     raise msgspec.ValidationError(f"`{columns[at]}` has the text {text!r}, and not NULL")
+        for at in _decimal_columns(into, columns) if rules.refuses_decimals and rows else ():
+            for number in (row[at] for row in rows if type(row[at]) is float):
+                raise msgspec.ValidationError(
+                    f"`{columns[at]}` has the float {number!r}, which isn't exact enough for a Decimal; store and add "
+                    "whole cents in an INTEGER column"
+                )
         if is_of_attrs:
             return [convert(dict(zip(columns, row, strict=True)), into, Source.ROW, strict=False) for row in rows]
         return [msgspec.convert(dict(zip(columns, row, strict=True)), into, strict=False) for row in rows]
@@ -138,15 +149,26 @@ def _misread_columns(into: Any, columns: tuple[str, ...]) -> list[tuple[int, boo
     None).
     """
     found = []
-    records = _choices(type_info(into) if _has_attrs(into) else kinds.type_info(into))
-    for at, column in enumerate(columns):
-        choices = [choice for record in records for field in _fields(record, column) for choice in _choices(field)]
+    for at, choices in enumerate(_choices_by_column(into, columns)):
         if any(isinstance(each, kinds.StrType | kinds.AnyType) for each in choices):
             continue
         is_binary = any(isinstance(each, _BINARY) for each in choices)
         if is_binary or any(isinstance(each, kinds.NoneType) for each in choices):
             found.append((at, is_binary, "" if is_binary else None if any(map(_has_null, choices)) else "null"))
     return found
+
+
+@functools.lru_cache(maxsize=1024)
+def _decimal_columns(into: Any, columns: tuple[str, ...]) -> list[int]:
+    """Return the indexes of the columns whose field accepts a `Decimal`, but not a float."""
+    accepted = ({*map(type, choices)} for choices in _choices_by_column(into, columns))
+    return [at for at, each in enumerate(accepted) if kinds.DecimalType in each and kinds.FloatType not in each]
+
+
+def _choices_by_column(into: Any, columns: tuple[str, ...]) -> list[list[Any]]:
+    """Return, for each column, the types that its field in `into` accepts."""
+    records = _choices(type_info(into) if _has_attrs(into) else kinds.type_info(into))
+    return [[it for each in records for field in _fields(each, column) for it in _choices(field)] for column in columns]
 
 
 @functools.lru_cache(maxsize=1024)

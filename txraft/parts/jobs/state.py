@@ -153,7 +153,7 @@ class Jobs(Machine, Generic[T]):
     :param max_failed: how many failed jobs each queue retains, 10,000 by default. The oldest are dropped first.
     """
 
-    _txraft_revision = 12
+    _txraft_revision = 13
     _txraft_added = "cancel", "claim_next", "complete", "listing", "migrate_from"
 
     max_jobs: int | None = None

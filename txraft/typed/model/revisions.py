@@ -12,6 +12,10 @@ A revision is pending from the first member's upgrade until the last member's, w
 version, a pending revision isn't a deployment: it must not block operations, or permit a change of the user's class.
 See `Schema.has_newer_version` and `Schema.has_newer_revision`.
 
+Revision 13 makes commands fail that used to succeed, and a cluster can't undo an upgrade of txraft. So that revision is
+never pending. It begins in a new cluster, or with a higher `version` of the user's class once all members support it.
+Until then, each part has the revision that release 0.14 gave it. A later revision must not skip this wait.
+
 A user's subclass may already define a name that a later revision adds. New private names therefore start with two
 underscores. New public names are listed in `_txraft_added`, and the subclass's definition takes precedence
 (`resolve_name_clashes`). New commands and queries are listed in `ADDED_METHODS`.
@@ -44,6 +48,9 @@ OF_0_5 = 3
 OF_0_11 = 9
 """The highest revision of txraft's parts in the releases 0.11 to 0.13."""
 
+OF_0_14 = 12
+"""The highest revision of txraft's parts in release 0.14, and the highest that begins without a new `version`."""
+
 ADDED_METHODS = {"_txraft_claim": (12, 3), "_txraft_readable": (12, 3)}
 """
 For each command or query that a part has gained since release 0.5: the revision that adds it, and the part's previous
@@ -67,7 +74,12 @@ def revision_at(level: int) -> int:
 
     `level` is the feature level that all members support.
     """
-    revisions = {Feature.PARTS_REVISION_12: 12, Feature.PARTS_REVISION_9: OF_0_11, Feature.PARTS_REVISION_4: 4}
+    revisions = {
+        Feature.PARTS_REVISION_13: 13,
+        Feature.PARTS_REVISION_12: OF_0_14,
+        Feature.PARTS_REVISION_9: OF_0_11,
+        Feature.PARTS_REVISION_4: 4,
+    }
     return max((revision for needed, revision in revisions.items() if level >= needed), default=OF_0_5)
 
 

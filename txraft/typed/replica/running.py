@@ -28,7 +28,7 @@ from txraft.typed.calls.prefixes import UPGRADE
 from txraft.typed.counts import Count
 from txraft.typed.model.machine import ENTRY_ATTRIBUTES, Machine, make, shadowed_timers
 from txraft.typed.model.parts import LEADER, Part, full_name, layout_of, original, parts_in
-from txraft.typed.model.revisions import DEPLOYED, checksum_of, revision_item
+from txraft.typed.model.revisions import DEPLOYED, OF_0_14, checksum_of, revision_item
 from txraft.typed.model.stores import (
     MAX_BYTES,
     SQL,
@@ -129,13 +129,19 @@ class RunningVersion:
                 self.parts[path]._txraft_revision = schema.revision
                 types = running.layout.parts[path].attributes
                 vars(self.parts[path])[DEPLOYED] = checksum_of(self.numbers), types, {}
+        # An upgrade of txraft alone doesn't activate the newest revision; see `txraft.typed.model.revisions`.
+        capped = without_new_revision(own, self.schemas, OF_0_14)
+        for path in own.keys() - now.schemas.keys():
+            # New code may write to a part before its version is active, and those entries must replay unchanged.
+            running.objects[path]._txraft_revision = capped[path].revision
         waking = [path for path in waking_order(self.schemas) if self.schemas[path].wakes]
         self.waking = {path: Timer(self.parts[path].wake_at, self.parts[path].wake) for path in waking}
         self._bind_calls(now, counts)
         self.transactions = self._bind_store()
         self._upgrades: dict[tuple[int, bool], bytes] = {}
         self.is_version_pending = self.numbers != running.versions
-        is_revision_pending = any(own[path].has_newer_revision(schema) for path, schema in self.schemas.items())
+        self._next = own if self.is_version_pending else capped
+        is_revision_pending = any(capped[path].has_newer_revision(schema) for path, schema in self.schemas.items())
         is_pending = self.is_version_pending or is_revision_pending
         self.upgrade = self.make_upgrade(Feature.EXACT_TYPED_STATE, True) if is_pending else None
 
@@ -299,8 +305,8 @@ class RunningVersion:
         Unlike the cached `upgrade_to`, this recomputes the initial values of added attributes. `revision` is the
         highest revision of the built-in parts that all members support. For `secret`, see `Upgrade`.
         """
-        schemas = self.running.schemas if with_version or self.active is None else self.schemas
-        if self.running.layout.is_new and schemas is self.running.schemas:
+        schemas = self._next if with_version or self.active is None else self.schemas
+        if self.running.layout.is_new and schemas is self._next:
             # No release before 0.3 can serve this class, so the entry needn't wait for the members' feature level.
             level = max(level, Feature.EXACT_TYPED_STATE)
         if revision is not None:

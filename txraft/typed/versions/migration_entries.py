@@ -22,14 +22,14 @@ from typing import TYPE_CHECKING, Any, cast
 import msgspec
 from twisted.logger import Logger
 
-from txraft.core.levels import Feature
+from txraft.core.levels import CURRENT, Feature
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
 from txraft.typed.calls.prefixes import SCRIPT, SWITCH, UPGRADE, is_upgrade
 from txraft.typed.model.machine import Machine, has_store, seed_of
 from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import full_name, parts_in, set_state, state_of
-from txraft.typed.model.revisions import OF_0_5, OF_0_11, revision_at
+from txraft.typed.model.revisions import OF_0_5, OF_0_11, OF_0_14, revision_at
 from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, store_path, transactions_of
 from txraft.typed.snapshots.digest import METHOD
 from txraft.typed.snapshots.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
@@ -144,19 +144,21 @@ class Switching:
                 return None
         return self._lineage.following(replica.running_class)
 
-    def _schemas_of(self, kind: Any) -> dict[str, Schema]:
+    def _schemas_of(self, kind: Any, level: int = 0) -> dict[str, Schema]:
         """
         Return a class's schemas as a migration would activate them.
 
         If a new revision of txraft's parts is still waiting for some member's upgrade, the migration proceeds without
-        that revision.
+        that revision. Only the leader knows the `level` of all members, so `offer` can't depend on it.
         """
         own, active = self._lineage.schemas(kind), self._replica.active
         if active is None:
             return own
+        if level >= Feature.PARTS_REVISION_13:
+            return without_new_revision(own, active.schemas, revision_at(level))
         # A member with an earlier release must compute the same schemas. The recorded level shows only whether all
         # members have release 0.14. Below that, a pending revision shows that one of them has less than release 0.11.
-        known = max(OF_0_11, revision_at(active.level))
+        known = max(OF_0_11, min(revision_at(active.level), OF_0_14))
         running = without_new_revision(self._lineage.schemas(self._replica.running_class), active.schemas, known)
         is_pending = any(running[path].has_newer_revision(each) for path, each in active.schemas.items())
         return without_new_revision(own, active.schemas, OF_0_5 if is_pending and known == OF_0_11 else known)
@@ -199,13 +201,13 @@ class Switching:
     def problem(self) -> str:
         return self.state.problem if self.state.failed == self.offer else ""
 
-    def begin(self) -> bytes:
+    def begin(self, level: int = 0) -> bytes:
         due = self._next_migration
         assert due is not None
-        return SWITCH + _entries.encode(self._begin(due))
+        return SWITCH + _entries.encode(self._begin(due, level))
 
-    def _begin(self, due: Migration) -> Begin:
-        return Begin(self._replica.versions(), self._schemas_of(due.new), self.offer, *self._closed_by(due))
+    def _begin(self, due: Migration, level: int) -> Begin:
+        return Begin(self._replica.versions(), self._schemas_of(due.new, level), self.offer, *self._closed_by(due))
 
     def end(self, index: int, digest: str = "", problem: str = "") -> bytes:
         return SWITCH + _entries.encode(End(index, digest, _storable(problem)))
@@ -276,7 +278,7 @@ class Switching:
             if (upgrade := replica.next_upgrade(Feature.EXACT_TYPED_STATE, True)) is not None:
                 replica.apply(replica.position[0], [upgrade], replica.position[1])
             elif (due := self._next_migration) is not None:
-                attempt = Attempt(replica, due, Pending(replica.position, self._begin(due)))
+                attempt = Attempt(replica, due, Pending(replica.position, self._begin(due, CURRENT)))
                 attempt.run()
                 replica.become(attempt.successor)
             else:

@@ -26,7 +26,7 @@ from txraft.typed.model.machine import Machine
 from txraft.typed.model.numbering import marked
 from txraft.typed.model.parts import Part, full_name, layout_of, types_in
 from txraft.typed.model.parts import methods_of as methods_of
-from txraft.typed.model.revisions import ADDED_METHODS, OF_0_5, REVISION, revision_of
+from txraft.typed.model.revisions import ADDED_METHODS, OF_0_5, OF_0_11, OF_0_14, REVISION, revision_of
 from txraft.typed.model.stores import MAX_BYTES, SQL, constants_of, is_of_store
 from txraft.typed.snapshots.digest import outline_of
 from txraft.typed.values.encoding import Codec, classes_in, parts_of, why_unencodable
@@ -202,6 +202,8 @@ def without_new_revision(
 
 def _capped(schema: Schema, most: int) -> Schema:
     """Return the schema that a part had in the release whose highest revision is `most`."""
+    if SQL in schema.constants and most <= OF_0_14:
+        most = min(most, OF_0_11)  # The releases 0.12 to 0.14 didn't change `Database`.
     methods = {name: each for name, each in schema.methods.items() if ADDED_METHODS.get(name, (1,))[0] <= most}
     revision = min([most, *(ADDED_METHODS[name][1] for name in schema.methods.keys() - methods)])
     constants = schema.constants | {REVISION: _any.encode(revision)}
@@ -302,7 +304,7 @@ def _misfits_of_part(
     # A part's class may belong to txraft, so the root's version is the only one that the user can always raise.
     whose = f"the version of {name.partition('.')[0]}" if "." in name else "its version"
     what = f"version {new} of {name} can't replace version {old}" if new > old else f"{name} can't change like this"
-    if own.has_newer_revision(active) and active.revision >= OF_0_5 and SQL not in own.constants:
+    if own.has_newer_revision(active) and active.revision >= (OF_0_11 if SQL in own.constants else OF_0_5):
         own = _capped(own, active.revision)  # Otherwise the revision would also excuse a change of the payload type.
     # A revision may add to a built-in part, but only the user declares a `Database`. However, release 0.11 activated
     # `Database` changes together with a revision, so a replay, which has no `obstacles`, must accept them.
