@@ -22,7 +22,7 @@ from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import encode_call, encode_result, probe_of, signature_of
 from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.wire import Reason, Refused, Result, Welcome, digest
-from txraft.typed.model.numbering import SUSPECT, Numbering, encode_meanings, marked
+from txraft.typed.model.numbering import SUSPECT, Numbering, encode_meanings, marked, moved_methods, renumbered
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions import migration_entries
 
@@ -98,8 +98,7 @@ MOVES = [
     BY_NAME["enum: the first member is removed"],
     BY_NAME["flag: a flag is inserted"],
 ]
-UNNOTICED_IN_RESULTS = BY_NAME["record: a field with a default is renamed"]
-"""A result is matched by its fields' names, as docs/migrations.md says."""
+RENAMES = [BY_NAME["record: a field with a default is renamed"], BY_NAME["record: a required field is renamed"]]
 
 
 @pytest.fixture
@@ -141,7 +140,7 @@ def is_active(shops, module):
 
 @pytest.mark.parametrize("client", ["ahead", "behind", "behind a migration"])
 @pytest.mark.parametrize(
-    "edit", [pytest.param(it, marks=() if it is SORTED else pytest.mark.slow) for it in EDITS], ids=str
+    "edit", [pytest.param(it, marks=() if it in (SORTED, RENAMES[0]) else pytest.mark.slow) for it in EDITS], ids=str
 )
 def test_a_value_keeps_its_meaning_or_the_call_fails(load, edit, client):
     old, new = load(edit.old.source + SHOP), load(edit.new.source + SHOP)
@@ -152,8 +151,8 @@ def test_a_value_keeps_its_meaning_or_the_call_fails(load, edit, client):
     if edit in MOVES:
         assert {*found.values()} == {"named"}
         assert not is_active(shops, module)
-    elif edit is UNNOTICED_IN_RESULTS:
-        assert (found["argument"], found["job"], found["result"]) == ("refused", "refused", "wrong")
+    elif edit in RENAMES:
+        assert (found.pop("argument"), found.pop("job"), {*found.values()}) == ("refused", "refused", {"named"})
     elif edit.is_harmless and edit.family in ("enum", "flag") and client != "behind":
         assert {*found.values()} == {"kept"}
     else:
@@ -295,6 +294,77 @@ def test_two_enums_with_one_name_are_told_apart_by_their_methods(load):
     assert {*verdicts(shops, client).values()} == {"kept"}
     with pytest.raises(UpgradePending, match=r"servers' class, the value of `Edited\.OPEN` now belongs to"):
         shops.call(client, client.Shop.other)
+
+
+RECEIPTS = """
+from dataclasses import dataclass
+from typing import NotRequired, TypedDict
+import attrs, msgspec
+from txraft import Machine, query
+
+{declaration}
+Line = {name}
+
+@dataclass
+class Receipt:
+    lines: list[Line | None]
+
+
+class Till(Machine):
+    @query
+    def receipt(self) -> Receipt: ...
+
+    @query
+    def count(self, line: Line) -> int: ...
+"""
+DATACLASS, STRUCT = "@dataclass\nclass Line: ", "class Line(msgspec.Struct): "
+TOTAL = DATACLASS + "total: int = 0; note: str = ''"
+
+
+def till(load, declaration):
+    name = "Item" if "class Item" in declaration else "Line"
+    return load(RECEIPTS.format(declaration=declaration, name=name)).Till
+
+
+@pytest.mark.parametrize(
+    ("declaration", "is_refused"),
+    [
+        (DATACLASS + "amount: int = 0; note: str = ''", True),
+        ("@dataclass\nclass Item: amount: int = 0; note: str = ''", True),
+        ("@attrs.define\nclass Line: amount: int = 0; note: str = ''", True),
+        ("class Line(TypedDict): amount: NotRequired[int]; note: str", True),
+        (STRUCT + "total: int = msgspec.field(default=0, name='amount'); note: str = ''", True),
+        (STRUCT + "amount: int = msgspec.field(default=0, name='total'); note: str = ''", False),
+        (TOTAL + "; tax: int = 0", False),
+        (DATACLASS + "total: int = 0", False),
+        ("@dataclass\nclass Item: note: str = ''; total: int = 0", False),
+    ],
+)
+def test_a_result_is_refused_only_if_each_side_has_a_field_of_its_own(load, declaration, is_refused):
+    old, new = till(load, TOTAL), till(load, declaration)
+    for client, served in ((old, new), (new, old)):
+        assert [*moved_methods(client, encode_meanings(served))] == ["receipt"] * is_refused
+    assert renumbered(old, new) == [], "a server of 0.14 must begin a migration with the same marks"
+
+
+def test_a_field_of_a_struct_that_is_encoded_as_an_array_may_be_renamed(load):
+    old, new = (till(load, f"class Line(msgspec.Struct, array_like=True): {it}: int = 0") for it in ("total", "amount"))
+    assert moved_methods(old, encode_meanings(new)) == {}
+
+
+def test_a_renamed_field_is_checked_at_a_server_that_may_not_be_the_one_to_answer(load):
+    old, new = till(load, TOTAL), till(load, TOTAL.replace("total", "amount"))
+    calls = CallTable(random.Random(0), 10)
+    calls.numbering = Numbering.of(old)
+    calls.compare_types(welcome := Welcome(1, (), "", 1000, meanings=encode_meanings(old), is_provisional=True))
+    assert calls.in_flight.marks == {"receipt": SUSPECT}
+    call_id = calls.begin(QUERY, encode_call(old.receipt, (), {}), 0, None)
+    calls.requests(welcome, False)
+    calls.take(Result(call_id, b"?", b"methods", 1, None, encode_meanings(new)), 0)
+    with pytest.raises(
+        UpgradePending, match=r"servers return `Line\.amount`, but this client's class has `Line\.total`"
+    ):
+        result_of(old.receipt, calls.outcomes[0][1])
 
 
 def test_the_right_class_needs_no_further_request(load):

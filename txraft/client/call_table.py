@@ -58,7 +58,7 @@ from txraft.typed.calls.wire import (
     encode,
     encode_all,
 )
-from txraft.typed.model.numbering import SUSPECT, Numbering, marked, meanings_by_method, moved_methods
+from txraft.typed.model.numbering import SUSPECT, Numbering, compared_methods, marked, moved_methods
 
 _REPLIES: tuple[tuple[type[Reply], ...], ...] = (
     (Result, Refused),
@@ -527,7 +527,7 @@ class CallTable:
         in_flight, machine = self.in_flight, self.numbering.machine
         in_flight.moved, in_flight.active_marks = moved_methods(machine, welcome.meanings), welcome.marks
         # If a different class may answer, each method is suspect until a refusal has shown that nothing has moved.
-        unsure = meanings_by_method(machine) if welcome.is_provisional else ()
+        unsure = compared_methods(machine) if welcome.is_provisional else ()
         marks = {name: in_flight.marks.get(name, SUSPECT) for name in unsure} | dict.fromkeys(in_flight.moved, SUSPECT)
         before, in_flight.marks = in_flight.marks, {**self.numbering.marks, **marks}
         if in_flight.marks != before:

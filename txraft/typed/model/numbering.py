@@ -15,6 +15,8 @@ Marks don't cover an edit without a migration. So a server's `Welcome` also has 
 (see `txraft.typed.values.meanings`), and the client gives the mark `SUSPECT` to each method in which a value has moved.
 The `Welcome` doesn't decide, because it may be outdated, or come from a standby. The refusal of the call does: it has
 the meanings of the class that would have run it. The client then either raises `UpgradePending` or resends the call.
+
+The same happens if a field of a result's record was renamed, since the client would read its own field's default.
 """
 
 from __future__ import annotations
@@ -37,11 +39,14 @@ from txraft.typed.model.machine import Machine, is_machine
 from txraft.typed.model.parts import layout_of
 from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.meanings import Meanings, meanings_of, moves, paired
+from txraft.typed.values.meanings import Meanings, fields_in, meanings_of, moves, paired, renamed_fields
 from txraft.util.signals import result_or
 
 SUSPECT = -1
 """A mark that no cluster has, so that the servers refuse the call."""
+
+_RESULT = "="
+"""Prefixes a method's name where `encode_meanings` describes its result's records. A client of 0.14 skips those."""
 
 _CHECKSUM = re.compile(rb"(/\d+/)([0-9a-f]{8})")
 
@@ -66,7 +71,7 @@ def renumbered(old: Any, new: Any) -> list[str]:
 
     `old` and `new` are the two machine classes to compare. Added and removed members don't count.
     """
-    before, after, moved = layout_of(old).methods, layout_of(new).methods, moved_methods(new, encode_meanings(old))
+    before, after, moved = layout_of(old).methods, layout_of(new).methods, _moves(new, encode_meanings(old))
     shared = [name for name in after if name in before]
     return [name for name in shared if name in moved or _differ(_enums_of(before[name]), _enums_of(after[name]))]
 
@@ -91,16 +96,34 @@ def _differ(old: Mapping[str, Any], new: Mapping[str, Any]) -> bool:
     )
 
 
-@functools.cache
-def _classes_by_method(machine: Any) -> dict[str, list[type]]:
+def _methods_of(machine: Any) -> dict[str, Any]:
     # A client's copy of the class may be missing the types of the state, or of methods that it never calls.
     methods = result_or(None, lambda: layout_of(machine).methods)
-    methods = methods or dict(inspect.getmembers(machine, lambda each: hasattr(each, "txraft_kind")))
-    return {name: result_or([], functools.partial(_classes_of, method)) for name, method in methods.items()}
+    return methods or dict(inspect.getmembers(machine, lambda each: hasattr(each, "txraft_kind")))
 
 
 @functools.cache
-def meanings_by_method(machine: Any) -> dict[str, Meanings]:
+def _classes_by_method(machine: Any) -> dict[str, list[type]]:
+    return {name: result_or([], functools.partial(_classes_of, each)) for name, each in _methods_of(machine).items()}
+
+
+@functools.cache
+def _result_fields(machine: Any) -> dict[str, Meanings]:
+    """Return the fields of the records in each method's result, for the methods that have any."""
+
+    def fields_of(method: Callable[..., Any]) -> Meanings:
+        return result_or({}, lambda: fields_in(typing.get_type_hints(method).get("return", Any)))
+
+    return {name: found for name, method in _methods_of(machine).items() if (found := fields_of(method))}
+
+
+def compared_methods(machine: Any) -> list[str]:
+    """Return the methods of a client's class that `moved_methods` can report."""
+    return [*_meanings_by_method(machine) | _result_fields(machine)]
+
+
+@functools.cache
+def _meanings_by_method(machine: Any) -> dict[str, Meanings]:
     """
     Return the meanings of the types in each method's arguments and result, for the methods that have any.
 
@@ -111,9 +134,10 @@ def meanings_by_method(machine: Any) -> dict[str, Meanings]:
 
 @functools.cache
 def encode_meanings(machine: Any) -> bytes:
-    """Encode `meanings_by_method` for `moved_methods`. Each type is included once, with the methods that use it."""
+    """Describe the methods' types for `moved_methods`. Each type is included once, with the methods that use it."""
     users: dict[bytes, list[str]] = {}
-    for method, meanings in meanings_by_method(machine).items():
+    results = {_RESULT + name: fields for name, fields in _result_fields(machine).items()}
+    for method, meanings in (_meanings_by_method(machine) | results).items():
         for item in meanings.items():
             users.setdefault(msgspec.msgpack.encode(item), []).append(method)
     return msgspec.msgpack.encode(users) if users else b""
@@ -131,15 +155,24 @@ def _decode_meanings(encoded: bytes) -> dict[str, Meanings]:
 @functools.lru_cache(64)
 def moved_methods(machine: Any, encoded: bytes) -> dict[str, str]:
     """
-    Return the methods of a client's class in which a value or a position has moved, each with a description.
+    Return the methods of a client's class in which a value, a position or a result's field has moved, with the reason.
 
     :param encoded: `encode_meanings` of the servers' class. If it is empty, as from release 0.13, nothing has moved.
     """
+    renamed = {
+        method: f"the servers return `{theirs}`, but this client's class has `{own}`"
+        for method, fields in _result_fields(machine).items()
+        for own, theirs in renamed_fields(fields, _decode_meanings(encoded).get(_RESULT + method, {}))
+    }
+    return renamed | _moves(machine, encoded)
+
+
+def _moves(machine: Any, encoded: bytes) -> dict[str, str]:
     # Either side may be the newer one, which matters if the type was also renamed. The last description wins.
     return {
         method: f"in {whose} class, {move}"
         for method, active in _decode_meanings(encoded).items()
-        if (own := meanings_by_method(machine).get(method))
+        if (own := _meanings_by_method(machine).get(method))
         for whose, old, new in [("this client's", active, own), ("the servers'", own, active)]
         for move in [*moves(old, new)][:1]
     }
@@ -151,7 +184,7 @@ def _is_compatible(machine: Any, method: str, encoded: bytes) -> bool:
 
     That excludes classes that share a name, which aren't compared, and a member that has received a fresh value.
     """
-    own, theirs = meanings_by_method(machine).get(method, {}), _decode_meanings(encoded).get(method, {})
+    own, theirs = _meanings_by_method(machine).get(method, {}), _decode_meanings(encoded).get(method, {})
     pairs = [(own[name], theirs[other]) for name, other in paired(own, theirs)]
     enums = [(one, other) for one, other in pairs if isinstance(one, dict) and isinstance(other, dict)]
     is_complete = 0 < len(pairs) == sum(len(meanings_of([it])) for it in _classes_by_method(machine).get(method, ()))

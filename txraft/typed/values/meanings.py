@@ -4,6 +4,9 @@ Detects an edit after which an encoded value means something else.
 An enum member is encoded as its value, and a named tuple as its items. So if a developer inserts a member into an
 `auto()` enum, or reorders a tuple's fields, old data still decodes, but to the wrong member or field. The *meanings* of
 a class record which name holds each value or position, so that two releases can be compared.
+
+A record is encoded with its field names. If a field with a default is renamed, old data also decodes, but to the
+default.
 """
 
 from __future__ import annotations
@@ -14,6 +17,10 @@ from collections import Counter
 from collections.abc import Iterable, Iterator, Mapping
 from typing import Any
 
+from msgspec import inspect
+
+from txraft.typed.values.encoding import parts_of
+from txraft.typed.values.generics import class_of
 from txraft.typed.values.records import ENUM, ROW, family_of
 
 Meaning = dict[str, int] | list[str]
@@ -91,3 +98,29 @@ def holders(meaning: Meaning) -> dict[int, list[str]]:
     for position, name in enumerate(meaning):
         found.setdefault(meaning[name] if isinstance(meaning, dict) else position, []).append(name)
     return found
+
+
+def fields_in(annotation: Any) -> Meanings:
+    """Return the sorted, encoded field names of the user's records and typed dicts in an annotation. See `by_name`."""
+    fields: dict[type, Meaning] = {
+        class_of(part.cls): sorted(each.encode_name for each in part.fields)
+        for part in parts_of(annotation)
+        if isinstance(part, inspect.DataclassType | inspect.TypedDictType | inspect.StructType)
+        and not (getattr(part, "array_like", False) or part.cls.__module__.startswith("txraft."))
+    }
+    return {name: fields[kind] for name, kind in by_name(fields).items()}
+
+
+def renamed_fields(one: Mapping[str, Meaning], other: Mapping[str, Meaning]) -> Iterator[tuple[str, str]]:
+    """
+    Compare two results of `fields_in`, and yield a field of each side for each record in which both have their own.
+
+    A class counts as renamed if it is the only one on its side that the other side doesn't have.
+    """
+    pairs = [(name, name) for name in one if name in other]
+    if len(gone := one.keys() - other) == len(added := other.keys() - one) == 1:
+        pairs.append((gone.pop(), added.pop()))
+    for name, other_name in pairs:
+        own, others = {*one[name]}, {*other[other_name]}
+        if own - others and others - own:
+            yield f"{name}.{min(own - others)}", f"{other_name}.{min(others - own)}"
