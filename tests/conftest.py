@@ -170,13 +170,6 @@ def no_addresses_of_earlier_tests() -> None:
 
 
 @pytest.fixture(autouse=True)
-def no_unreported_results_of_earlier_tests() -> None:
-    """A process keeps such a warning until a Python client calls the method, and tests count calls and warnings."""
-    if round_trip := sys.modules.get("txraft.typed.calls.round_trip"):
-        round_trip.unreported.clear()
-
-
-@pytest.fixture(autouse=True)
 def no_deferred_ends_in_an_error_that_nobody_handled() -> Iterator[None]:
     """T06: such an error is a pipeline that is stuck, silently. trial's own tests find theirs in the same way."""
     unhandled: list[object] = []

@@ -143,7 +143,8 @@ class Site:
         self.of_worker = proxy_for(shop_with(own), Client(self.cluster._shared)).jobs
 
     def add(self, *payloads):
-        """Put jobs as a command of the owner does, without a check or a conversion."""
+        """Put jobs as a command of the owner did in release 0.14, without a check or a conversion."""
+        self.cluster.machine.jobs._txraft_revision = 12
         for payload in payloads:
             self.cluster.machine.jobs.put(payload)
 
@@ -178,7 +179,6 @@ def test_a_job_keeps_its_meaning_or_waits(edit, is_ahead, load, caplog):
     assert len(caplog.records) == bool(site.left())
 
 
-@pytest.mark.filterwarnings("ignore:.*its type isn't declared")
 @pytest.mark.parametrize(("served", "own", "readable", "skipped"), OTHER_TYPES.values(), ids=OTHER_TYPES)
 def test_a_worker_with_a_different_type_gets_the_jobs_that_it_can_read(served, own, readable, skipped, load):
     served, own = load(Side(PRELUDE + served, readable, skipped)), load(Side(PRELUDE + own, "None"))

@@ -18,7 +18,7 @@ from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
 from txraft.parts import Database, Jobs
 from txraft.testing import InMemory
-from txraft.typed.calls.methods import decode_outcome, encode_call
+from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of
 from txraft.typed.calls.narrowing import narrow
 from txraft.typed.json.description import describe_machine
 from txraft.typed.json.json_calls import WrongArguments, call_from_json, result_as_json
@@ -269,8 +269,11 @@ class Counted(Generic[T]):
 
 def test_a_class_with_type_arguments_is_decoded_as_release_0_5_did():
     log = Log(shelf := holding(Counted[int]))
-    with pytest.warns(RuntimeWarning, match="`__attrs_post_init__` of Counted again"):
-        assert log.call(shelf.put, Counted(0)).count == log.replica.machine.items[0].count == 2
+    with pytest.raises(TypeError, match="`__attrs_post_init__` of Counted again"):
+        log.call(shelf.put, Counted(0))
+    call, codec = signature_of(shelf.put).calls[1]
+    outcome = log.append(codec.encode(call(Counted(0))))
+    assert decode_outcome(shelf.put, outcome).count == log.replica.machine.items[0].count == 2
 
 
 @dataclass

@@ -51,11 +51,10 @@ class Diary(Machine):
         return at
 
     @command
-    def plan(self, trips: dict[date, list[Trip]], more: Any) -> None:
+    def plan(self, trips: dict[date, list[Trip]], more: tuple[Any, set[datetime]]) -> None:
         pass
 
 
-@pytest.mark.filterwarnings("ignore:.*its type isn't declared")
 @pytest.mark.parametrize("zone", [None, UTC, ZoneInfo("Europe/Berlin")], ids=str)
 @pytest.mark.parametrize("number", [1, 2**70])
 def test_a_subclass_is_sent_like_the_plain_value_at_any_depth(zone, number):

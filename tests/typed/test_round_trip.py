@@ -13,11 +13,12 @@ from typing import Any, TypedDict
 import attrs
 import msgspec
 import pytest
-from twisted.logger import capturedLogs, formatEvent
 
+from tests.support.typed_log import Log
 from txraft import Machine, command, query
 from txraft.parts import Jobs
 from txraft.testing import InMemory
+from txraft.typed.calls.methods import decode_outcome, signature_of
 from txraft.typed.lint.type_warnings import surprises
 from txraft.typed.snapshots.image import Image, Reader
 
@@ -98,17 +99,16 @@ def client(kind, result=None):
         (Order, Order(100), "again, which changes Order.cents"),
         (Order, Order(2**70), "changes Order.cents"),
         (dict[str, list[Cart | None]], {"a": [None, Cart([])]}, "changes Cart.items"),
-        (Pet, Dog("rex", "pug"), "Dog arrives as Pet, without breed"),
+        (Pet, Dog("rex", "pug"), "Dog would arrive as Pet, without breed"),
         (set[Pet], {Pet("a"), Dog("rex", "pug")}, "without breed"),
         (dict[Pet, int], {Dog("rex", "pug"): 1}, "without breed"),
         (list[Seat], [Booked(1, "ann")], "without _guest"),
-        (Options, {"size": 1, "color": 2}, "loses the keys"),
+        (Options, {"size": 1, "color": 2}, "would lose the keys"),
     ],
 )
-def test_the_caller_is_warned_of_an_argument_that_changes(kind, value, why):
-    with pytest.warns(RuntimeWarning, match=rf"Shop.put\(item\): .*{why}") as caught:
+def test_an_argument_that_would_change_is_refused(kind, value, why):
+    with pytest.raises(TypeError, match=f"Shop.put: in the argument item, .*{why}"):
         client(kind).put(value)
-    assert [each.filename for each in caught] == [__file__]
 
 
 @pytest.mark.parametrize(
@@ -120,19 +120,18 @@ def test_the_caller_is_warned_of_an_argument_that_changes(kind, value, why):
         (Pet, Cat("tom")),
     ],
 )
-def test_a_conversion_to_the_annotated_type_gets_no_warning(kind, value):
+def test_a_conversion_to_the_annotated_type_passes(kind, value):
     client(kind).put(value)
 
 
-def test_a_subclass_keeps_its_fields_where_the_annotation_is_any():
-    with pytest.warns(RuntimeWarning, match="Dog in the argument item arrives as dict") as caught:
-        assert "pug" in client(tuple[Pet, Any]).put((Pet("a"), Dog("rex", "pug")))
-    assert len(caught) == 1
-
-
 def test_the_servers_still_run_post_init_as_for_old_entries():
-    with pytest.warns(RuntimeWarning):
-        assert client(Order).put(Order(100)) == "Order(cents=110)"
+    class Shop(Machine):
+        @command
+        def put(self, item: Order) -> int:
+            return item.cents
+
+    call, codec = signature_of(Shop.put).calls[1]
+    assert decode_outcome(Shop.put, Log(Shop).append(codec.encode(call(Order(100))))) == 110
 
 
 @pytest.mark.parametrize("cents", [100, 2**70])
@@ -249,24 +248,6 @@ def test_a_total_in_a_result_stays_as_the_server_had_it():
     basket = Basket([1])
     basket.items.append(2)
     assert vars(client(Basket, basket).get()) == {"items": [1, 2], "total": 1}
-
-
-def test_private_fields_that_no_annotation_covers_get_a_warning():
-    shop, why = client(Any, value := {"a": [Booked(1, "ann")]}), "Booked arrives as a dict, without _guest"
-    with pytest.warns(RuntimeWarning, match="Seat in the argument item"):
-        shop.put(Seat(1))
-    with pytest.warns(RuntimeWarning, match=why):
-        shop.put(value)
-    with capturedLogs() as events, pytest.warns(RuntimeWarning, match="Booked in the result"):
-        assert shop.get() == shop.get() == {"a": [{"row": 1}]}
-    assert sum(why in formatEvent(each) for each in events) == 1
-
-
-def test_the_server_logs_once_that_a_result_loses_fields():
-    shop = client(list[Pet], [Cat("tom"), Dog("rex", "pug")])
-    with capturedLogs() as events:
-        assert shop.get() == shop.get() == [Pet("tom"), Pet("rex")]
-    assert sum("Shop.get: Dog arrives as Pet, without breed" in formatEvent(each) for each in events) == 1
 
 
 class Store(Machine):

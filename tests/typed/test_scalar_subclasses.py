@@ -11,7 +11,8 @@ from django.utils.safestring import SafeString
 from txraft import Machine, command
 from txraft.parts import Jobs
 from txraft.testing import InMemory
-from txraft.typed.calls.methods import encode_call
+from txraft.typed.calls.methods import _encode_arguments, encode_call
+from txraft.typed.values.encoding import Codec
 
 
 class Colour(str, enum.Enum):  # noqa: UP042
@@ -27,6 +28,11 @@ class Mail:
     body: str
 
 
+@dataclass
+class Box:
+    item: Any
+
+
 class Shop(Machine):
     mails: Jobs[Mail]
 
@@ -35,15 +41,18 @@ class Shop(Machine):
         pass
 
     @command
+    def file(self, anything: Any, items: set, box: Box) -> None:
+        pass
+
+    @command
     def render(self) -> str:
         return SafeString("<p>")
 
 
 @pytest.mark.parametrize("plain", ["<p>", 1.5, 5, 2**70, b"a"])
-@pytest.mark.filterwarnings("ignore:.*its type isn't declared")
 def test_a_subclass_is_sent_like_the_plain_value_at_any_depth(plain):
     def call(value):
-        return encode_call(Shop.note, ([value, {value: (value,)}, {value}, Mail(value)], Colour.RED), {})
+        return encode_call(Shop.file, ([value, {value: (value,)}], {value}, Box(value)), {})
 
     kind = type(plain)
     misleading = {f"__{kind.__name__}__": lambda self: kind()}
@@ -61,7 +70,7 @@ def test_an_enum_keeps_its_bytes_beside_a_converted_argument(base):
         HIGH = 7
 
     def call(day):
-        return encode_call(Shop.note, ([Level.HIGH, day(2030, 1, 2)],), {})
+        return _encode_arguments(Codec(Any), [Level.HIGH, day(2030, 1, 2)])
 
     assert call(Day) == call(date)
 

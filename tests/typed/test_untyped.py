@@ -1,10 +1,11 @@
-"""Values that lose their type, because an annotation leaves it open."""
+"""Values that would lose their type, because an annotation leaves it open."""
 
+import copy
 import datetime as dt
 import enum
 import math
+import pickle
 import re
-import warnings
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from dataclasses import dataclass
 from decimal import Decimal
@@ -15,19 +16,21 @@ import attrs
 import msgspec
 import pytest
 from twisted.internet.defer import succeed
-from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.simulated_api import serving
 from tests.support.simulated_clients import Network
+from tests.support.typed_log import Log
 from txraft import Machine, command, query
 from txraft.client import stale
-from txraft.parts import Jobs
+from txraft.client.driver import result_of
+from txraft.parts import Database, Jobs
 from txraft.server.embedded.direct import OwnPort
 from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls import round_trip
-from txraft.typed.calls.methods import encode_call, signature_of
-from txraft.typed.calls.packs import encode_pack
+from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of, unmarked
+from txraft.typed.calls.packs import NOT_KEPT, encode_pack
+from txraft.typed.calls.untyped import LOSSES
+from txraft.typed.json.json_calls import show_outcome
 from txraft.typed.state_machine import TypedStateMachine
 
 T = TypeVar("T")
@@ -85,44 +88,83 @@ class Restoring:
         self.extra = Decimal(self.extra)
 
 
-@pytest.fixture
-def shown(monkeypatch):
-    """Returns the texts of the warnings so far. As in all tests, a filter turns warnings into errors."""
-    texts = []
-    monkeypatch.setattr(warnings, "showwarning", lambda warning, *_: texts.append(str(warning)))
-    return texts
+@dataclass
+class Validating:
+    extra: Any
+
+    def __post_init__(self):
+        assert self.extra
 
 
-def shop_class(kind, *results):
-    """`get` and `take` return the last of `results`, or the one that `get` is asked for."""
+@dataclass
+class Tree:
+    below: list["Tree"]
+    extra: Any = None
 
+
+@dataclass(frozen=True)
+class Pet:
+    name: str
+
+
+@dataclass(frozen=True)
+class Dog(Pet):
+    breed: str
+
+
+class Cat(Pet):
+    pass
+
+
+class Tip(Bill):
+    percent: int
+
+
+def shop_class(kind, result=None):
     class Shop(Machine):
+        calls: int
+        jobs: Jobs[kind]
+
         @command
         def put(self, item: kind) -> str:
+            self.calls += 1
             return repr(item)
 
         @query
-        def get(self, number: int = -1) -> kind:
-            return results[number]
+        def get(self) -> kind:
+            return result
 
         @command
         def take(self) -> kind:
-            return results[-1]
+            self.calls += 1
+            return result
 
-        @query
-        def budget(self, number: int = -1) -> int:
-            return 0
+        @command
+        def order(self) -> None:
+            self.jobs.put(result)
 
     return Shop
 
 
-def client(kind, *results):
-    return InMemory(shop_class(kind, *results)).connect()
+def client(kind, result=None):
+    return InMemory(shop_class(kind, result)).connect()
 
 
-def changes(texts):
-    pattern = r"(\w+\.\w+): a value of the type (\w+) in (the [\w. ]+) arrives as (\w+), .*; annotate \3 in full"
-    return [re.search(pattern, each).groups() for each in texts]
+def refusal(call, *arguments):
+    with pytest.raises(TypeError) as caught:
+        call(*arguments)
+    return str(caught.value)
+
+
+def assert_refused(kind, value, field="", lost="Decimal"):
+    """Check that the value is refused as an argument, as a result and as a payload, and return the first message."""
+    shop = client(kind, value)
+    place = f"{f'the field {field}.extra of ' * bool(field)}{{}} has a value of the type {lost},".format
+    why = refusal(shop.put, value)
+    assert f"Shop.put: {place('the argument item')}" in why
+    assert refusal(shop.order).startswith(place("the payload"))
+    assert "Shop.get has run, but" in refusal(shop.get)
+    return why
 
 
 @pytest.mark.parametrize(
@@ -134,42 +176,45 @@ def changes(texts):
     ids=repr,
 )
 @pytest.mark.parametrize("beside", [0, 2**70])
-def test_a_warning_names_the_type_that_really_arrives(shown, value, beside):
-    shop = client(dict, whole := {"a": value, "b": beside})
-    arrived = shop.get()
-    assert shop.put(whole) == repr(arrived)
-    sent, got = type(value).__name__, type(arrived["a"]).__name__
-    assert changes(shown) == [("Shop.get", sent, "the result", got), ("Shop.put", sent, "the argument item", got)]
+def test_a_value_that_would_arrive_with_a_different_type_is_refused(value, beside):
+    why = assert_refused(dict, whole := {"a": value, "b": beside}, lost=type(value).__name__)
+    shop = shop_class(dict, whole)
+    outcome = Log(shop).append(encode_call(shop.take, (), {}))
+    assert type(decode_outcome(shop.take, unmarked(outcome))["a"]) is not type(value)
+    assert LOSSES[outcome[:1]] in why and LOSSES[outcome[:1]] in refusal(decode_outcome, shop.take, outcome)
 
 
 @pytest.mark.parametrize(
     "value",
     [
-        *(None, True, 2**70, math.inf, "a", b"a", bytearray(b"a"), memoryview(b"a"), {1: {(1, 2): [None]}}),
+        *(None, True, 2**70, math.inf, "a", b"a", bytearray(b"a"), {1: {(1, 2): [None]}}),
         *(NOON.astimezone(dt.timezone(dt.timedelta(hours=1))), Counter("a"), OrderedDict(a=1), defaultdict(int)),
     ],
     ids=lambda value: type(value).__name__,
 )
-def test_a_value_that_arrives_equal_and_a_tuple_get_no_warning(shown, value):
+def test_a_value_that_arrives_equal_and_a_tuple_pass(value):
     shop = client(Any, (value,))
     shop.put((value,))
-    assert shop.get() == [value]
-    assert shown == []
+    shop.order()
+    assert shop.get() == shop.jobs.claim("ann").payload == [value]
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "place"),
+    ("kind", "value", "field"),
     [
         (Any, PRICE, ""),
-        (T, [({"a": PRICE},)], ""),
+        (Any, [({"a": OrderedDict({(PRICE,): 1})},)], ""),
         (list, [1, PRICE], ""),
+        (list, [*[[1]] * 5000, [PRICE]], ""),
         (tuple, (PRICE,), ""),
         (set, {PRICE}, ""),
         (frozenset, frozenset([PRICE]), ""),
         (dict, {PRICE: 1}, ""),
+        (dict[Any, int], {PRICE: 1}, ""),
         (dict[str, Any], OrderedDict(a=PRICE), ""),
         (tuple[UUID, Any], (UUID(int=1), PRICE), ""),
         (list[dict | None], [None, {"a": PRICE}], ""),
+        (dict | list, [PRICE], ""),
         (Annotated[dict, msgspec.Meta(title="a")], {"a": PRICE}, ""),
         (Order, Order(PRICE), "Order"),
         (Order, {"extra": PRICE}, "Order"),
@@ -177,34 +222,37 @@ def test_a_value_that_arrives_equal_and_a_tuple_get_no_warning(shown, value):
         (Cart | Bill, Cart([PRICE]), "Cart"),
         (Cart, {"type": "Cart", "EXTRA": [PRICE]}, "Cart"),
         (Line, Line(PRICE), "Line"),
+        (Line, [PRICE], "Line"),
         (Row, Row(PRICE, PRICE), "Row"),
         (Options, {"total": PRICE, "extra": PRICE}, "Options"),
         (Box, Box(PRICE), "Box"),
         (dict[str, Box[list]], {"a": Box([PRICE])}, "Box"),
+        (Box[Order], Box(Order(PRICE)), "Order"),
+        (Tree, Tree([Tree([Tree([], PRICE)])]), "Tree"),
+        (Validating, Validating(PRICE), "Validating"),
     ],
+    ids=lambda each: str(each)[:40],
 )
-def test_each_untyped_place_is_checked(shown, kind, value, place):
-    shop, field = client(kind, value), place and f"the field {place}.extra"
-    assert shop.put(value) == repr(shop.get())
-    assert changes(shown) == [
-        ("Shop.put", "Decimal", field or "the argument item", "str"),
-        ("Shop.get", "Decimal", field or "the result", "str"),
-    ]
+def test_each_untyped_place_is_checked(kind, value, field):
+    assert_refused(kind, value, field)
 
 
 @pytest.mark.parametrize(
-    ("kind", "value", "arrived"),
+    ("kind", "value", "lost"),
     [
-        (dict, Order(1), "dict"),
-        (tuple, Point(1, 2), "tuple"),
-        (list, Point(1, 2), "list"),
-        (dict, {Point(1, 2): 1}, "tuple"),
-        (set, {frozenset([1])}, "tuple"),
+        (dict, Order(1), "Order"),
+        (tuple, Point(1, 2), "Point"),
+        (list, Point(1, 2), "Point"),
+        (dict, {Point(1, 2): 1}, "Point"),
+        (set, {frozenset([1])}, "frozenset"),
     ],
 )
-def test_a_bare_container_a_key_and_an_item_of_a_set_lose_their_class(shown, kind, value, arrived):
-    client(kind).put(value)
-    assert [each[3] for each in changes(shown)] == [arrived]
+def test_a_record_in_place_of_a_bare_container_a_key_or_an_item_of_a_set_is_refused(kind, value, lost):
+    assert_refused(kind, value, lost=lost)
+
+
+def test_an_enum_member_is_refused_although_it_equals_what_a_post_init_sees():
+    assert_refused(Validating, Validating(Size.S), "Validating", "Size")
 
 
 @pytest.mark.parametrize(
@@ -216,126 +264,148 @@ def test_a_bare_container_a_key_and_an_item_of_a_set_lose_their_class(shown, kin
         (dict[UUID, Any], {UUID(int=1): 1}),
         (dict | list[Decimal], [PRICE]),
         (Cart | Bill, Bill([PRICE])),
+        (Bill | Tip, Tip([PRICE], 10)),
         (tuple[Box[Decimal], Any], (Box(PRICE), 1)),
         (set, {1}),
         (Restoring, Restoring(PRICE)),
+        (Decimal | int, PRICE),
+        (list[str | int], ["a", 1]),
     ],
 )
-def test_a_value_that_arrives_with_its_type_gets_no_warning(shown, kind, value):
+def test_a_value_that_arrives_with_its_type_passes(kind, value):
     shop = client(kind, value)
-    assert shop.put(value) == repr(shop.get()) == repr(value)
-    assert shown == []
+    shop.order()
+    assert shop.put(value) == repr(shop.get()) == repr(shop.jobs.claim("ann").payload) == repr(value)
 
 
-def test_a_method_gets_one_warning_at_its_callers_line_without_any_data():
-    shop = client(dict, value := {"ann@example.com": PRICE})
-    with pytest.warns(RuntimeWarning) as caught:
-        for each in (value, {"b": NOON}):
-            shop.put(each)
-            shop.take()
-    assert [each.filename for each in caught] == [__file__] * 2
-    assert not any(re.search(r"ann@|17\.25", str(each.message)) for each in caught)
+class Refund(msgspec.Struct, tag=True):
+    extra: Any
 
 
-def test_a_result_without_an_annotation_is_checked_and_a_typed_method_is_not(shown):
+@pytest.mark.parametrize(
+    ("kind", "value", "arrived"),
+    [
+        (Refund | Bill, {"type": "Bill", "extra": [PRICE]}, Bill([PRICE])),
+        (str | None, UUID(int=1), str(UUID(int=1))),
+        (str | int, Mode.ON, "on"),
+        (Pet, Cat("tom"), Pet("tom")),
+    ],
+)
+def test_a_value_may_still_be_converted_to_the_only_type_that_it_can_mean(kind, value, arrived):
+    shop = client(kind, value)
+    shop.order()
+    assert shop.put(value) == repr(shop.get()) == repr(arrived)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"), [(str | int, PRICE), (dict[str, float | str | None], {"a": NOON.date()}), (str | int, NOON)]
+)
+def test_a_value_that_a_union_would_take_for_a_string_is_refused(kind, value):
+    shop = client(kind, value)
+    assert "would arrive as a str" in refusal(shop.put, value)
+    assert "would arrive as a str" in refusal(lambda: shop.put(item=value))
+    assert "would arrive as a str" in refusal(shop.order)
+
+
+@pytest.mark.parametrize(
+    ("kind", "value"),
+    [(Pet, Dog("rex", "pug")), (dict[str, set[Pet] | None], {"a": {Cat("tom"), Dog("rex", "pug")}})],
+)
+def test_an_instance_of_a_subclass_with_further_fields_is_refused(kind, value):
+    shop = client(kind, value)
+    assert "in the argument item, Dog would arrive as Pet, without breed" in refusal(shop.put, value)
+    assert "in the payload, Dog would arrive as Pet, without breed" in refusal(shop.order)
+    assert "a subclass would lose its further fields" in refusal(shop.get)
+
+
+def test_a_refused_argument_is_not_sent_and_a_refused_result_has_had_its_effect():
+    cluster = InMemory(shop_class(dict, value := {"ann@example.com": PRICE}))
+    shop = cluster.connect()
+    whys = [refusal(shop.put, value), refusal(shop.order)]
+    assert (cluster.machine.calls, shop.jobs.totals().put) == (0, 0)
+    whys.append(refusal(shop.take))
+    assert cluster.machine.calls == 1
+    assert not any(re.search(r"ann@|17\.25", each) for each in whys), "the data may be private"
+
+
+def test_a_result_without_an_annotation_is_checked_and_a_typed_method_is_not():
     class Shop(Machine):
         @query
-        def get(self, order: Bill):
+        def get(self, order: Cart):
             return PRICE
 
-    assert InMemory(Shop).connect().get(Bill([])) == "17.25"
-    assert changes(shown) == [("Shop.get", "Decimal", "the result", "str")]
-    assert signature_of(Shop.get).untyped is None
+        @query
+        def find(self, order: Bill, name: str | None) -> list[Box[Decimal]]: ...
+
+    assert "a Decimal would arrive as a str" in refusal(InMemory(Shop).connect().get, Cart([]))
+    assert (signature_of(Shop.find).untyped, signature_of(Shop.find).result_check) == ((), None)
 
 
-def test_later_calls_are_sampled_but_values_of_another_size_are_counted_separately(shown):
-    put, counts = shop_class(Any).put, []
-    for _ in range(5):
-        encode_call(put, ("17.25",), {})
-    for value in ["17.25"] * round_trip.FIRST_SAMPLES + [PRICE] * round_trip.SAMPLE_EVERY:
-        encode_call(put, ([value],), {})
-        counts.append(len(shown))
-    assert counts.index(1) + 1 == round_trip.SAMPLE_EVERY
-    shop = client(Any, [], [PRICE])
-    for number in [0] * 30 + [1]:
-        shop.get(number)
-    assert len(shown) == 2
+# -- payloads
 
 
-def test_the_check_of_a_large_value_is_bounded_and_still_reaches_its_neighbours(shown, monkeypatch):
-    visited, arrives_as = [], round_trip._arrives_as
-    monkeypatch.setattr(round_trip, "_arrives_as", lambda *both: visited.append(1) or arrives_as(*both))
-    client(Any).put([[[]] * 100] * 100)
-    assert len(visited) == round_trip.MAX_VALUES
-    client(Any).put({"rows": [1] * 10_000, "sums": {"total": PRICE}})
-    assert len(shown) == 1
+class Pipeline(Machine, Generic[T]):
+    jobs: Jobs[T] = Jobs(max_jobs=5)
 
 
-def test_the_check_runs_no_code_of_the_value_and_never_raises(shown):
-    ran = []
-
-    class Rows(list):
-        __iter__ = lambda self: ran.append("iter")  # noqa: E731
-
-    class Table(dict):
-        items = get = lambda *_: ran.append("dict")
-
-    @dataclass(init=False)
-    class Lazy:
-        extra: Any = property(lambda self: ran.append("property"))  # noqa: RUF009
-
-    for kind, value, count in [
-        (Any, Table(a=Rows([PRICE])), 1),
-        (Options, Table(extra=PRICE), 1),
-        (Lazy, Lazy(), 0),
-        (Seat, object.__new__(Seat), 0),
-    ]:
-        assert bool(signature_of(shop_class(kind).put).untyped.sample([value], b"")) == count
-    assert ran == []
+class Mails(Jobs[dict]):
+    pass
 
 
-def office_class():
-    class Office(Machine):
-        mails: Jobs[dict]
-        bills: Jobs
-
-        @command
-        def order(self) -> None:
-            self.mails.put({"price": PRICE}, attempts=1)
-            self.bills.put([NOON])
-
-    return Office
+class Office(Machine):
+    bare: Jobs
+    limited: Jobs[dict] = Jobs(max_jobs=5)
+    mails: Mails
+    untyped: Pipeline[dict] = Pipeline()
+    typed: Pipeline[dict[str, Decimal]] = Pipeline()
+    positive: Jobs[Annotated[int, msgspec.Meta(gt=0)]]
 
 
-def test_each_queue_gets_one_warning_about_the_payloads_of_commands(shown):
-    office = InMemory(office_class()).connect()
-    office.order()
-    job = office.mails.claim("ann")
-    assert job.payload == office.mails.job_of("ann").payload == {"price": "17.25"}
-    office.mails.fail(job.id, job.token, "no")
-    office.mails.failed()
-    next(iter(office.bills.work()))
-    assert changes(shown) == [
-        ("Office.mails", "Decimal", "the payload", "str"),
-        ("Office.bills", "datetime", "the payload", "str"),
-    ]
+@pytest.mark.parametrize("make", [Office, lambda: copy.deepcopy(Office()), lambda: InMemory(Office).machine])
+def test_a_plain_object_refuses_the_same_payloads_as_a_server(make):
+    office = make()
+    for jobs in (office.bare, office.limited, office.mails, office.untyped.jobs):
+        assert refusal(jobs.put, {"price": PRICE}).startswith("the payload has a value of the type Decimal")
+        assert jobs.put({"price": 1725}) == 1
+    office.typed.jobs.put({"price": PRICE})
 
 
-def test_a_clients_payload_that_stays_equal_but_loses_its_type_gets_a_warning(shown):
-    office = InMemory(office_class()).connect()
-    office.mails.put({"size": Size.S})
-    assert changes(shown) == [("Office.mails", "Size", "the argument payload", "int")]
+def test_a_plain_generic_object_refuses_a_payload_only_if_it_knows_its_type_arguments():
+    for jobs in (Jobs[dict](), Mails(), Pipeline[dict]().jobs):
+        refusal(jobs.put, {"price": PRICE})
+    for jobs in (Jobs(), Jobs[dict[str, Decimal]](), Pipeline().jobs):
+        jobs.put({"price": PRICE})
+    refusal(InMemory(Pipeline).machine.jobs.put, {"price": PRICE})
+
+
+def test_a_plain_object_with_any_annotation_can_be_pickled():
+    assert pickle.loads(pickle.dumps(Office())).limited.put({}) == 1
+
+
+def test_a_payload_that_contains_itself_is_refused_without_stopping_the_server():
+    (payload := []).extend([payload, payload])
+    assert "contains itself" in refusal(client(list, payload).order)
+
+
+def test_all_servers_name_the_same_item_of_a_set():
+    items = [PRICE, UUID(int=1), NOON.date(), Size.S, frozenset()]
+
+    def in_order(order):
+        return type("Shuffled", (set,), {"__iter__": lambda self: iter(order)})(order)
+
+    assert len({refusal(Jobs[set]().put, in_order(order)) for order in (items, items[::-1])}) == 1
+
+
+def test_a_clients_payload_that_stays_equal_but_would_lose_its_type_is_refused():
+    why = refusal(InMemory(Office).connect().mails.put, {"size": Size.S})
+    assert why.startswith("Office.mails.put: the argument payload has a value of the type Size")
 
 
 # -- servers
 
 
-def logged(events):
-    return changes(formatEvent(each) for each in events if "isn't declared" in formatEvent(each))
-
-
 @pytest.mark.parametrize("how", ["query", "queries", "command", "commands", "watch", "stale", "embedded"])
-def test_the_server_that_answers_a_python_client_logs_one_warning(shown, how):
+def test_each_way_to_a_result_carries_its_mark(how):
     shop = shop_class(dict, {"a": PRICE})
     cluster = Cluster(1, machine=lambda: TypedStateMachine(shop))
     network = Network(cluster, 1)
@@ -348,19 +418,51 @@ def test_the_server_that_answers_a_python_client_logs_one_warning(shown, how):
         OwnPort(node, network.factories[node.settings.server_id], address, succeed(None)).attach(caller)
     method = shop.take if "command" in how else stale(shop.get, 60) if how in ("stale", "embedded") else shop.get
     count = 3 if how.endswith("s") else 1
-    with capturedLogs() as events:
-        for _ in range(count):
-            caller.call(method, (), {}, outcomes.append, b"" if how == "watch" else None)
-        assert cluster.run_until(lambda: len(outcomes) == count, 5)
-    assert logged(events) == [("Shop.take" if "command" in how else "Shop.get", "Decimal", "the result", "str")]
+    for _ in range(count):
+        caller.call(method, (), {}, outcomes.append, b"" if how == "watch" else None)
+    assert cluster.run_until(lambda: len(outcomes) == count, 5)
+    for outcome in outcomes:
+        assert "has run, but" in refusal(result_of, method, outcome)
 
 
-def test_a_method_gets_no_warning_until_a_python_client_calls_it(shown):
-    ports = serving(shop := shop_class(dict, {"a": PRICE}))
-    with capturedLogs() as events:
-        assert ports.ask("GET", "/call/get").json == ports.ask("POST", "/call/take", {}).json == {"a": "17.25"}
-        assert ports.ask("POST", "/call/put", {"item": {"a": 1.5}}).status == 200
-        round_trip.report_results(encode_call(shop.budget, (), {}))
-        assert logged(events) == shown == []
-        round_trip.report_results(encode_pack([encode_call(shop.put, ({},), {}), encode_call(shop.take, (), {})]))
-    assert logged(events) == [("Shop.take", "Decimal", "the result", "str")]
+def test_no_mark_means_something_else_to_a_client_of_release_0_14():
+    assert all(len(mark) == 1 and b"?" < mark < NOT_KEPT for mark in LOSSES)
+
+
+@pytest.mark.parametrize("size", [1, 100_000])
+def test_a_json_caller_gets_the_result(size):
+    ports = serving(shop_class(dict, {"a": PRICE, "b": "b" * size}))
+    assert ports.ask("GET", "/call/get").json == {"a": "17.25", "b": "b" * size}
+    assert size > 1 or ports.ask("POST", "/call/take", {}).json == {"a": "17.25", "b": "b"}
+
+
+def test_the_log_shows_the_result():
+    shop = shop_class(dict, {"a": PRICE})
+    assert "17.25" in show_outcome(Log(shop).append(encode_call(shop.take, (), {})))
+
+
+@pytest.mark.parametrize("calls", [["take"], ["take", "take"], ["take", "missing"]])
+def test_a_mark_changes_no_checksum(calls):
+    sums = []
+    for price in (PRICE, str(PRICE), "17.26"):
+        log = Log(shop := shop_class(dict, {"a": price}))
+        encoded = [encode_call(shop.take, (), {}).replace(b"take", name[:4].encode()) for name in calls]
+        log.append(encode_pack(encoded) if len(calls) > 1 else encoded[0])
+        sums.append(log.replica.outcomes())
+    assert sums[0] == sums[1] != sums[2]
+
+
+def test_a_command_with_a_marked_result_commits_its_transaction_and_counts_as_no_error():
+    class Shop(Machine):
+        db: Database = Database("CREATE TABLE orders (cents)")
+
+        @command
+        def order(self):
+            self.db.execute("INSERT INTO orders VALUES (1725)")
+            return PRICE
+
+    log = Log(Shop)
+    refusal(log.call, Shop.order)
+    assert log.replica.machine.db.execute("SELECT * FROM orders") == [(1725,)]
+    log.replica.query_ended(call := encode_call(Shop.order, (), {}), log.append(call), 0)
+    assert log.replica.counts["order"].errors == 0

@@ -15,7 +15,7 @@ from txraft.api.problems import Kind, Problem
 from txraft.frontend import User
 from txraft.frontend.admission import Charge
 from txraft.frontend.host import PortWaiter
-from txraft.typed.calls.methods import decode_outcome
+from txraft.typed.calls.methods import decode_outcome, unmarked
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import result_as_json
 from txraft.typed.json.json_values import pieces
@@ -100,7 +100,7 @@ class Answer(PortWaiter):
 def _json_in_pieces(method: MethodInfo, outcome: bytes) -> Iterator[bytes]:
     """Like `result_as_json`, with the same exceptions, but yield the JSON in pieces."""
     try:
-        result = decode_outcome(method.function, outcome)
+        result = decode_outcome(method.function, unmarked(outcome))
     except Exception:
         yield result_as_json(method, outcome)
     else:

@@ -200,7 +200,7 @@ class Application:
             return data
 
         try:
-            is_small = len(outcome) <= INLINE_BYTES or outcome[:1] != b"="
+            is_small = len(outcome) <= INLINE_BYTES or outcome[:1] in (b"!", b"?")
             data = convert() if self._forker is None or is_small else await self._child.run(self._forker.run, convert)
             return (data or b"").decode()
         except MethodRaised as error:

@@ -43,6 +43,7 @@ command that raises.
 from __future__ import annotations
 
 import copy
+import functools
 import heapq
 import inspect
 from collections.abc import Callable, Iterable, Iterator, KeysView
@@ -71,7 +72,9 @@ from txraft.parts.jobs.records import Claimed, Failed, JobInfo, QueueInfo, Total
 from txraft.parts.jobs.texts import shown, size_of, valid
 from txraft.typed.calls.narrowing import readability_test
 from txraft.typed.calls.round_trip import arrives_equal
+from txraft.typed.calls.untyped import Check, Lost, payload_check
 from txraft.typed.model.hooks import Hook, call_hooks
+from txraft.typed.model.machine import DECLARED_TYPE, DeclaredType, attributes_of
 from txraft.typed.model.revisions import DEPLOYED
 
 if TYPE_CHECKING:
@@ -210,7 +213,7 @@ class Jobs(Machine, Generic[T]):
         :param backoff: the delay after the first failed attempt. With exponential back-off, it doubles after each
             further failure, up to an hour.
         :raises QueueFull: the queue has `max_jobs` jobs. See `require_space`.
-        :raises TypeError: a client passes a payload that would arrive as a different value.
+        :raises TypeError: the payload would arrive as a different value, such as a `Decimal` in a `Jobs[dict]`.
         """
         require_valid_job(queue, attempts, backoff)
         require_duration("delay", delay)
@@ -222,7 +225,7 @@ class Jobs(Machine, Generic[T]):
             self.require_space(1, queue)
         # Copy the payload, since a command of the owning machine may pass an object from its state, and mutate it
         # later.
-        kept = payload if type(payload) in (str, int, bytes) else copy.deepcopy(payload)
+        kept = payload if type(payload) in (str, int, bytes) else self.__checked_copy(payload)
         job = _Job(kept, queue, key, attempts, backoff, self.elapsed + delay, 0)
         vars(self)["_last_id"] += 1  # Quicker than an assignment, which `Machine.__setattr__` checks.
         self._txraft_undo.item(self._jobs, self._last_id)
@@ -231,6 +234,19 @@ class Jobs(Machine, Generic[T]):
         if self.__watchers and not delay and self._txraft_revision == 2:
             self.__start_for_watcher(self._last_id, queue)
         return self._last_id
+
+    def __checked_copy(self, payload: T) -> T:
+        """Return a deep copy of a payload. :raises TypeError: a worker would get a different value."""
+        kept = copy.deepcopy(payload)
+        if self._txraft_revision >= 13 and (check := _check_of(self.__dict__.get(DECLARED_TYPE))):
+            try:
+                check(kept)
+            except Lost as lost:
+                raise TypeError(lost.describe("the payload")) from None
+            except RecursionError:
+                # For a payload without a cycle, `deepcopy` needs more stack than the check, so all servers agree.
+                raise TypeError("the payload contains itself, so it can't be sent; use an id for the cycle") from None
+        return kept
 
     @command
     def cancel(self, id: int | None = None, *, key: str | None = None, queue: str = "") -> bool:
@@ -1312,6 +1328,12 @@ def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
 def payload_type(attributes: dict[str, Any]) -> Any:
     """Return `T`, given the types of the attributes of a `Jobs[T]`."""
     return get_args(get_args(attributes["_jobs"])[1])[0]
+
+
+@functools.lru_cache(4096)
+def _check_of(jobs: DeclaredType | None) -> Check | None:
+    """Return the check for the payloads of a part. None if they need none, or if their type is unknown."""
+    return payload_check(payload_type(attributes_of(jobs.kind, is_part=True))) if jobs and jobs.kind else None
 
 
 def require_valid_job(queue: str, attempts: int, backoff: timedelta) -> None:

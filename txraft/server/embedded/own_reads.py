@@ -8,7 +8,6 @@ from time import monotonic
 from txraft.frontend import ANYBODY, User
 from txraft.node import RaftNode
 from txraft.node.ports import Authenticator
-from txraft.typed.calls.round_trip import report_results, unreported
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
 
 MAX_IN_A_ROW = 32
@@ -52,8 +51,6 @@ class OwnReads:
         # A slow query returns `Unfinished`, and so goes through the client.
         if type(outcome) is bytes and outcome[:1] != b"?" and len(outcome) <= MAX_RESULT_BYTES:
             self._answers += 1
-            if unreported:
-                report_results(request)
             return outcome
         return None
 

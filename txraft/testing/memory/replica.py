@@ -16,7 +16,6 @@ from txraft.machine_extras import Unfinished
 from txraft.node.settings import NodeSettings
 from txraft.sessions.results import NotKeepable, encode_answer
 from txraft.typed.calls.methods import signature_of
-from txraft.typed.calls.round_trip import report_results, show_warning
 from txraft.typed.calls.wire import MAX_RESULT_BYTES, digest
 from txraft.typed.replica.scheduler import PROPOSAL_PAUSE_MS, PROPOSAL_RETRY_MS
 from txraft.typed.state_machine import TypedStateMachine
@@ -73,9 +72,7 @@ class Replica:
         if len(request) > self._max_bytes:
             return CommandTooLarge(len(request), "max_command_bytes", self._max_bytes)
         with self.lock:
-            outcome = self._command(request) if is_command else self._query(request, seen)
-        report_results(request, show_warning)
-        return outcome
+            return self._command(request) if is_command else self._query(request, seen)
 
     def _command(self, request: bytes) -> bytes | Exception:
         with self.checking_variables():

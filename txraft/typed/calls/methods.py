@@ -10,7 +10,8 @@ The name of a part's method starts with the part's path, as in `mails.put/1/5b6a
 
 The first byte of an outcome gives its kind. `=` is followed by the result. `!` means that the method raised an
 exception, and is followed by the exception's type, arguments and attributes. `?` means that the active version doesn't
-have the call, and is followed by a message. See `txraft.typed.values.encoding` for the format of the values.
+have the call, and is followed by a message. A key of `LOSSES` replaces `=` if the result won't arrive as it is. See
+`txraft.typed.values.encoding` for the format of the values.
 """
 
 from __future__ import annotations
@@ -35,15 +36,8 @@ import attrs
 import msgspec
 
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
-from txraft.typed.calls.round_trip import (
-    ResultCodec,
-    UntypedCheck,
-    has_untyped,
-    may_change,
-    require_equal,
-    warn_of_changes,
-    warn_of_private,
-)
+from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, require_unchanged
+from txraft.typed.calls.untyped import LOSSES, Check, Lost, argument_check, result_check
 from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep, plain_scalar, why_unencodable
 from txraft.typed.values.refusals import why_refused
 from txraft.typed.values.stand_ins import Source, opened
@@ -53,7 +47,7 @@ from txraft.util.signals import raise_if_from_handler, result_or
 
 Method = Callable[..., Any]
 
-PLAIN = (type(None), bool, int, float, str, bytes)
+PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 """The types of exception arguments and attributes that are preserved when the exception is sent to the caller."""
 
 AS_JSON = "__json__"
@@ -99,7 +93,7 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
     """
     Return the bytes for `IStateMachine.apply` or `query` that call `method` with these arguments.
 
-    :raises TypeError: the arguments don't fit the signature or its types.
+    :raises TypeError: the arguments don't fit the signature or its types, or one of them would arrive changed.
     """
     about = signature_of(method)
     if (count := len(args)) in about.plain_counts:
@@ -109,7 +103,9 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
             if len(call) <= MAX_DEPTH or not is_deep(call):
                 arrived = codec.decode_plain(call)
                 if about.has_records and encode_plain(arrived) != call:
-                    warn_of_changes(_name(method), codec, call, kind(*args, **kwargs), arrived)
+                    require_unchanged(_name(method), codec, call, kind(*args, **kwargs), arrived)
+                if about.untyped:
+                    _require_types_kept(method, about, kind(*args, **kwargs))
                 return call
         except Exception as error:
             # Use the slow path, such as for a skipped default, a big integer, or an error that needs a good message.
@@ -128,7 +124,7 @@ def _encode_any_call(
             places, defaults = _places(method, len(args), tuple(kwargs))
             args = tuple(map((*args, *kwargs.values(), *defaults).__getitem__, places))
         kind, codec = about.calls[len(args)]
-        call = _encode_arguments(codec, kind(*args))
+        call = _encode_arguments(codec, sent := kind(*args))
         if len(call) > MAX_DEPTH:
             require_flat(call)
         arrived = decode_call(about, kind, call) if about.unfit else codec.decode_exactly(call)
@@ -145,13 +141,22 @@ def _encode_any_call(
         if why.startswith("Encoding objects") and (better := why_unencodable(opened(args, scalar=plain_scalar))):
             why += f";{better.partition(';')[2]}"
         raise TypeError(f"{_name(method)}: {why}") from None
+    if about.untyped:
+        _require_types_kept(method, about, sent)
     if about.has_records and not about.equal:
-        warn_of_changes(_name(method), codec, call, kind(*args), arrived)
+        require_unchanged(_name(method), codec, call, sent, arrived)
     if about.check is not None:
         about.check(*passed, **kwargs)
-    if about.untyped is not None and (text := about.untyped.sample(args, call)):
-        about.untyped.warn(text)
     return wrap(method, call) if call[:2] == LONG else call
+
+
+def _require_types_kept(method: Method, about: Signature, call: object) -> None:
+    for name, check in about.untyped:
+        try:
+            if type(value := getattr(call, name, None)) not in PLAIN:
+                check(value)
+        except Lost as lost:
+            raise TypeError(f"{_name(method)}: {lost.describe(f'the argument {name}')}") from None
 
 
 def _encode_arguments(codec: Codec, call: object) -> bytes:
@@ -258,7 +263,7 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     :raises CommandFailed: the method's exception can't be re-raised here. Either its class isn't found in the builtins,
         in txraft or in the machine's modules, or it is a `CancelledError`, or it isn't a subclass of `Exception`.
     :raises UpgradePending: the active version doesn't have the call.
-    :raises TypeError: the result doesn't have the annotated type.
+    :raises TypeError: the result doesn't have the annotated type, or a value in it has lost its type or its fields.
     """
     kind, content = outcome[:1], outcome[1:]
     if kind == b"=":
@@ -271,6 +276,11 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
         raise _decode_error(method, content)
     if kind == b"?":
         raise UpgradePending(content.decode())
+    if kind in LOSSES:
+        raise TypeError(
+            f"{_name(method)} has run, but its result has a value whose type the annotation doesn't name, and "
+            f"{LOSSES[kind]}; annotate that type, or convert the value in the method"
+        )
     try:
         return signature_of(method).result.decode_exactly(content)
     except RecursionError:
@@ -294,7 +304,10 @@ def encode_result(about: Signature, result: object, is_current: bool = True) -> 
     codec = about.result
     if codec.is_plain:
         try:
-            return b"=" + encode_plain(result)
+            if about.result_check is None:
+                return b"=" + encode_plain(result)
+            data = encode_plain(result)
+            return _first_byte(about.result_check, result) + data
         except (TypeError, OverflowError, RecursionError):
             pass  # Use the slow path, for a big integer or an error that needs a good message.
     try:
@@ -307,7 +320,29 @@ def encode_result(about: Signature, result: object, is_current: bool = True) -> 
     # Sessions store the outcomes of commands, so all servers must enforce the same depth limit.
     if codec.may_nest and is_current and about.is_command and is_deep(data, MAX_RESULT_DEPTH):
         raise TypeError(_DEEP_RESULT)
-    return b"=" + data
+    return (b"=" if about.result_check is None else _first_byte(about.result_check, result)) + data
+
+
+def _first_byte(check: Check, result: object) -> bytes:
+    """Return `=`, or the mark of a result that won't arrive as it is. Servers may differ in this; see `unmarked`."""
+    try:
+        if type(result) not in PLAIN:
+            check(result)
+    except Lost as lost:
+        return lost.mark
+    except RecursionError:
+        pass  # The remaining stack depth differs between servers, so it must not decide whether a command fails.
+    return b"="
+
+
+def unmarked(outcome: bytes) -> bytes:
+    """Return an outcome with `=` in place of its mark of a loss. Checksums and JSON callers ignore the mark."""
+    return b"=" + outcome[1:] if outcome[:1] in LOSSES else outcome
+
+
+def has_failed(outcome: bytes) -> bool:
+    """Return whether an outcome is an exception or a refusal, as opposed to a result."""
+    return outcome[:1] in (b"!", b"?")
 
 
 def encode_error(
@@ -499,8 +534,9 @@ class Signature:
         the arguments as the method would, and `encode_plain` suffices.
     :ivar unfit: the defaults that don't match their annotations, by parameter. Each is stored as the `repr` of the
         decoded plain value, because `==` can't tell 0 from False. See `decode_call`.
-    :ivar has_records: whether the arguments may contain records, and so need the check in `warn_of_changes`.
-    :ivar untyped: the check of the arguments, if their annotations contain `Any`. Such calls never take the fast path.
+    :ivar has_records: whether the arguments may contain records, and so need the check in `require_unchanged`.
+    :ivar untyped: the name and the check of each parameter whose annotation leaves a type open.
+    :ivar result_check: the check of the results, if they need one. See `txraft.typed.calls.untyped`.
     """
 
     is_command: bool
@@ -516,7 +552,8 @@ class Signature:
     plain_counts: frozenset[int] = frozenset()
     unfit: Mapping[str, str] = attrs.field(factory=dict)
     has_records: bool = False
-    untyped: UntypedCheck | None = None
+    untyped: tuple[tuple[str, Check], ...] = ()
+    result_check: Check | None = None
 
 
 @functools.cache
@@ -538,10 +575,7 @@ def signature_of(method: Method) -> Signature:
         kinds = tuple(types[name] for name in names)
         tags = getattr(method, "txraft_tags", None) or tags_of(method.__name__, described)
         calls = {count: call_type(tag, names, kinds) for count, tag in tags.items()}
-        equal = getattr(method, "txraft_equal", "")
-        on_private = None if equal else functools.partial(warn_of_private, _name(method))
         result = types.get("return", Any)
-        untyped, untyped_result = _untyped_checks(method, dict(zip(names, kinds, strict=True)), result, tags.values())
         about = Signature(
             as_command,
             signature.replace(parameters=parameters),
@@ -549,27 +583,19 @@ def signature_of(method: Method) -> Signature:
             tuple(parameter.name for parameter in parameters if parameter.kind is parameter.KEYWORD_ONLY),
             kinds,
             described,
-            {count: (call, Codec(call, Source.CALL, on_private)) for count, call in calls.items()},
-            ResultCodec(_name(method), result, untyped_result),
+            {count: (call, Codec(call, Source.CALL)) for count, call in calls.items()},
+            ResultCodec(result),
             getattr(method, "txraft_check", None),
-            equal,
+            getattr(method, "txraft_equal", ""),
             has_records=may_change(kinds),
-            untyped=untyped,
+            untyped=tuple((name, check) for name in names if (check := argument_check(types[name]))),
+            result_check=result_check(result),
         )
         return attrs.evolve(about, plain_counts=_plain_counts(about), unfit=_unfit_defaults(about))
     except (TypeError, NameError) as error:
         if title_of(method) != _name(method) and not hasattr(method, "__wrapped__"):
             raise TypeError(f"{title_of(method)}: its decorator lacks @functools.wraps, so {error}") from None
         raise TypeError(why_refused(_name(method), error, types.values())) from None
-
-
-def _untyped_checks(method: Method, arguments: dict[str, Any], result: Any, tags: Iterable[str]) -> list[Any]:
-    """Return an `UntypedCheck` for the arguments and one for the result, or None where the types are complete."""
-    # Several methods of `Jobs` carry the same payloads, so the warning names the part.
-    title = _name(method).rpartition(".")[0] if str(method.__module__).startswith("txraft.parts.") else _name(method)
-    warned: set[str] = getattr(method, "txraft_warned", set())
-    both = {f"the argument {name}": kind for name, kind in arguments.items()}, {"the result": result}
-    return [UntypedCheck(title, each, warned, tags) if has_untyped(each.values()) else None for each in both]
 
 
 def _unfit_defaults(about: Signature) -> dict[str, str]:

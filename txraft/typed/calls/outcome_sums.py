@@ -17,7 +17,8 @@ from collections.abc import Sequence
 from hashlib import blake2b
 from zlib import adler32, crc32
 
-from txraft.typed.calls.methods import error_name
+from txraft.typed.calls.methods import error_name, has_failed, unmarked
+from txraft.typed.calls.untyped import LOSSES
 
 _NONE = b"=\xc0"
 """The outcome of a call that returns None. It is the most common one, and is left out of the sums to save time."""
@@ -58,6 +59,8 @@ class OutcomeSums:
                 self.results += _LARGE % ((index + 1) << 30 | sums)
             elif kind in (b"!", b"?"):
                 self._add_error(index, "", answer)
+            elif kind in LOSSES:
+                self.add_entries(index, [unmarked(answer)])
 
     def add_pack(self, index: int, outcomes: Sequence[bytes]) -> None:
         """
@@ -70,11 +73,13 @@ class OutcomeSums:
         if self.may_have_errors:
             self.may_have_errors, outcomes = False, [*outcomes]
             for number, outcome in enumerate(outcomes):
-                if outcome[:1] != b"=":
+                if has_failed(outcome):
                     self._add_error(index, number, outcome)
                     outcomes[number] = _NONE
         joined = b"".join(outcomes)
         if joined != _NONE * len(outcomes):
+            if max(outcomes)[:1] in LOSSES:
+                joined = b"".join(outcomes := [*map(unmarked, outcomes)])
             each = struct.pack(f"<{len(outcomes)}L", *map(adler32, outcomes))
             sums = crc32(each[::4] + each[1::4], adler32(joined.translate(_SHUFFLE)) & 0xFFFF)
             self.results += _LARGE % ((index + 1) << 32 | sums)

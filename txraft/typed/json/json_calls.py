@@ -10,7 +10,16 @@ from typing import Any
 import msgspec
 
 from txraft.errors import CommandFailed
-from txraft.typed.calls.methods import AS_JSON, decode_outcome, encode_call, error_in, error_parts, signature_of, unwrap
+from txraft.typed.calls.methods import (
+    AS_JSON,
+    decode_outcome,
+    encode_call,
+    error_in,
+    error_parts,
+    signature_of,
+    unmarked,
+    unwrap,
+)
 from txraft.typed.calls.narrowing import narrow
 from txraft.typed.calls.packs import calls_in
 from txraft.typed.calls.prefixes import FROM_LEADER
@@ -179,7 +188,7 @@ def result_as_json(method: MethodInfo, outcome: bytes) -> bytes:
     if outcome[:1] == b"?":
         decode_outcome(method.function, outcome)
     try:
-        result = decode_outcome(method.function, outcome)
+        result = decode_outcome(method.function, unmarked(outcome))
     except BaseException as error:
         # Not only a `TypeError`: `__post_init__` of the result's class may raise anything.
         raise WrongResult(printable(str(error).partition(". If the servers")[0])) from None
@@ -264,7 +273,7 @@ def show_time(time_ms: int) -> str:
 def show_outcome(outcome: bytes) -> str | None:
     """Format a call's encoded result as JSON, or its exception as text. Return None if the bytes are neither."""
     try:
-        if outcome[:1] == b"=":
+        if unmarked(outcome)[:1] == b"=":
             return readable(dumps(_any.decode_exactly(outcome[1:])))
         return printable(error_in(outcome)) if outcome[:1] == b"!" else None
     except (ValueError, TypeError, RecursionError):

@@ -43,6 +43,8 @@ ENTRY_ATTRIBUTES = ("now", "elapsed", "random")
 """The attributes whose values come from the log entry that is being applied. All parts of a machine share them."""
 _OWNER = "txraft owner"
 """The key in a part's `vars` that holds its owner. The space keeps it from clashing with a user's attribute."""
+DECLARED_TYPE = "txraft type"
+"""A key in a machine's `vars`. It holds a `DeclaredType`, unless the machine's type arguments are unknown."""
 IN_PACK = "txraft call"
 """The key in a machine's `vars` that holds the running call's 0-based position in its pack (a multi-call entry)."""
 TAKES_PARTS = "txraft takes parts"
@@ -131,6 +133,7 @@ class Machine:
     def __new__(cls, *args: object, **kwargs: object) -> typing.Self:
         machine = super().__new__(cls)
         _fill(machine, cls, is_part=False)
+        _record_types(machine, cls, is_complete=not getattr(cls, "__parameters__", ()))
         return machine
 
     def __enter__(self) -> typing.Self:
@@ -154,6 +157,9 @@ class Machine:
             and name not in ("now", "elapsed", "random", "version", "_position", "_txraft_revision")
             and not isinstance(getattr(type(self), name, None), property)
         ):
+            if name == "__orig_class__":  # `Jobs[Order]()` assigns this.
+                _record_types(self, value)
+                return
             raise AttributeError(
                 f"{type(self).__name__}.{name} is not part of the state; "
                 f"declare it in the class, for example `{name}: {type(value).__name__}`"
@@ -441,12 +447,41 @@ def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
 
 def make(machine: Any, is_part: bool = False) -> Machine:
     """Return a new machine with its initial state. Its class may have type arguments, as in `Jobs[Mail]`."""
+    made: Any
     if isinstance(machine, type) and not is_part:
-        return cast(Machine, machine())
-    made: Any = object.__new__(class_of(machine))
-    _fill(made, machine, is_part)
-    made.__init__()
+        made = machine()
+    else:
+        made = object.__new__(class_of(machine))
+        _fill(made, machine, is_part)
+        made.__init__()
+    if not is_part:
+        _record_types(made, machine)
     return cast(Machine, made)
+
+
+class DeclaredType:
+    """A machine's class with its type arguments, or None. Unlike some annotations, this can be copied and pickled."""
+
+    def __init__(self, kind: Any = None) -> None:
+        self.kind = kind
+
+    def __deepcopy__(self, memo: object) -> DeclaredType:
+        return self
+
+    def __reduce__(self) -> tuple[type, tuple[()]]:
+        return DeclaredType, ()
+
+
+def _record_types(made: Machine, kind: Any, is_complete: bool = True) -> None:
+    """
+    Set `DECLARED_TYPE` in a machine and in its parts.
+
+    :param is_complete: False for a plain object of a generic class, whose type arguments only a type checker may know.
+    """
+    if is_complete or not getattr(kind, "__parameters__", ()):
+        vars(made)[DECLARED_TYPE] = DeclaredType(kind)
+    for name, inner in part_types(kind).items():
+        _record_types(vars(made)[name], inner, is_complete)
 
 
 def _fill(made: Machine, machine: Any, is_part: bool) -> None:

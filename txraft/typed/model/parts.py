@@ -205,7 +205,7 @@ def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None)
     proposers = {
         name: LEADER + each.txraft_proposes for name, each in members.items() if hasattr(each, "txraft_proposes")
     }
-    methods, warned = {}, set[str]()
+    methods = {}
     for key, method in members.items():
         if hasattr(method, "txraft_kind") and not hasattr(method, "__name__"):
             raise TypeError(f"{title}.{key} has no `__name__`; call functools.update_wrapper in its decorator")
@@ -215,7 +215,7 @@ def _part(root: type, path: str, kind: Any, spaces: list[dict[str, Any]] | None)
             if spaces is not None or name.startswith(LEADER):
                 declaring = next(each for each in machine.__mro__ if key in vars(each))
                 method = _named(method, full_name(path, name), f"{title}.{key}", arguments.get(declaring, {}))
-                vars(method).update(txraft_spaces=spaces or [], txraft_warned=warned)
+                vars(method).update(txraft_spaces=spaces or [])
             methods[name] = method
     for name, target in proposers.items():
         if target not in methods:

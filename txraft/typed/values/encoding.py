@@ -17,9 +17,9 @@ import functools
 import reprlib
 import sys
 import typing
-from collections.abc import Callable, Collection, Iterable, Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from enum import Enum
-from itertools import chain, repeat
+from itertools import chain
 from operator import attrgetter
 from types import UnionType
 from typing import Annotated, Any, Literal, Union
@@ -82,11 +82,9 @@ encode_plain = _encode = msgspec.msgpack.Encoder(enc_hook=_without_fake).encode
 _BYTES = bytes, bytearray
 _MALFORMED = ValueError, msgspec.DecodeError
 
-_PLAIN = {type(None), bool, int, float, str, bytes}
+PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 """The scalar types, whose values contain no other values."""
-_WITHOUT_SETS = frozenset({*_PLAIN, dt.timedelta, dt.datetime})
-
-OnPrivate = Callable[[type], None] | None
+_WITHOUT_SETS = frozenset({*PLAIN, dt.timedelta, dt.datetime})
 
 
 class Codec:
@@ -99,14 +97,12 @@ class Codec:
         False.
     """
 
-    def __init__(self, kind: Any, source: Source = Source.STORED, on_private: OnPrivate = None) -> None:
+    def __init__(self, kind: Any, source: Source = Source.STORED) -> None:
         """
         Check that the type `kind` can be encoded, and build its decoders.
 
         :param kind: a type annotation.
         :param source: where the data comes from, which determines what code of an attrs class runs during decoding.
-        :param on_private: called with each attrs class whose private fields are dropped because no annotation names the
-            class.
         :raises TypeError: values of this type can't be encoded.
         """
         parts = parts_of(kind)
@@ -120,7 +116,7 @@ class Codec:
         )
         self._has_attrs = has_attrs(kind)
         self.is_plain = not (self._has_sets or self.may_nest or self._has_attrs)
-        self._kind, self._source, self._on_private = kind, source, on_private
+        self._kind, self._source = kind, source
         self.decode_plain = decoder(msgspec.msgpack, kind, source)
         self._json = decoder(msgspec.json, kind, source)
 
@@ -133,7 +129,7 @@ class Codec:
         if self._has_attrs:
             value = opened(value)
         if self._has_sets:
-            value = _sort_sets(value, self._on_private)
+            value = _sort_sets(value)
         try:
             return _encode(value)
         except OverflowError:
@@ -151,7 +147,7 @@ class Codec:
         if self._has_attrs:
             value = opened(value)
         if self._has_sets:
-            value = _sort_sets(value, self._on_private)
+            value = _sort_sets(value)
         try:
             return _encode(value)
         except OverflowError:
@@ -415,7 +411,7 @@ def inner_values(values: list[Any]) -> list[Any]:
     inner: list[Any] = []
     kind: Any
     for kind in dict.fromkeys(map(type, values)):
-        if kind in _PLAIN:
+        if kind in PLAIN:
             continue
         same: list[Any] = [value for value in values if type(value) is kind]
         if issubclass(kind, dict):
@@ -473,6 +469,11 @@ def parts_of(kind: Any) -> list[inspect.Type]:
         if "more than one dataclass" in str(error):
             raise TypeError(f"{error}; make each of these classes a `msgspec.Struct` with `tag=True`") from None
         raise
+
+
+def nodes_in(node: inspect.Type) -> Iterator[inspect.Type]:
+    """Yield a node of `type_info`, and the nodes of all types nested in it."""
+    return _parts(node, set())
 
 
 def classes_in(kinds: Iterable[Any]) -> list[type]:
@@ -533,22 +534,20 @@ def sorted_items(items: Collection[Any]) -> Collection[Any]:
     return items
 
 
-def _sort_sets(value: Any, on_private: OnPrivate = None) -> Any:
+def _sort_sets(value: Any) -> Any:
     """Return a value with its sets replaced by sorted lists, so that it encodes to the same bytes in every process."""
     kind: Any = type(value)
     if kind in _WITHOUT_SETS:
         return value
     if isinstance(value, (set, frozenset)):
-        return sorted(map(_sort_sets, value, repeat(on_private)), key=_sort_key)
+        return sorted(map(_sort_sets, value), key=_sort_key)
     if isinstance(value, dict):
-        return {key: _sort_sets(item, on_private) for key, item in value.items()}
+        return {key: item if type(item) in _WITHOUT_SETS else _sort_sets(item) for key, item in value.items()}
     if isinstance(value, (list, tuple)):
-        return [item if type(item) in _WITHOUT_SETS else _sort_sets(item, on_private) for item in value]
+        return [item if type(item) in _WITHOUT_SETS else _sort_sets(item) for item in value]
     if isinstance(value, msgspec.Struct) and _WITHOUT_SETS.issuperset(map(type, msgspec.structs.astuple(value))):
         return value
-    fields = {name: _sort_sets(getattr(value, name), on_private) for name in _encoded_fields(kind)}
-    if on_private and len(fields) < len(names_of(kind)):
-        on_private(kind)
+    fields = {name: _sort_sets(getattr(value, name)) for name in _encoded_fields(kind)}
     if isinstance(value, msgspec.Struct):
         # `msgspec.structs.replace` would run `__post_init__`, which expects the sets.
         value = copy.copy(value)

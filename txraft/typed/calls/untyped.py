@@ -1,0 +1,310 @@
+"""
+Finds values that would arrive changed, because their annotation doesn't name their type.
+
+The encoding has no dedicated types for a `Decimal`, a set or a dataclass, so the receiver restores such a value from
+the annotation. Where that is `Any`, the value would arrive as a string, a list or a dict. Likewise, an instance of a
+subclass would lose its further fields, and a `Decimal` for `str | int` would become a string.
+
+A change is accepted if the value has the same content afterwards, and can be read in the same way. So a tuple, a
+`bytearray`, a `defaultdict` and a `datetime` with a time zone all pass.
+
+Each annotation is compiled once to a `Check`, which visits only the places where a loss is possible. `Jobs.put` uses
+these checks in commands. Old entries must replay unchanged, so refusing or accepting further payloads needs a revision.
+"""
+
+from __future__ import annotations
+
+import functools
+from collections.abc import Callable, Iterable
+from decimal import Decimal
+from enum import Enum
+from typing import Any
+from uuid import UUID
+
+import msgspec
+from msgspec import inspect
+
+from txraft.typed.calls.round_trip import lost_fields, require_equal
+from txraft.typed.values.encoding import PLAIN, Codec, nodes_in, sorted_items, type_info
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import ROW, family_of, is_record, names_of, post_init_of
+from txraft.typed.values.stand_ins import Source
+from txraft.util.real_time import dt
+from txraft.util.signals import result_or
+
+Check = Callable[[Any], None]
+"""Raises `Lost` if a value would arrive changed. It ignores whatever doesn't fit the annotation at all."""
+
+LOSSES = {
+    b"d": "a Decimal would arrive as a str",
+    b"u": "a UUID would arrive as a str",
+    b"t": "a date, a time or a duration would arrive as a str",
+    b"e": "an enum member would arrive as its value",
+    b"s": "a set would arrive as a plain sequence",
+    b"n": "a named tuple or an array-like struct would arrive as a plain sequence",
+    b"r": "a record would arrive as a dict",
+    b"f": "an instance of a subclass would lose its further fields",
+}
+"""
+The kinds of loss, by their mark. In the outcome of a result with such a loss, the mark replaces `=`.
+
+Release 0.14 decodes an outcome with an unknown first byte as a result, so its clients ignore the marks. Sessions store
+them, so never change one. Each mark must sort after the first bytes of all other outcomes; see `OutcomeSums.add_pack`.
+"""
+
+_TEXTS = {b"d": Decimal, b"u": UUID, b"t": (dt.date, dt.time, dt.timedelta)}
+_SEQUENCES = list, tuple, set, frozenset
+
+
+class Lost(Exception):
+    """
+    A value would arrive changed.
+
+    :ivar mark: the key in `LOSSES`.
+    :ivar field: the innermost record field that contains the value, such as `Order.extra`; empty if there is none.
+    """
+
+    def __init__(self, mark: bytes, kind: type, declared: type | None = None) -> None:
+        self.mark, self.field, self._kind, self._declared = mark, "", kind, declared
+
+    def describe(self, whole: str) -> str:
+        """Return the error message. `whole` names the checked value. The text has no data, which may be private."""
+        place = f"the field {self.field} of {whole}" if self.field else whole
+        if self._declared is not None:
+            return f"in {place}, {lost_fields(self._kind, self._declared)}"
+        return (
+            f"{place} has a value of the type {self._kind.__name__}, which its annotation doesn't name, and "
+            f"{LOSSES[self.mark]}; annotate that type, or convert the value"
+        )
+
+
+def argument_check(kind: Any) -> Check | None:
+    """
+    Return the check for an argument of this type, or None if it needs none.
+
+    The client decodes its own call, and so notices lost fields without this check; see `require_unchanged`.
+    """
+    return _Compiler(_is_ambiguous).compile(type_info(kind))
+
+
+def result_check(kind: Any) -> Check | None:
+    """Return the check for a result of this type, or None. It covers the subclasses that are defined by now."""
+    return _Compiler(lambda node: _is_record(node) and _has_wider(class_of(node.cls))).compile(type_info(kind))
+
+
+def payload_check(kind: Any) -> Check | None:
+    """Return the check for a job's payload, or None. Its verdict doesn't depend on what a server has imported."""
+    return _Compiler(lambda node: _is_record(node) or _is_ambiguous(node)).compile(type_info(kind))
+
+
+def _is_record(node: Any) -> bool:
+    return isinstance(node, inspect.DataclassType | inspect.StructType)
+
+
+def _has_wider(kind: Any) -> bool:
+    return any(len(names_of(each)) > len(names_of(kind)) or _has_wider(each) for each in type.__subclasses__(kind))
+
+
+def _is_ambiguous(node: Any) -> bool:
+    """Return whether a type is a union such as `str | int`, whose receiver would take a `Decimal` for a string."""
+    kinds = {type(each) for each in _alternatives(node)} - {inspect.NoneType}
+    return inspect.StrType in kinds and len(kinds) > 1
+
+
+def _alternatives(node: Any) -> list[Any]:
+    if isinstance(node, inspect.Metadata):
+        return _alternatives(node.type)
+    return [it for each in node.types for it in _alternatives(each)] if isinstance(node, inspect.UnionType) else [node]
+
+
+@functools.lru_cache(1024)
+def _mark_of(kind: Any) -> bytes:
+    """Return the key in `LOSSES` for an instance of this class in an untyped place; empty if it has no loss."""
+    if issubclass(kind, Enum):
+        return b"e"
+    if issubclass(kind, set | frozenset):
+        return b"s"
+    if family_of(kind) == ROW or (issubclass(kind, msgspec.Struct) and kind.__struct_config__.array_like):
+        return b"n"
+    return b"r" if is_record(kind) else next((mark for mark, base in _TEXTS.items() if issubclass(kind, base)), b"")
+
+
+def _check_any(value: Any) -> None:
+    """The `Check` for the annotation `Any`."""
+    kind = type(value)
+    if kind is not dict and kind is not list and kind is not tuple:
+        if (mark := _mark_of(kind)) and not (isinstance(value, dt.datetime) and value.tzinfo is not None):
+            raise Lost(mark, kind)
+        if not isinstance(value, dict | list | tuple):
+            return
+    for item in value:
+        if type(item) not in PLAIN:
+            _check_any(item)
+    if kind is not list and isinstance(value, dict):
+        for item in value.values():
+            if type(item) not in PLAIN:
+                _check_any(item)
+
+
+class _Compiler:
+    """
+    Builds the `Check` for a type from `msgspec.inspect`.
+
+    :param is_doubtful: whether the values of a type must be visited, even if it contains no `Any`.
+    """
+
+    def __init__(self, is_doubtful: Callable[[Any], bool]) -> None:
+        self._is_doubtful = is_doubtful
+        self._records: dict[int, Check] = {}
+
+    def compile(self, node: Any) -> Check | None:
+        if not any(isinstance(each, inspect.AnyType) or self._is_doubtful(each) for each in nodes_in(node)):
+            return None
+        match node:
+            case inspect.UnionType() | inspect.Metadata():
+                return self._union(node)
+            case inspect.TupleType():
+                return _row_check([*map(self.compile, node.item_types)])
+            case _ if hasattr(node, "value_type"):
+                return _dict_check(self.compile(node.key_type), self.compile(node.value_type))
+            case _ if hasattr(node, "item_type") and (of_item := self.compile(node.item_type)):
+                return _sequence_check(of_item)
+            case _ if hasattr(node, "fields"):
+                return self._records.get(id(node)) or self._record(node)
+        return _check_any
+
+    def _union(self, node: Any) -> Check | None:
+        nodes = [each for each in _alternatives(node) if not isinstance(each, inspect.NoneType)]
+        if len(nodes) == 1:
+            return self.compile(nodes[0])
+        checks = [(class_of(getattr(each, "cls", None)), self.compile(each)) for each in nodes]
+        is_ambiguous = _is_ambiguous(node)
+
+        def check_union(value: Any) -> None:
+            kind = type(value)
+            if is_ambiguous and _mark_of(kind) in _TEXTS:
+                _check_any(value)
+            for check in checks_for(kind):
+                check(value)
+
+        @functools.lru_cache(64)
+        def checks_for(kind: Any) -> list[Check]:
+            # Other than its records, a union has only one type of each shape, and each check ignores the other shapes.
+            own = [check for base in kind.__mro__ for cls, check in checks if cls is base]
+            return [*filter(None, own[:1] or (check for _, check in checks))]
+
+        return check_union
+
+    def _record(self, node: Any) -> Check:
+        """Return the check for a record, a named tuple or a typed dict. A caller may pass each as its encoded form."""
+        owner = class_of(node.cls)
+        fields: list[tuple[str, Check]] = []
+        usual = None if isinstance(node, inspect.TypedDictType) else owner
+
+        def check_record(value: Any) -> None:
+            if type(value) is not usual:
+                check_other(value)
+                return
+            for name, check in fields:
+                if type(item := getattr(value, name, None)) not in PLAIN:
+                    try:
+                        check(item)
+                    except Lost as lost:
+                        _raise_unless_restored(lost, node, value, name, item, check)
+
+        def check_other(value: Any) -> None:
+            if _is_record(node) and isinstance(value, owner) and len(names_of(value.__class__)) > len(node.fields):
+                raise Lost(b"f", type(value), owner)
+            items = _field_values(node, value)
+            for name, check in fields:
+                try:
+                    check(items.get(name))
+                except Lost as lost:
+                    _raise_unless_restored(lost, node, value, name, items[name], check)
+
+        # Register the check before compiling the fields, because a record may contain itself.
+        self._records[id(node)] = check_record
+        # Jobs that an earlier release has stored must still reach their workers, whatever their payloads are.
+        if not owner.__module__.startswith("txraft.parts."):
+            fields += ((each.name, check) for each in node.fields if (check := self.compile(each.type)))
+        return check_record
+
+
+def _field_values(node: Any, value: Any) -> dict[str, Any]:
+    """Return what the receiver would decode as the fields of the record type `node`, by name."""
+    names, tag = [each.name for each in node.fields], getattr(node, "tag", None)
+    if isinstance(value, dict):
+        is_meant = tag is None or value.get(node.tag_field, tag) == tag
+        return {each.name: value.get(each.encode_name) for each in node.fields} if is_meant else {}
+    if isinstance(value, list | tuple):
+        is_row = isinstance(node, inspect.NamedTupleType) or getattr(node, "array_like", False)
+        return dict(zip(names, value[tag is not None :], strict=False)) if is_row else {}
+    return {name: getattr(value, name, None) for name in names} if is_record(type(value)) else {}
+
+
+def _raise_unless_restored(lost: Lost, node: Any, record: Any, name: str, item: Any, check: Check) -> None:
+    """Raise the loss in the field `name`, unless the receiver's `__post_init__` gives `item` its type again."""
+    owner = class_of(node.cls)
+
+    def is_restored() -> bool:
+        codec = _codec_of(node.cls)
+        arrived = getattr(codec.decode_exactly(codec.encode_exactly(record)), name)
+        require_equal(name, item, arrived)
+        try:
+            check(arrived)
+        except Lost:
+            return True
+        # An enum member or a named tuple equals its plain form.
+        return False
+
+    if not (post_init_of(owner) and result_or(False, is_restored)):
+        lost.field = lost.field or f"{owner.__name__}.{name}"
+        raise lost
+
+
+@functools.cache
+def _codec_of(kind: Any) -> Codec:
+    return Codec(kind, Source.CALL)
+
+
+def _dict_check(of_key: Check | None, of_value: Check | None) -> Check:
+    def check_dict(value: Any) -> None:
+        if isinstance(value, dict):
+            if of_key is not None:
+                for key in value:
+                    if type(key) not in PLAIN:
+                        of_key(key)
+            if of_value is not None:
+                for item in value.values():
+                    if type(item) not in PLAIN:
+                        of_value(item)
+        elif of_value is _check_any and _mark_of(type(value)) == b"r":
+            raise Lost(b"r", type(value))
+
+    return check_dict
+
+
+def _sequence_check(of_item: Check) -> Check:
+    def check_sequence(value: Any) -> None:
+        items: Iterable[Any] = value
+        if type(value) is not list:
+            if of_item is _check_any and _mark_of(type(value)) == b"n":
+                raise Lost(b"n", type(value))
+            if not isinstance(value, _SEQUENCES):
+                return
+            if isinstance(value, set | frozenset) and not PLAIN.issuperset(map(type, value)):
+                items = sorted_items(value)  # All servers must report the same item.
+        for item in items:
+            if type(item) not in PLAIN:
+                of_item(item)
+
+    return check_sequence
+
+
+def _row_check(checks: list[Check | None]) -> Check:
+    def check_row(value: Any) -> None:
+        for check, item in zip(checks, value if isinstance(value, list | tuple) else (), strict=False):
+            if check and type(item) not in PLAIN:
+                check(item)
+
+    return check_row
