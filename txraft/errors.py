@@ -52,6 +52,10 @@ class CannotStart(TxraftError):
     """A server can't start, because of its configuration, a port or its data. The message says why."""
 
 
+class UnsafeCode(ConfigError, CannotStart):
+    """The state machine's source shows that it would corrupt its state. The message lists each place and its remedy."""
+
+
 class ProtocolError(TxraftError):
     """A peer sent something that the protocol doesn't allow. Its connection is closed."""
 

@@ -32,8 +32,8 @@ from txraft.errors import ConfigError
 from txraft.interfaces import IStateMachinePlugin
 from txraft.net.client_tls import own_files
 from txraft.server.process import outlets
+from txraft.source_check.check import require_safe
 from txraft.typed.calls.methods import is_command
-from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.schemas import methods_of
 from txraft.util.clock import use_monotonic_clock
@@ -165,9 +165,9 @@ def _admin_token(server: Server, settings: Sequence[str]) -> str:
 
 def find_checked(machine: str) -> IStateMachinePlugin:
     """
-    Find the plugin for a state machine, and check that a typed class is deterministic.
+    Find the plugin for a state machine, and check a typed class's source. Each server checks a plugin's source.
 
-    :raises ConfigError: there is no such plugin, or a command reads the clock, random numbers or the environment.
+    :raises ConfigError: there is no such plugin, or the source check refuses the class.
     """
     # A plugin that starts Twisted's log when it is imported would turn this command's output into log lines.
     vars(globalLogBeginner)["beginLoggingTo"] = lambda *_, **__: None
@@ -177,11 +177,7 @@ def find_checked(machine: str) -> IStateMachinePlugin:
     finally:
         del globalLogBeginner.beginLoggingTo
     if isinstance(plugin, TypedPlugin):
-        try:
-            require_deterministic(plugin.machine)
-        except ConfigError as error:
-            advice = f"No server was started. Correct the line, or end it with `{ALLOWED}` if it is safe"
-            raise ConfigError(f"{error.problem}\n{advice}", error.where) from None
+        require_safe(plugin.build({}))
     return plugin
 
 

@@ -38,8 +38,8 @@ from txraft.server.new_version import check_new_version
 from txraft.server.plan import Plan, make_plan
 from txraft.server.process import debugger
 from txraft.server.process.user_logging import adopt_logging
+from txraft.source_check.check import require_safe
 from txraft.storage.stopped import Paths
-from txraft.typed.lint.determinism import ALLOWED, require_deterministic
 from txraft.typed.model.machine import make
 from txraft.typed.model.parts import state_of
 from txraft.typed.plugin import TypedPlugin
@@ -124,6 +124,7 @@ def _load(
     options.parseOptions()
     plan: Plan = options.subOptions.plan
     built, identity = build_machine(plan), ""
+    require_safe(built)
     read_code(plan, built)
     need = _deployment_requirement(plan, built) if checks_fit else ""
     if checks_fit and not need:
@@ -138,10 +139,6 @@ def _load(
             _copy(source, copy_to)
     if not isinstance(plan.plugin, TypedPlugin):
         return identity, 0, need
-    try:
-        require_deterministic(plan.plugin.machine)
-    except ConfigError as error:
-        raise ConfigError(f"{error}\nCorrect the line, or end it with `{ALLOWED}` if it is safe") from None
     if copy_to:
         _save_initial_state(plan.plugin.machine, copy_to)
     return identity, version_of(plan.plugin.machine), need

@@ -65,6 +65,7 @@ from txraft.server.service import (
     Greeting,
     Part,
 )
+from txraft.source_check.check import require_safe
 from txraft.storage.history import History
 from txraft.storage.replacement import DirectoryGuard
 from txraft.storage.store import StartNeeds
@@ -123,8 +124,9 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
 
     machine = build_machine(plan) if machine is None else machine
     read_code(plan, machine)
+    skipped = require_safe(machine, functools.partial(_is_active, plan, machine))
     with _located_errors(config):
-        skipped = check_new_version(plan)
+        skipped += check_new_version(plan)
         plain.check(_rpc_key(config), config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
         secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
@@ -226,6 +228,13 @@ def read_code(plan: Plan, machine: IStateMachine) -> None:
 
         with _located_errors(plan.config):
             complete_codes(plan.plugin, machine, plan.config)
+
+
+def _is_active(plan: Plan, machine: IStateMachine) -> bool:
+    """Call `check_config.is_active`, which is imported only if the source check has refused the code."""
+    from txraft.server.check_config import is_active
+
+    return is_active(plan, machine)
 
 
 def check_new_version(plan: Plan) -> list[str]:

@@ -5,18 +5,21 @@ from __future__ import annotations
 from collections.abc import Iterator
 from itertools import chain
 
+from txraft.config.keys import Config
 from txraft.config.plugins import counted_values
 from txraft.config_values import plain_key, service_keys_of
 from txraft.core.log import EntryKind
 from txraft.deploy.rules.own_code import id_of, wants_protection
+from txraft.deploy.source_archive.collecting import codes_of
 from txraft.deploy.texts import NEEDS_OPT_IN, changes
 from txraft.errors import StorageError
 from txraft.interfaces import IStateMachine
 from txraft.machine_extras import ClassPlugin
 from txraft.server.plan import Plan
 from txraft.sessions.active_code import Activate
+from txraft.sessions.comparisons import ComparisonTable
 from txraft.sessions.table import comparisons_after
-from txraft.storage.peeking import peek
+from txraft.storage.peeking import Peeked, peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.user_code.fingerprint import Code, code_of
 
@@ -36,8 +39,7 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
         return []
     wrong_copy, on_version = "", list[str]()
     try:
-        data = peek(ReadOnlyFiles(), Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir))
-        table = comparisons_after(data.sessions, data.entries(EntryKind.CHECK))
+        data, table = _read(config)
         active = table.code
         if isinstance(plugin, ClassPlugin):
             # Only a typed machine needs `txraft.typed`.
@@ -52,6 +54,22 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
     if has_past and not (active or table.no_code) and wants_protection(plugin, machine) is None:
         return [f"warning: {NEEDS_OPT_IN}"]
     return [*_notes_on_code(code, active), *_notes_on_keys(plan, code, active), *on_version]
+
+
+def is_active(plan: Plan, machine: IStateMachine) -> bool:
+    """Return whether the stored data shows that the installed code is the cluster's active code."""
+    try:
+        active = _read(plan.config)[1].code
+    except (StorageError, ValueError):
+        return False
+    return active is not None and any(
+        each.has_fingerprint(active.fingerprint) for each in codes_of(plan.plugin, machine)[:1]
+    )
+
+
+def _read(config: Config) -> tuple[Peeked, ComparisonTable]:
+    data = peek(ReadOnlyFiles(), Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir))
+    return data, comparisons_after(data.sessions, data.entries(EntryKind.CHECK))
 
 
 def _notes_on_code(code: Code | None, active: Activate | None) -> Iterator[str]:

@@ -16,7 +16,7 @@ from txraft.testing.faults.profiles import ALL, PROFILES
 from txraft.testing.running import command_line, write_regression
 from txraft.testing.shrinking import kind_of
 from txraft.testing.simulation import Options
-from txraft.testing.workloads.machines import find_simulated, tolerated_mistakes
+from txraft.testing.workloads.machines import find_simulated
 from txraft.util.working_directory import StartDirectory
 
 PROGRESS_EVERY_S = 0.5
@@ -104,8 +104,6 @@ def run(
         plugin = find_simulated(options.machine, dict(machine_options))
         # A failed seed's script includes the options, so leave out those that only the machine's service uses.
         machine_options = tuple(build_options(plugin, dict(machine_options)).items())
-        for mistake in tolerated_mistakes(plugin):
-            print_line(f"warning: {mistake}")
     first_seed, limit = _seeds(options)
     seeds = itertools.count(first_seed) if limit is None else range(first_seed, first_seed + limit)
     deadline = time.monotonic() + 60 * options.minutes if options.minutes else None

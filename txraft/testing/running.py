@@ -18,7 +18,7 @@ from txraft.testing.checks.spins import ENDLESS_CALL
 from txraft.testing.faults.profiles import ALL, profile_of
 from txraft.testing.shrinking import parse_script, script, shrink
 from txraft.testing.simulation import Options, Report, Simulation, run_options
-from txraft.testing.workloads.machines import CHANGED_AND_RAISED, find_simulated, tolerated_mistakes
+from txraft.testing.workloads.machines import CHANGED_AND_RAISED, find_simulated
 
 TEST = '''\
 """A failure that `{line}` has found."""
@@ -58,12 +58,10 @@ def simulate(
     :param strict: fail if a command of a typed machine changes the state and then raises an exception, as `raftctl
         simulate` does. Otherwise, each such method gets one `UserWarning`.
     :raises AssertionError: a run failed. The message says what is wrong, and which command repeats the run.
-    :raises ConfigError: the machine can't be found, or doesn't provide `ISimulatedPlugin`.
+    :raises ConfigError: the machine can't be found, doesn't provide `ISimulatedPlugin`, or fails the source check.
     """
     plugin = find_simulated(machine, options or {})
     machine_options = tuple(sorted(build_options(plugin, dict(options or {})).items()))
-    for mistake in tolerated_mistakes(plugin):
-        warnings.warn(mistake, stacklevel=2)
     totals, warned = Totals(), set[str]()
     for seed in range(first_seed, first_seed + seeds):
         run = Options.expand(seed, profile, machine, machine_options)

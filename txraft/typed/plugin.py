@@ -17,7 +17,6 @@ from txraft.machine_extras import ClassPlugin
 from txraft.typed.calls.methods import is_command
 from txraft.typed.counts import RecentTimes
 from txraft.typed.lint.declarations import declaration_warnings
-from txraft.typed.lint.determinism import warnings_about
 from txraft.typed.lint.type_warnings import surprises
 from txraft.typed.lint.variables import variables_of
 from txraft.typed.model.machine import Machine
@@ -26,10 +25,9 @@ from txraft.typed.model.stores import fingerprinted
 from txraft.typed.port import listen
 from txraft.typed.random_calls import invent_call
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
 from txraft.typed.versions.migration import changed_results, lineage_of, renumbered_enums
-from txraft.typed.versions.schemas import methods_of, types_of
+from txraft.typed.versions.schemas import methods_of
 from txraft.user_code.fingerprint import Code
 
 
@@ -79,8 +77,7 @@ class TypedPlugin(Plugin, ClassPlugin):
     def doubts(self) -> list[str]:
         """Lint the user's state machine class, and return a warning for each likely mistake."""
         try:
-            found = warnings_about(self.machine, classes_in(types_of(self.machine)))
-            found += [*declaration_warnings(self.machine), *variables_of(self.machine).registered_subclasses()]
+            found = [*declaration_warnings(self.machine), *variables_of(self.machine).registered_subclasses()]
             return [*found, *changed_results(self.machine), *renumbered_enums(self.machine), *surprises(self.machine)]
         except Exception as error:
             # The check looks at the module's globals, and a lazy proxy among them may raise anything.

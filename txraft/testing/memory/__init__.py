@@ -12,6 +12,7 @@ from typing import Any, Generic, TypeVar, cast
 
 from txraft.client.blocking import proxy_for
 from txraft.parts import Jobs
+from txraft.source_check.check import require_safe
 from txraft.testing.memory.clients import Client, Server, Shared
 from txraft.testing.memory.replica import Replica
 from txraft.typed.model.machine import EPOCH, Machine, PartName, is_machine
@@ -40,7 +41,8 @@ class InMemory(Generic[M]):
     :param now: the time of day at the start, with a time zone. None: the real one.
     :param workers_wait: whether a worker's loop waits for further jobs, as in production. Otherwise it ends when no job
         is due.
-    :raises TypeError: a server would refuse the class.
+    :raises TypeError: a server would refuse the class's declarations.
+    :raises txraft.errors.UnsafeCode: a server would refuse its source.
     """
 
     def __init__(self, machine: type[M], *, now: dt.datetime | None = None, workers_wait: bool = False) -> None:
@@ -51,6 +53,7 @@ class InMemory(Generic[M]):
             raise ValueError(f"now={now!r} must be a datetime with a time zone, not before 1970; use `tzinfo=UTC`")
         self._kind = machine
         self._replica = Replica(machine, (now - EPOCH) // _MS)
+        require_safe(self._replica.typed)
         self._shared = Shared(self._replica, ends_idle_workers=not workers_wait)
 
     @property

@@ -22,13 +22,14 @@ from txraft.errors import ConfigError
 from txraft.interfaces import ISimulatedPlugin
 from txraft.machine_extras import MachineExtras
 from txraft.node import RaftNode
+from txraft.source_check.check import require_safe
+from txraft.source_check.source import KEEPS_CHANGES
 from txraft.testing.checks.invariants import require
 from txraft.testing.checks.replays import check_in_other_processes, check_restore
 from txraft.testing.checks.replicas import Answered, Chronicle, Entry, MachineBroken, Replica, cut, describe
 from txraft.testing.workloads.workload import Outcomes
 from txraft.typed.calls.methods import decode_outcome
 from txraft.typed.calls.prefixes import UPGRADE
-from txraft.typed.lint.determinism import hidden_mistakes, require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -37,7 +38,6 @@ MAX_FAILURES = 100
 At most this many commands per run that raise an exception are checked for state changes. Each costs two snapshots.
 """
 
-KEEPS_CHANGES = "# keeps changes"
 CHANGED_AND_RAISED = "changed the state and then raised an exception"
 
 
@@ -47,8 +47,8 @@ def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
 
     :param machine: as `state_machine=` in raft.conf.
     :param options: the machine's settings in raft.conf.
-    :raises ConfigError: there is no such plugin, it can't be simulated, or it refuses the options. Also if a command of
-        a typed class reads the clock, random numbers or the environment, or if a query changes the state.
+    :raises ConfigError: there is no such plugin, it can't be simulated, it refuses the options, or the source check
+        refuses its machine.
     """
     plugin = find_state_machine(machine)
     try:
@@ -57,15 +57,8 @@ def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
         why = " ".join(str(error).split())
         raise ConfigError(f"state_machine: {machine} cannot be simulated, see ISimulatedPlugin: {why}") from error
     check_service_keys(plugin, options)
-    build_with(plugin, dict(options))
-    if isinstance(plugin, TypedPlugin):
-        require_deterministic(plugin.machine)
+    require_safe(build_with(plugin, dict(options)))
     return plugin
-
-
-def tolerated_mistakes(plugin: object) -> list[str]:
-    """Return a warning for each non-deterministic line that `find_simulated` accepts."""
-    return hidden_mistakes(plugin.machine) if isinstance(plugin, TypedPlugin) else []
 
 
 class MachineWorkload:

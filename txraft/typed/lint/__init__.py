@@ -1,5 +1,6 @@
 """
-Lints a user's machine class: warns about code that is accepted, but may not do what its author expects.
+Lints a user's machine class: refuses code that would corrupt the state, and warns about other likely mistakes.
 
-`variables` watches the running code. The other modules read the class and its source before it starts.
+`commands` runs the source check, whose findings stop a server. `variables` watches the running code. The other modules
+read the class's declarations before it starts.
 """

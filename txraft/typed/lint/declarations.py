@@ -1,28 +1,29 @@
 """
-Warns about misleading declarations: decorators that hide a method, caches, constants that are state, and defaults of
-the wrong type.
+Finds misleading declarations: hidden methods and timers, ignored constraints, missing annotations, and defaults of the
+wrong type. Those that certainly cause wrong data are refused, and the others get a warning.
 """
 
 from __future__ import annotations
 
 import ast
+import datetime
 import inspect
 import linecache
 import os.path
-import re
-from collections.abc import Collection, Iterator, Mapping
+from collections.abc import Iterator
 from types import FunctionType
 from typing import Any, NamedTuple
 
 from msgspec import NODEFAULT
-from msgspec import inspect as kinds
 
-from txraft.typed.calls.methods import fits, signature_of
-from txraft.typed.lint.determinism import ALLOWED, mistake_at, source_of
-from txraft.typed.model.machine import BUILTIN_PARTS, ENTRY_ATTRIBUTES, Machine
-from txraft.typed.model.parts import WRAPS, Part, layout_of, why_shadowed
-from txraft.typed.values.encoding import classes_in, parts_of, type_info
-from txraft.typed.values.records import RECORD, family_of, field_types, record_of
+from txraft.source_check.ledger import Finding
+from txraft.source_check.source import ALLOWED, Project, Site
+from txraft.typed.calls.methods import fits, is_command, signature_of
+from txraft.typed.lint.type_warnings import ignored_limits
+from txraft.typed.model.machine import shadowed_timers, untyped_parts, why_untyped
+from txraft.typed.model.parts import WRAPS, Part, layout_of, original, types_in, why_shadowed
+from txraft.typed.values.encoding import classes_in, type_info
+from txraft.typed.values.records import RECORD, family_of, field_types, is_attrs, is_dataclass, record_of
 from txraft.user_code.fingerprint import parse
 from txraft.user_code.loaded import globals_of
 from txraft.util.decorators import layers_of, undecorated
@@ -41,16 +42,34 @@ Maps the marker attribute that each txraft decorator sets on a method to the dec
 """
 
 _ONLY_OF_FUNCTIONS = ("txraft_hooks", "txraft_drops")
-_CACHES = re.compile(r"cached_?(property|method)|lru_cache|reify|^cachetools\.", re.IGNORECASE)
-"""Matches the full class names of caching decorators, including those of Django, Werkzeug and Pyramid."""
-_MUTABLE = kinds.ListType | kinds.DictType | kinds.SetType | kinds.ByteArrayType | kinds.TypedDictType | kinds.AnyType
+_SILENT = ("txraft_proposes", *_ONLY_OF_FUNCTIONS)
+"""The marks whose loss no caller would notice."""
+_DATA = int, float, str, bytes, tuple, datetime.timedelta, type(None), list, dict, set
 
 
 def declaration_warnings(machine: Any) -> list[str]:
-    """Return warnings about hidden methods, caches, constants and defaults in a valid machine class and its parts."""
-    finders = _wrong_names, _lost_marks, _caches, _stored_constants, _unfit_fields
+    """Return warnings about the declarations in a valid machine class and its parts."""
+    finders = _wrong_names, _hidden_methods, _missing_types, _unfit_fields
     parts = layout_of(machine).parts.values()
     return [*dict.fromkeys(warning for part in parts for find in finders for warning in find(part))]
+
+
+def declaration_findings(project: Project, part: Part) -> Iterator[Finding]:
+    """Yield the declarations in one part that silently have no effect."""
+    found: list[tuple[object, str]] = [(written, why) for written, mark, why in _lost_marks(part) if mark in _SILENT]
+    module = project.module(part.machine.__module__)
+    if module and (node := module.classes.get(part.machine.__qualname__)) and not module.has_comment(node):
+        site = Site(module.file, node.lineno, node.name)
+        yield from (Finding(site, f"has two timers, but {why}") for why in shadowed_timers(part.machine))
+    for method in filter(is_command, part.methods.values()):
+        # A decorator such as pydantic's `validate_call` may enforce the constraints.
+        if len(layers_of(original(method))) == 1:
+            limits = (why for kind in signature_of(method).types for why in ignored_limits(kind))
+            found += [(original(method), f"accepts any value: {why}") for why in limits]
+    for member, why in found:
+        function = (written := undecorated(member)) and project.function(written)
+        if function and not function.module.has_comment(function.node):
+            yield Finding(function.site, why)
 
 
 def _members_of(kind: type) -> dict[str, Any]:
@@ -75,7 +94,13 @@ def _wrong_names(part: Part) -> Iterator[str]:
             )
 
 
-def _lost_marks(part: Part) -> Iterator[str]:
+def _hidden_methods(part: Part) -> Iterator[str]:
+    lost = ((written, why) for written, mark, why in _lost_marks(part) if mark not in _SILENT)
+    return (f"{part.machine.__name__}.{written.__name__} {why}" for written, why in lost)
+
+
+def _lost_marks(part: Part) -> Iterator[tuple[FunctionType, str, str]]:
+    """Yield each method whose txraft decorator has no effect, with that decorator's mark and an explanation."""
     for key, member in _members_of(part.machine).items():
         outer, written = getattr(part.machine, key, None), undecorated(member)
         if written is None:
@@ -86,91 +111,28 @@ def _lost_marks(part: Part) -> Iterator[str]:
             for mark, decorator in _MARKS.items():
                 is_seen = hasattr(outer, mark) and (inspect.isfunction(outer) or mark not in _ONLY_OF_FUNCTIONS)
                 if not is_seen and (value := inspect.getattr_static(layer, mark, None)) is not None:
-                    yield (
-                        f"@{decorator or value} has no effect on {part.machine.__name__}.{key}, because "
-                        f"{wrapper} hides it; write a plain method, and only use decorators that return a function "
-                        "with @functools.wraps"
-                    )
+                    why = f"has @{decorator or value} without effect, because {wrapper} hides it"
+                    yield written, mark, f"{why}; only use decorators that return a function with @functools.wraps"
 
 
-# -- caches
+# -- annotations
 
 
-def _caches(part: Part) -> Iterator[str]:
-    yield from _caches_in(part.machine, {*part.attributes, *part.parts, *ENTRY_ATTRIBUTES, "version"})
-    for kind in classes_in(part.attributes.values()):
-        if family_of(kind) == RECORD:
-            types, names = field_types(kind), [*record_of(kind).fields.values()]
-            if _is_frozen(kind):
-                names = [name for name in names if _can_change(types.get(name, Any))]
-            yield from _caches_in(kind, names)
+def _missing_types(part: Part) -> Iterator[str]:
+    """Warn about a class attribute that looks like a part or like a record's field, but has no annotation."""
+    yield from (why_untyped(part.machine, *each) for each in untyped_parts(part.machine))
+    for kind in (each for each in classes_in(types_in(part)) if is_dataclass(each) or is_attrs(each)):
+        declared = {name for each in kind.__mro__ for name in inspect.get_annotations(each)}
+        for name, value in vars(kind).items():
+            if name not in declared and not name.isupper() and not name.startswith("_") and isinstance(value, _DATA):
+                why = "all objects share it" if value.__hash__ is None else "calls leave it out"
+                yield (
+                    f"{kind.__name__}.{name} has no type, so it is not a field: {why}; write `{name}: "
+                    f"{type(value).__name__}`, or `{name}: ClassVar` for a constant"
+                )
 
 
-def _is_frozen(kind: type) -> bool:
-    return family_of(kind) != RECORD or record_of(kind).is_frozen
-
-
-def _can_change(annotation: Any) -> bool:
-    has_container = any(isinstance(each, _MUTABLE) for each in parts_of(annotation))
-    return has_container or not all(map(_is_frozen, classes_in([annotation])))
-
-
-def _caches_in(kind: type, changing: Collection[str]) -> Iterator[str]:
-    """
-    Yield a warning for each cached method that reads mutable state, since its results may differ between servers.
-
-    :param changing: the attributes of the class that a command can change.
-    """
-    members = _members_of(kind)
-    cached = {name: member for name, member in members.items() if _is_cached(member)}
-    # In a class with slots, attrs moves the functions of cached properties into a `__getattr__`.
-    for base in kind.__mro__:
-        if inspect.isfunction(getter := vars(base).get("__getattr__")):
-            cached |= getattr(inspect.signature(getter).parameters.get("cached_properties"), "default", {})
-    cure = "remove the cache, or keep the value in a declared attribute"
-    if not issubclass(kind, Machine):
-        cure = "remove the cache, or make the record frozen, with immutable fields"
-    for function in filter(None, map(undecorated, cached.values())):
-        if function.__module__.startswith(BUILTIN_PARTS) or any(ALLOWED in line for line in source_of(function)[0]):
-            continue
-        used = (name for name in _attributes_used(function, members) if name in changing or (changing and not name))
-        if (name := next(used, None)) is not None:
-            why = (
-                f"is cached, but uses {f'self.{name}'.rstrip('.')}, which can change. A restart forgets the cache, "
-                f"so results differ between servers; {cure}"
-            )
-            yield str(mistake_at(function, function.__code__.co_firstlineno, why))
-
-
-def _is_cached(member: object) -> bool:
-    return not isinstance(member, staticmethod | classmethod) and any(
-        _CACHES.search(f"{type(each).__module__}.{type(each).__name__}")
-        or inspect.getattr_static(each, "cache_clear", None)
-        for each in layers_of(member)
-    )
-
-
-def _attributes_used(method: FunctionType, members: Mapping[str, object]) -> Iterator[str]:
-    """
-    Yield the names of the attributes of `self` that a method uses, directly or through other methods.
-
-    An empty name means that the method passes `self` to other code, which may use any attribute.
-    """
-    functions = [method]
-    for function in functions:
-        nodes = [*ast.walk(source_of(function)[1])]
-        attributes = {node.value: node.attr for node in nodes if isinstance(node, ast.Attribute)}
-        for node in nodes:
-            if isinstance(node, ast.Call) and ast.unparse(node.func) == "type":
-                attributes |= dict.fromkeys(node.args, "__class__")
-            elif isinstance(node, ast.Name) and node.id in function.__code__.co_varnames[:1]:
-                yield (name := attributes.get(node, ""))
-                inner = undecorated(member := members.get(name))
-                if inner and inner not in functions and not isinstance(member, staticmethod | classmethod):
-                    functions.append(inner)
-
-
-# -- constants and variables
+# -- variables
 
 
 class Declaration(NamedTuple):
@@ -227,19 +189,6 @@ def _names_bound_by(node: ast.AST) -> list[str]:
         case ast.Assign() | ast.AnnAssign():
             return [it.id for it in ast.walk(node) if isinstance(it, ast.Name) and isinstance(it.ctx, ast.Store)]
     return []
-
-
-def _stored_constants(part: Part) -> Iterator[str]:
-    """Warn about an attribute that looks like a constant but is state, as in `FEE: int = 5`."""
-    for name in filter(str.isupper, part.attributes):
-        owner = next((each for each in part.machine.__mro__ if name in vars(each)), None)
-        if owner and (declaration := declaration_of(owner, name)) and not declaration.is_allowed:
-            yield (
-                f"{declaration.title} looks like a constant, but is part of the state, so the cluster keeps its stored "
-                "value when you edit that line. If no command changes it, make it a ClassVar, and drop it from stored "
-                f"data by a migration; otherwise keep it, and end the line with `{ALLOWED}`. See "
-                "docs/typed-machine.md#constants-and-other-variables"
-            )
 
 
 # -- defaults

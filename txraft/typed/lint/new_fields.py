@@ -8,13 +8,9 @@ creates a record.
 
 from __future__ import annotations
 
-import ast
 import contextlib
 import functools
-import inspect
 import random
-import sys
-import textwrap
 from collections.abc import Callable, Iterable, Iterator, Mapping
 from typing import Any
 
@@ -22,7 +18,6 @@ import msgspec
 from msgspec import inspect as kinds
 
 from txraft.typed.calls.methods import is_command, signature_of
-from txraft.typed.lint.determinism import ALLOWED, nondeterministic_names
 from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.random_calls import invent_value
 from txraft.typed.snapshots.digest import Fields, digest_of
@@ -31,8 +26,6 @@ from txraft.typed.values.records import (
     RECORD,
     Classes,
     family_of,
-    is_attrs,
-    names_of,
     post_init_name,
     record_of,
 )
@@ -115,7 +108,9 @@ def why_varying(kind: type, name: str) -> str:
     Return why servers would fill in the missing field `name` with different values, or "" if they apparently wouldn't.
     """
     # Trial runs can't detect a date or a process id, which is the same in each run, so check the source too.
-    for used in _nondeterministic_names(kind, name, {kind}):
+    from txraft.typed.lint.commands import differing_default
+
+    if used := differing_default(kind, name):
         return f"its value comes from {used}"
     about = record_of(kind)
     if name in about.derived and any(_varies(_completed(kind, name, seed)) for seed in range(TRIALS)):
@@ -154,57 +149,3 @@ def _completed(kind: type, name: str, seed: int) -> Callable[[], object]:
         return getattr(record, name, msgspec.UNSET)
 
     return complete
-
-
-def _nondeterministic_names(kind: type, name: str, seen: set[type]) -> Iterator[str]:
-    """
-    Yield the non-deterministic sources, such as clocks, that are used to set a field. `seen` guards against cycles.
-    """
-    for base in kind.__mro__:
-        if name not in names_of(base).values() and post_init_name(kind) not in vars(base):
-            continue
-        space = vars(sys.modules[base.__module__]) if base.__module__ in sys.modules else {}
-        for value in _assigned(base, name, post_init_name(kind)):
-            yield from nondeterministic_names(value, space)
-            inner = [space.get(each.id) for each in ast.walk(value) if isinstance(each, ast.Name)]
-            for other in inner:
-                if isinstance(other, type) and family_of(other) == RECORD and other not in seen and _is_bare(value):
-                    for field in record_of(other).fields.values():
-                        yield from _nondeterministic_names(other, field, {*seen, other})
-
-
-def _is_bare(value: ast.expr) -> bool:
-    """
-    Return whether an expression is `field(default_factory=Name)`, where the factory is a plain name.
-
-    Such a factory is called without arguments, so a record class uses the defaults of its own fields.
-    """
-    keywords = value.keywords if isinstance(value, ast.Call) else []
-    return any(each.arg in ("default_factory", "factory") and isinstance(each.value, ast.Name) for each in keywords)
-
-
-def _assigned(kind: type, name: str, post_init: str) -> Iterator[ast.expr]:
-    """Yield the expressions that a class body and its `__post_init__` assign to a field, if the source is available."""
-    try:
-        source = textwrap.dedent(inspect.getsource(kind))
-        body = ast.parse(source).body[0].body  # type: ignore[attr-defined]
-    except (OSError, TypeError, SyntaxError, AttributeError):
-        return
-    lines = source.splitlines()
-    methods = [each for each in body if isinstance(each, ast.FunctionDef)]
-    finishers = [each for each in methods if each.name == post_init]
-    for method in (each for each in methods if f"{name}.default" in map(ast.unparse, each.decorator_list)):
-        results = (each.value for each in ast.walk(method) if isinstance(each, ast.Return) and each.value)
-        yield from (each for each in results if ALLOWED not in lines[each.lineno - 1])
-    for node in [*body, *(inner for each in finishers for inner in ast.walk(each))]:
-        match node:
-            case (
-                ast.AnnAssign(ast.Name(target) | ast.Attribute(ast.Name(), target), _, ast.expr() as value)
-                | ast.Assign([ast.Attribute(ast.Name(), target)], value)
-                | ast.Call(ast.Attribute(_, "__setattr__" | "force_setattr"), [_, ast.Constant(target), value])
-            ) if target == name and not any(ALLOWED in each for each in lines[node.lineno - 1 : node.end_lineno]):
-                yield value
-            case ast.Assign([ast.Name(target)], value) if target == name and node in body:
-                # Such as `made = attr.ib(factory=time.time)`.
-                if is_attrs(kind) and ALLOWED not in "".join(lines[node.lineno - 1 : node.end_lineno]):
-                    yield value

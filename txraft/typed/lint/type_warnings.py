@@ -1,8 +1,4 @@
-"""
-Warns about types and initial values that are accepted, but don't behave as they appear to.
-
-Earlier releases served such classes, so these problems never cause an error.
-"""
+"""Warns about types and initial values that are accepted, but don't behave as they appear to."""
 
 from __future__ import annotations
 
@@ -141,7 +137,7 @@ def _hints(method: Any) -> dict[str, Any]:
 def _ignored_checks(machine: Any) -> Iterator[str]:
     """Warn about pydantic's validators and constraints. They never run, because msgspec builds the values."""
     for kind in types_of(machine):
-        yield from _ignored_limits(kind)
+        yield from ignored_limits(kind)
         for part in parts_of(kind):
             record: Any = getattr(part, "cls", None)
             if hasattr(record, "__pydantic_validator__"):
@@ -151,10 +147,11 @@ def _ignored_checks(machine: Any) -> Iterator[str]:
                 )
             elif isinstance(record, type) and hasattr(part, "fields"):
                 for field in field_types(record).values():
-                    yield from _ignored_limits(field)
+                    yield from ignored_limits(field)
 
 
-def _ignored_limits(kind: Any) -> Iterator[str]:
+def ignored_limits(kind: Any) -> Iterator[str]:
+    """Describe each of pydantic's constraints in an annotation."""
     arguments = typing.get_args(kind)
     if typing.get_origin(kind) is Annotated:
         for note in arguments[1:]:
@@ -165,4 +162,4 @@ def _ignored_limits(kind: Any) -> Iterator[str]:
                 )
         arguments = arguments[:1]
     for each in arguments:
-        yield from _ignored_limits(each)
+        yield from ignored_limits(each)

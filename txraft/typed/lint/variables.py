@@ -31,8 +31,8 @@ from operator import call, is_not
 from random import Random
 from typing import Any
 
+from txraft.source_check.source import ALLOWED
 from txraft.typed.lint.declarations import declaration_of
-from txraft.typed.lint.determinism import ALLOWED
 from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.values.encoding import classes_in, is_exact_subclass
 from txraft.typed.values.records import fields_of

@@ -1,0 +1,313 @@
+"""What the user's code can do in a call: read containers and attributes, change objects, and use labelled values."""
+
+from __future__ import annotations
+
+import abc as abstract
+import ast
+import contextlib
+import enum
+import types
+from collections import abc
+from collections.abc import Iterator
+from typing import TYPE_CHECKING, Any
+
+import attrs
+
+from txraft.source_check import lookups, memos
+from txraft.source_check.ledger import Finding, Write
+from txraft.source_check.names import bind, callee_of, member_of, value_of
+from txraft.source_check.raises import Change, is_housekeeping
+from txraft.source_check.source import (
+    Function,
+    Module,
+    Site,
+)
+from txraft.source_check.values import (
+    APPENDING,
+    ITEM,
+    KEY,
+    NO_LABELS,
+    NOTHING,
+    REMOVING,
+    SHAPE,
+    Call,
+    Cause,
+    Labels,
+    Origin,
+    State,
+    Store,
+    Value,
+    Variable,
+    item_kind,
+    items_in,
+    key_of,
+    labels_of,
+    merge,
+    origins,
+    recast,
+    within,
+    without,
+)
+
+if TYPE_CHECKING:
+    from txraft.source_check.interpreter import Run
+
+CHANGES = "<changes>"
+"""A pseudo-variable whose labels are the `Change`s that may have happened on the way to the current statement."""
+
+Locals = dict[str, Value]
+
+
+class Mode(enum.Enum):
+    """What kind of code is running."""
+
+    COMMAND = enum.auto()
+    QUERY = enum.auto()
+    """Code that only one server runs, so it may read a clock, but must not change the state."""
+    LEADER = enum.auto()
+    """Like `QUERY`, but it may also depend on variables outside the state."""
+    SETUP = enum.auto()
+    """Code that is only run to learn its values, such as a declaration."""
+
+
+@attrs.define
+class Effects:
+    """
+    What a call does besides returning a value.
+
+    :ivar matters: whether it changes the state or raises an exception, so that calling it is a decision about them.
+    :ivar accidents: the findings for its exceptions that leave a change, unless a caller undoes that change.
+    """
+
+    matters: bool = False
+    change_count: int = 0
+    accidents: list[Finding] = attrs.Factory(list)
+
+
+@attrs.define
+class Loop:
+    """A running loop, with the label of its item if it iterates over a set, and the variables at each early exit."""
+
+    node: ast.For | ast.While
+    item: Labels
+    breaks: list[Locals | None] = attrs.Factory(list)
+    continues: list[Locals | None] = attrs.Factory(list)
+
+
+class Frame(abstract.ABC):
+    """
+    One call of a function, or the declaration of a variable. `Interpreter` adds the syntax.
+
+    :ivar locals: None while the current statement can't be reached.
+    :ivar conditions: the labels of the conditions that lead to the current statement.
+    :ivar receiver: the first argument, which in a method is `self`.
+    :ivar is_accepted: whether the current statement has the comment that accepts findings.
+    """
+
+    def __init__(self, run: Run, module: Module, title: str, function: Function | None = None) -> None:
+        self.run, self.module, self.title, self.function = run, module, title, function
+        self.locals: Locals | None = {}
+        self.conditions = NO_LABELS
+        self.statement: Any = function.node if function else ast.Pass(lineno=1, end_lineno=1)
+        self.is_accepted = self.is_declaration = False
+        self.effects = Effects()
+        self.receiver = NOTHING
+        self.loops: list[Loop] = []
+        self._changing: set[ast.AST] = set()  # The statements that change the state, including through calls.
+
+    @abstract.abstractmethod
+    def call(self, callee: Value, call: Call, is_repeated: bool = False) -> Value:
+        """
+        Call any value.
+
+        :param is_repeated: don't reuse an earlier result, because the call changes a local object.
+        """
+
+    @contextlib.contextmanager
+    def at(self, statement: Any) -> Iterator[None]:
+        """Make this the current statement."""
+        before, count = (self.statement, self.is_accepted), self.effects.change_count
+        self.statement, self.is_accepted = statement, self.module.has_comment(statement)
+        yield
+        if self.effects.change_count != count and not hasattr(statement, "body"):
+            self._changing.add(statement)
+        self.statement, self.is_accepted = before
+
+    @property
+    def site(self) -> Site:
+        return Site(self.module.file, self.statement.lineno, self.title)
+
+    def origin(self, cause: Cause, name: str) -> Labels:
+        """Return the label for a value that differs between servers, and arises in the current statement."""
+        return NO_LABELS if self.is_accepted else frozenset([Origin(cause, name, self.site)])
+
+    def accepted(self, value: Value) -> Value:
+        """Return a value without the labels that the current statement's comment accepts."""
+        if not self.is_accepted:
+            return value
+        return value.mapped(lambda labels: (each for each in labels if type(each) not in (Origin, Variable)))
+
+    # -- effects
+
+    def use(self, labels: Labels) -> None:
+        """Record that the state or a result depends on these labels."""
+        if labels and not self.is_accepted and self.run.mode in (Mode.COMMAND, Mode.QUERY):
+            self.run.ledger.use(labels, self.run.entry[0] if self.run.mode is Mode.COMMAND else None)
+
+    def change(self, target: Value, node: Any, store: Store) -> None:
+        """Change an object, which may be in the state, in a variable, or local. `node` is its expression."""
+        order = origins(store.key.labels, Cause.ORDER)
+        if store.how in APPENDING and store.value is not None:
+            # Each item may have a list of its own, as in `self.inboxes[user].append(text)`.
+            order |= recast(store.value.all_labels() & self.run.items - target.own_labels, Cause.ORDER)
+        if type(target.place) is State:
+            self._change_state(target, node, store, order)
+        elif type(target.place) is Variable and not self.is_accepted and self.run.mode is not Mode.SETUP:
+            write = self._kind_of_write(target.place, store)
+            self.run.ledger.writes.setdefault(target.place, {}).setdefault(write, self.site)
+            is_new = store.how == "replace" and store.value and target.place not in store.value.all_labels()
+            if is_new or store.how == "clear":
+                self.reset(target)
+        if target.fields is not None and store.how != "replace":
+            self._remember(target.fields, store, order, is_state=type(target.place) is State)
+
+    def _remember(self, fields: dict[Any, Value], store: Store, order: Labels, is_state: bool) -> None:
+        """Let later reads of a container see what is stored in it."""
+        if is_state:
+            # Only the class matters, because the labels have been judged already.
+            if store.value is not None:
+                fields.setdefault(ITEM, Value(kind=store.value.kind, callees=store.value.callees, fields={}))
+            return
+        name = ITEM if store.key.constant is None else store.key.constant
+        conditions = self.conditions if name is ITEM and not self.is_accepted else NO_LABELS
+        fields[SHAPE] = fields.get(SHAPE, NOTHING).plus(order | conditions)
+        fields[KEY] = fields.get(KEY, NOTHING).plus(store.key.all_labels() - order)
+        if store.value is not None:
+            is_added = name in fields and (name is ITEM or store.how != "=")
+            fields[name] = merge([self._assigned(store.value), *([fields[name]] if is_added else [])])
+        elif name is not ITEM and store.how == "pop":
+            fields.pop(name, None)
+
+    def reset(self, target: Value) -> None:
+        """Note that a variable's earlier value doesn't matter to the rest of this entry."""
+        if type(target.place) is Variable and target.place.key is None and not self.conditions:
+            self.run.overwritten.add(target.place.site)
+
+    def _change_state(self, target: Value, node: Any, store: Store, order: Labels) -> None:
+        assert type(target.place) is State and self.locals is not None
+        self.effects.matters = True
+        self.effects.change_count += 1
+        labels = order | labels_of([store.key, store.value or NOTHING]) | target.labels
+        text = ast.unparse(node) if node else target.place.name
+        is_sorted = origins(labels, Cause.ORDER) and self.has_text(f"{text}.sort(", f"sorted({text}")
+        self.use((without(labels, Cause.ORDER) if is_sorted else labels) | self.conditions)
+        if self.run.mode in (Mode.QUERY, Mode.LEADER) and not self.is_accepted:
+            entry, why = self.run.entry
+            subject = "" if entry == self.title else f"is called by {entry}, which "
+            self.run.ledger.add(Finding(self.site, subject + why.format(text)))
+        elif self.run.mode is Mode.COMMAND:
+            self.run.ledger.changed.add(target.place)
+            if not is_housekeeping(store, labels, self.conditions):
+                self.locals[CHANGES] = self.locals.get(CHANGES, NOTHING).plus([Change(self.statement, text)])
+
+    def _kind_of_write(self, variable: Variable, store: Store) -> Write:
+        if store.how in REMOVING or (store.value is not None and store.value.kind is types.NoneType):
+            return Write.REMOVAL
+        is_memo = store.value is not None and store.node is not None and memos.is_memo(self, variable, store)
+        return Write.MEMO if is_memo else Write.OTHER
+
+    def extend(self, target: Value, node: Any, items: Value, items_node: Any, how: str) -> None:
+        """Put all items of one container into another."""
+        order = self.order_of(items, items_node) if how in APPENDING else NO_LABELS
+        stored = self.item(items).plus(key_of(items).labels)
+        self.change(target, node, Store(how, stored, items_node, Value(order)))
+
+    def execute_sql(self, database: Value, labels: Labels) -> None:
+        """Run a statement, which may change the state if a command runs it."""
+        self.effects.matters = True
+        self.use(labels | self.conditions)
+        if self.run.mode is Mode.COMMAND and type(database.place) is State:
+            self.run.ledger.changed.add(database.place)
+
+    def set_attribute(self, owner: Value, name: str, value: Value, node: Any, value_node: Any = None) -> None:
+        """Assign an attribute. `node` is the expression to name in a finding."""
+        name = self._mangled(name)
+        member = member_of(owner.type, name)[1] if owner.type else None
+        if type(member) is property and (setter := callee_of(self.run.project, member.fset)):
+            self.call(bind(Value(callees=(setter,)), owner), Call(None, [value], {}), is_repeated=True)
+            return
+        target = lookups.attribute(self, owner, name, is_read=False)
+        is_shared = owner.place is not None or isinstance(owner.live, Module) or issubclass(type(owner.live), type)
+        if is_shared and target.place is not None:
+            self._replace(target._replace(labels=owner.labels), node, value, value_node)
+        if owner.fields is not None and type(target.place) is not State:
+            owner.fields[name] = self._assigned(value)
+
+    def _replace(self, target: Value, node: Any, value: Value, value_node: Any) -> None:
+        if type(target.place) is Variable and target.place.key is None:
+            lookups.stored_in(self, target.place, self._assigned(value))
+        self.change(target, node, Store("replace", value, value_node))
+
+    def _assigned(self, value: Value) -> Value:
+        """Return a value as the current statement stores it in a variable or in a local object."""
+        value = self.accepted(value.plus(self.conditions))
+        return value.mapped(lambda labels: map(self._as_constant, labels)) if self.is_declaration else value
+
+    def _as_constant(self, label: Any) -> Any:
+        is_computed = type(label) is Origin and label.cause not in (Cause.CONSTANT, Cause.ORDER, Cause.PICK, Cause.EACH)
+        return Origin(Cause.CONSTANT, label.name, self.site) if is_computed else label
+
+    def has_text(self, *texts: str) -> bool:
+        """Return whether the current function's source contains one of these texts."""
+        return self.function is not None and any(map(self.function.has_comment, texts))
+
+    # -- containers
+
+    def attribute(self, owner: Value, name: str) -> Value:
+        """Return an attribute of a value."""
+        return self._checked(lookups.attribute(self, owner, self._mangled(name)))
+
+    def _mangled(self, name: str) -> str:
+        is_private = name.startswith("__") and not name.endswith("__") and "." in self.title
+        return f"_{self.title.partition('.')[0].lstrip('_')}{name}" if is_private else name
+
+    def _checked(self, value: Value) -> Value:
+        if value.name in ("os.environ", "os.environb", "sys.argv"):
+            return Value(self.origin(Cause.ENVIRONMENT, value.name))
+        return value
+
+    def item(self, owner: Value, key: object = None) -> Value:
+        """Return the item of a container for a constant key, or any of its items."""
+        fields = owner.fields or {}
+        known = [fields[key]] if key in fields else [it for at, it in fields.items() if at not in (SHAPE, KEY)]
+        if key is not None and key not in fields:
+            known = [fields[ITEM]] if ITEM in fields else []
+        found, kind = merge(known), item_kind(owner, key)
+        if real := [value_of(self.run.project, each) for each in items_in(owner.live, key)]:
+            sample = merge(real)
+            found = found._replace(kind=found.kind or sample.kind, live=sample.live, callees=sample.callees)
+        return within(owner, found._replace(kind=kind or found.kind, truth=None), key)
+
+    def element(self, values: Value) -> Value:
+        """Return any element that iterating over a value yields."""
+        return key_of(values) if values.is_a(abc.Mapping) else self.item(values)
+
+    def order_of(self, values: Value, node: Any) -> Labels:
+        """Return the label of a set's order if iterating over a value follows that order."""
+        if not values.is_a(abc.Set) or values.is_a(abc.KeysView, abc.ItemsView):
+            return origins(values.own_labels, Cause.ORDER)
+        # The order of integers only depends on the set's history, which a snapshot doesn't save.
+        if node is None or (self.item(values).is_a(int) and type(values.place) is not State):
+            return NO_LABELS
+        text = ast.unparse(node)
+        has_one = self.has_text(*(f"len({text}) {test}" for test in ("== 1", "!= 1", "> 1")))
+        return NO_LABELS if has_one else self.origin(Cause.ORDER, text)
+
+    def pick(self, values: Value, node: Any) -> Value:
+        """Return the element of a container at some position."""
+        order, loop = self.order_of(values, node), self.loops[-1].node if self.loops else None
+        # A loop that empties a container takes each element.
+        if order and isinstance(loop, ast.While) and ast.dump(loop.test) == ast.dump(node):
+            self.run.items |= recast(order, Cause.EACH)
+            return self.element(values).plus(recast(order, Cause.EACH))
+        return self.element(values).plus(recast(order, Cause.PICK))

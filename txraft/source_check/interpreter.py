@@ -1,0 +1,742 @@
+"""
+Steps through the user's functions with abstract values. See the package's docstring.
+
+Both branches of an `if` run, and their variables are merged afterwards. The body of a loop runs once.
+"""
+
+from __future__ import annotations
+
+import ast
+import enum
+import types
+from collections import Counter, abc
+from collections.abc import Sequence
+from typing import Any
+
+from txraft.source_check import library, lookups
+from txraft.source_check.frame import CHANGES, Effects, Frame, Locals, Loop, Mode
+from txraft.source_check.ledger import Finding, Ledger
+from txraft.source_check.names import value_of
+from txraft.source_check.raises import is_accident
+from txraft.source_check.source import (
+    KEEPS_CHANGES,
+    Function,
+    Module,
+    Project,
+    Site,
+    has_operator,
+    names_in,
+    statements_in,
+)
+from txraft.source_check.values import (
+    ITEM,
+    KEY,
+    MUTABLE,
+    NO_LABELS,
+    NONE,
+    NOTHING,
+    SHAPE,
+    Call,
+    Callee,
+    Cause,
+    Labels,
+    Origin,
+    State,
+    Store,
+    Value,
+    Variable,
+    container,
+    key_of,
+    labels_of,
+    merge,
+    origins,
+    recast,
+    within,
+    without,
+)
+from txraft.typed.values.records import Field
+
+_MAX_RUNS = 24
+"""How often a function is interpreted with different arguments. Further calls count as harmless."""
+_MAX_CALLS = 20
+"""The limit on nested calls, which keeps the interpreter within Python's recursion limit."""
+_COMPREHENSIONS = {ast.ListComp: list, ast.SetComp: set, ast.GeneratorExp: abc.Iterator, ast.DictComp: dict}
+_DISPLAYS = {ast.List: list, ast.Tuple: tuple, ast.Set: set}
+
+
+class Run:
+    """
+    The interpreter's state for one machine.
+
+    :ivar entry: the name of the method that it has started from, and for a query, why that must not change the state.
+    :ivar variables: each variable outside the state and its value, by declaration.
+    :ivar overwritten: the variables that the current entry has reset, so that their earlier values don't matter.
+    :ivar items: the labels of the current items of the running loops over sets.
+    :ivar seed: the labels of the seed, if the current entry has called `random.seed`.
+    :ivar cleared: the cached functions whose cache is cleared somewhere.
+    :ivar has_rollback: whether an exception undoes the changes before it.
+    """
+
+    def __init__(self, project: Project, ledger: Ledger) -> None:
+        self.project, self.ledger = project, ledger
+        self.mode, self.entry = Mode.SETUP, ("", "")
+        self.variables: dict[Site, tuple[Variable, Value]] = {}
+        self.overwritten: set[Site] = set()
+        self.items = NO_LABELS
+        self.seed: Labels | None = None
+        self.has_rollback = False
+        self.cleared: set[Site] = set()
+        self._results: dict[object, tuple[Value, Effects]] = {}
+        self._counts: Counter[object] = Counter()
+        self._active: set[object] = set()
+
+    def begin(self, task: object) -> bool:
+        """Note that a call or a lookup has started. Return False if it is recursive, or nested too deeply."""
+        if task in self._active or len(self._active) >= _MAX_CALLS:
+            return False
+        self._active.add(task)
+        return True
+
+    def end(self, task: object) -> None:
+        self._active.remove(task)
+
+    def enter(self, mode: Mode, callee: Callee, call: Call, title: str = "", why: str = "") -> tuple[Value, Effects]:
+        """Interpret a method that txraft calls. Its result counts as used. For `title` and `why`, see `entry`."""
+        self.mode, self.entry, self.overwritten, self.seed = mode, (title, why), set(), None
+        frame = Interpreter(self, callee.function.module, title)
+        result = frame.call(Value(callees=(callee,)), call)
+        # A result's checksum ignores the order of its items.
+        frame.use(without(result.all_labels(), Cause.ORDER))
+        return result, frame.effects
+
+    def result_of(self, callee: Callee, call: Call, is_repeated: bool) -> tuple[Value, Effects]:
+        """Interpret a call, unless an earlier one had equal arguments. For `is_repeated`, see `Frame.call`."""
+        function, given = callee.function, [*call.arguments, *call.keywords.values()]
+        task = function.node, id(function.live), self.mode, self.has_rollback
+        key = task, *(each.signature() for each in given), *call.keywords, call.is_partial
+        is_repeated |= function.outer is not None
+        if is_repeated or key not in self._results:
+            self._counts[task] += 1
+            if self._counts[task] > _MAX_RUNS * (10 if is_repeated else 1) or not self.begin(task):
+                return NOTHING, Effects()
+            frame = Interpreter(self, function.module, function.title, function)
+            self._results[key] = (result := frame.interpret(call)), frame.effects
+            self.end(task)
+            if callee.is_cached and self.mode in (Mode.COMMAND, Mode.QUERY) and not function.has_comment():
+                self.ledger.caches[function.site] = result.all_labels() - labels_of(given)
+        return self._results[key]
+
+    def declare(self, module: Module, statements: Sequence[ast.stmt], name: str, title: str) -> Value:
+        """Return the value that these statements of a module or class give to a variable."""
+        frame, before = Interpreter(self, module, title), (self.mode, self.items)
+        frame.is_declaration, self.mode, self.items = True, Mode.SETUP, NO_LABELS
+        frame.block(statements)
+        self.mode, self.items = before
+        return (frame.locals or {}).get(name, NOTHING)
+
+    def default_of(self, caller: Frame, kind: type, field: Field, record: Value) -> Value:
+        """Return the default of a record's field. A factory's findings point to the field's declaration."""
+        for base in kind.__mro__:
+            module = self.project.module(base.__module__)
+            scope = module and module.classes.get(base.__qualname__)
+            if module and scope and (statements := module.bindings(scope, field.name)):
+                title = f"{base.__name__}.{field.name}"
+                if field.factory is None:
+                    labels = self.declare(module, statements, field.name, title).all_labels()
+                    return Value(labels, type(field.default), truth=None if labels or field.default else False)
+                frame = Interpreter(self, module, title)
+                frame.effects = caller.effects
+                with frame.at(statements[0]):
+                    call = Call(None, [record] if field.takes_self else [], {})
+                    return frame.accepted(frame.call(value_of(self.project, field.factory), call))
+        return NOTHING
+
+
+class Interpreter(Frame):
+    """Interprets the statements and expressions of one call."""
+
+    def __init__(self, run: Run, module: Module, title: str, function: Function | None = None) -> None:
+        super().__init__(run, module, title, function)
+        self._outer_names: set[str] = set()  # Declared as `global` or `nonlocal`.
+        self._returned: list[tuple[Value, Labels, ast.expr | None]] = []  # Each with its conditions.
+        self._yielded: list[Value] = []
+        self._raises: list[ast.Raise] = []
+        self._undecided: dict[str, Labels] = {}  # The calls that both ways of a condition make.
+
+    # -- statements
+
+    def block(self, body: Sequence[ast.stmt]) -> None:
+        """Interpret statements until one of them ends the block."""
+        for node in body:
+            if self.locals is None:
+                return
+            with self.at(node):
+                if not self._compound(node):
+                    conditions, self.conditions = self.conditions, self.conditions - self._irrelevant_to(node)
+                    self._simple(node)
+                    self.conditions = conditions
+
+    def _simple(self, node: ast.stmt) -> None:
+        assert self.locals is not None
+        match node:
+            case ast.Expr(value):
+                self.evaluate(value)
+            case ast.Assign(targets, value):
+                found = self.evaluate(value)
+                for target in targets:
+                    self._assign(target, found, value)
+            case ast.AnnAssign(target, annotation, ast.expr() as value):
+                found = self.evaluate(value)
+                self._assign(target, found._replace(kind=self._annotated(annotation, found) or found.kind), value)
+            case ast.AugAssign():
+                self._augment(node)
+            case ast.Delete(targets):
+                for target in targets:
+                    if isinstance(target, ast.Subscript):
+                        self.change(
+                            self.evaluate(target.value), target.value, Store("pop", key=self.evaluate(target.slice))
+                        )
+            case ast.Return(value):
+                self._returned.append((self.accepted(self.evaluate(value)), self.conditions, value))
+                self.locals = None
+            case ast.Raise(value):
+                self._raise(node, self.evaluate(value))
+            case ast.Assert(test):
+                self.use(self._test(test).labels)
+            case ast.Break() | ast.Continue():
+                (self.loops[-1].breaks if isinstance(node, ast.Break) else self.loops[-1].continues).append(self.locals)
+                self.locals = None
+            case ast.Global(names) | ast.Nonlocal(names):
+                self._outer_names.update(names)
+            case ast.Import(aliases) | ast.ImportFrom(_, aliases):
+                for each in aliases:
+                    found = self._checked(lookups.imported(self, self.module, node, each))
+                    self.locals[each.asname or each.name.partition(".")[0]] = found
+            case ast.FunctionDef(name):
+                self.locals[name] = self._closure(node, name if self.is_declaration else self.title)
+            case ast.ClassDef(name):
+                self.locals[name] = NOTHING
+
+    def _annotated(self, node: ast.expr, value: Value) -> Any:
+        """Return the annotation of an empty container, as in `tags: dict[str, set[str]] = {}`. None if unknown."""
+        if value.is_a(*MUTABLE) and isinstance(node, ast.Subscript):
+            if ast.unparse(node.value).endswith(("ClassVar", "Final", "Optional")):
+                return self._annotated(node.slice, value)
+            arguments = node.slice.elts if isinstance(node.slice, ast.Tuple) else [node.slice]
+            return types.GenericAlias(value.type, (*map(self._class_named, arguments),))
+        return None
+
+    def _class_named(self, node: ast.expr) -> Any:
+        if isinstance(node, ast.Subscript) and (kind := self._class_named(node.value)):
+            return self._annotated(node, Value(kind=kind)) or kind
+        found = self.evaluate(node) if isinstance(node, ast.Name | ast.Attribute) else NOTHING
+        builtin = {"builtins.set": set, "builtins.dict": dict, "builtins.list": list, "builtins.int": int}
+        return found.live if issubclass(type(found.live), type) else builtin.get(found.name)
+
+    def _assign(self, target: ast.expr, value: Value, source: Any = None) -> None:
+        assert self.locals is not None
+        match target:
+            case ast.Name(name) if name in self._outer_names:
+                self._assign_outer(name, target, value, source)
+            case ast.Name(name):
+                self.locals[name] = self._assigned(value)._replace(truth=None)
+            case ast.Attribute(inner, name):
+                self.set_attribute(self.evaluate(inner), name, value, target, source)
+            case ast.Subscript(inner, index):
+                owner, key = self.evaluate(inner), self.evaluate(index)
+                if type(owner.place) is Variable and type(key.live) is str:
+                    owner = owner._replace(place=within(owner, NOTHING, key.live).place)
+                self.change(owner, inner, Store("=", value, source, key, index))
+            case ast.Tuple(targets) | ast.List(targets):
+                is_exact = not any(isinstance(each, ast.Starred) for each in targets)
+                order = recast(self.order_of(value, source), Cause.PICK) if len(targets) > 1 else NO_LABELS
+                for at, each in enumerate(targets):
+                    self._assign(each, self.item(value, at if is_exact else None).plus(order))
+            case ast.Starred(inner):
+                self._assign(inner, container(list, value))
+
+    def _assign_outer(self, name: str, target: ast.expr, value: Value, source: Any) -> None:
+        outer = self.function and self.function.outer
+        if outer and outer.locals and name in outer.locals:
+            outer.locals[name] = merge([outer.locals[name], self._assigned(value)])
+        elif type((variable := self._name(name)).place) is Variable:
+            self._replace(variable, target, value, source)
+
+    def _augment(self, node: ast.AugAssign) -> None:
+        old, value = self.evaluate(node.target), self.evaluate(node.value)
+        if old.is_a(*MUTABLE):
+            how = "extend" if isinstance(node.op, ast.Add) and old.is_a(abc.Sequence) else "update"
+            self.extend(old, node.target, value, node.value, how)
+            return
+        labels = labels_of([old, value])
+        if old.is_a(str):
+            labels |= recast(value.labels & self.run.items - old.labels, Cause.ORDER)
+        self._assign(node.target, Value(labels, old.kind))
+
+    def _raise(self, node: ast.Raise, error: Value) -> None:
+        assert self.locals is not None
+        self.effects.matters = True
+        self.use(without(error.all_labels(), Cause.ORDER, Cause.PICK) | self.conditions)
+        self._raises.append(node)
+        self._judge(node, self.locals)
+        self.locals = None
+
+    def _judge(self, node: ast.Raise, variables: Locals | None) -> None:
+        """Record a finding if an exception leaves one of the changes in `variables` by accident."""
+        if self.function is None or self.run.has_rollback or node.exc is None:
+            return
+        for change in sorted((variables or {}).get(CHANGES, NOTHING).labels, key=lambda each: each.statement.lineno):
+            if is_accident(self.function.node, change, node, self._changing):
+                text = (
+                    f"can raise an exception after line {change.statement.lineno} has changed "
+                    f"{change.target}, and nothing undoes that change; validate first, and change the "
+                    "state last"
+                )
+                site = Site(self.module.file, node.lineno, self.title)
+                self.effects.accidents.append(Finding(site, text, comment=KEEPS_CHANGES))
+                return
+
+    def _compound(self, node: ast.stmt) -> bool:
+        """Interpret a statement that has blocks. Return False if it has none."""
+        match node:
+            case ast.If(test, body, orelse):
+                found = self._test(test)
+                self._note_undecided(node, found.labels)
+                ways = [body, orelse] if found.truth is None else [body if found.truth else orelse]
+                self._branch(found.labels, ways, is_search=has_operator(test, ast.Eq) if self.run.items else False)
+            case ast.Match(subject, cases):
+                self._match(self.accepted(self.evaluate(subject)), cases)
+            case ast.For() | ast.While():
+                self._loop(node)
+            case ast.Try():
+                self._try(node)
+            case ast.With(items, body):
+                self._with(items, body)
+            case _:
+                return False
+        return True
+
+    def _test(self, node: ast.expr) -> Value:
+        found = self.accepted(self.evaluate(node))
+        return Value(without(found.own_labels, Cause.ORDER, Cause.EACH), truth=found.truth)
+
+    def _note_undecided(self, node: ast.If, labels: Labels) -> None:
+        """Find the calls that don't depend on a condition, as when `if TRACING` only adds a timer around a call."""
+        if self.function and (differing := frozenset(each for each in labels if type(each) is Origin)):
+            body: Any = self.function.node.body
+            later = [each for each in statements_in(body) if getattr(each, "lineno", 0) > (node.end_lineno or 0)]
+            other = node.orelse or (later if isinstance(node.body[-1], ast.Return) else [])
+            both = {*map(_call_in, statements_in(node.body))} & {*map(_call_in, statements_in(other))}
+            self._undecided |= dict.fromkeys(both - {""}, differing)
+
+    def _irrelevant_to(self, node: ast.stmt) -> Labels:
+        """Return the conditions on which a statement doesn't depend, because their other way makes the same call."""
+        return self._undecided.get(_call_in(node), NO_LABELS) if self._undecided else NO_LABELS
+
+    def _branch(self, labels: Labels, ways: Sequence[Sequence[ast.stmt]], is_search: bool = False) -> None:
+        """
+        Interpret alternative blocks, among which a condition with these labels chooses.
+
+        :param is_search: whether the condition has `==`, so that it probably holds for only one item of a loop.
+        """
+        start, conditions, ends, lasting = self.locals or {}, self.conditions, [], NO_LABELS
+        for body in ways:
+            self.locals, self.conditions = dict(start), conditions | labels
+            if not is_search:
+                self._pick_if_last(body)
+            self.block(body)
+            ends.append(self.locals)
+            if self.locals is not None:
+                lasting |= self.conditions - labels
+            elif not isinstance(body[-1], ast.Raise):
+                # The remaining statements run only if this block doesn't.
+                lasting |= self.conditions - self._irrelevant_to(body[-1])
+        self.locals, self.conditions = _merged(ends), conditions | lasting
+
+    def _pick_if_last(self, body: Sequence[ast.stmt]) -> None:
+        """Label the current item of a loop over a set as picked, if this block ends the loop."""
+        loop = self.loops[-1].node if self.loops and self.run.items else None
+        if self.locals and isinstance(loop, ast.For) and body and isinstance(body[-1], ast.Break | ast.Return):
+            for name in names_in(loop.target) & self.locals.keys():
+                self.locals[name] = self.locals[name].plus(recast(self.loops[-1].item, Cause.PICK))
+
+    def _match(self, subject: Value, cases: Sequence[ast.match_case]) -> None:
+        assert self.locals is not None
+        labels = without(subject.own_labels, Cause.ORDER, Cause.EACH)
+        for case in cases:
+            for node in ast.walk(case.pattern):
+                if name := getattr(node, "name", None) or getattr(node, "rest", None):
+                    self.locals[name] = Value(subject.all_labels())
+            labels |= self._test(case.guard).labels if case.guard else NO_LABELS
+        self._branch(labels, [*(case.body for case in cases), []])
+
+    def _loop(self, node: ast.For | ast.While) -> None:
+        conditions, items, start = self.conditions, self.run.items, dict(self.locals or {})
+        raise_count, return_count = len(self._raises), len(self._returned)
+        if isinstance(node, ast.For):
+            self._iterate(node.target, node.iter)
+        else:
+            self.conditions |= self._test(node.test).labels
+        self.loops.append(loop := Loop(node, self.run.items - items))
+        self._pick_if_last(node.body)
+        self.block(node.body)
+        self.loops.pop()
+        repeated = _merged([self.locals, *loop.continues])
+        # A later round may raise an exception after this round's changes.
+        for raising in self._raises[raise_count:]:
+            self._judge(raising, repeated)
+        self.run.items = items
+        if len(self._returned) == return_count:
+            self.conditions = conditions
+        self.locals = _merged([start, repeated])
+        self.block(node.orelse)
+        self.locals = _merged([self.locals, *loop.breaks])
+
+    def _iterate(self, target: ast.expr, node: ast.expr) -> Labels:
+        """Begin a loop: bind its target, and add to the conditions. Return the label of a set's order, if any."""
+        values = self.accepted(self.evaluate(node))
+        order = self.order_of(values, node)
+        self.run.items |= recast(order, Cause.EACH)
+        self.conditions |= without(values.own_labels, Cause.ORDER, Cause.EACH)
+        self._assign(target, self.element(values).plus(recast(order, Cause.EACH)))
+        return order
+
+    def _try(self, node: ast.Try) -> None:
+        start, accidents, raise_count = dict(self.locals or {}), self.effects.accidents, len(self._raises)
+        earlier, self.effects.accidents = start.get(CHANGES, NOTHING), []
+        # An exception that this function catches only fails the work in the `try`, such as one command of a batch.
+        self.locals = start | ({CHANGES: NOTHING} if node.handlers else {})
+        self.block(node.body)
+        caught, self.effects.accidents = self.effects.accidents, accidents
+        if node.handlers:
+            del self._raises[raise_count:]
+        interrupted = (_merged([start, self.locals]) or {}) | {CHANGES: earlier}
+        if self.locals is not None:
+            self.locals[CHANGES] = self.locals.get(CHANGES, NOTHING).plus(earlier.labels)
+        self.block(node.orelse)
+        ends, count = [self.locals], self.effects.change_count
+        for handler in node.handlers:
+            self.locals = interrupted | ({handler.name: NOTHING} if handler.name else {})
+            self.block(handler.body)
+            ends.append(self.locals)
+        self.locals = (end := _merged(ends)) or dict(interrupted)
+        self.block(node.finalbody)
+        self.locals = None if end is None else self.locals
+        # A handler that changes the state is taken to undo the failed work.
+        if self.effects.change_count == count:
+            accidents += (each._replace(is_caught=True) if node.handlers else each for each in caught)
+
+    def _with(self, items: Sequence[ast.withitem], body: Sequence[ast.stmt]) -> None:
+        count, accidents, managers = self.effects.change_count, len(self.effects.accidents), []
+        for item in items:
+            managers.append(manager := self.evaluate(item.context_expr))
+            enter = self.attribute(manager, "__enter__")
+            entered = self.call(enter, Call(None, [], {}), is_repeated=True) if enter.callees else manager
+            if item.optional_vars:
+                self._assign(item.optional_vars, self.item(entered) if entered.kind is abc.Iterator else entered)
+        undoes = self.effects.change_count != count
+        self.block(body)
+        end, self.locals, count = self.locals, dict(self.locals or {}), self.effects.change_count
+        for manager in managers:
+            if (leave := self.attribute(manager, "__exit__")).callees:
+                self.call(leave, Call(None, [], {}, is_partial=True), is_repeated=True)
+        self.locals = end
+        # A context manager that changes the state is taken to be a transaction.
+        if undoes or self.effects.change_count != count:
+            del self.effects.accidents[accidents:]
+
+    # -- expressions
+
+    def evaluate(self, node: Any) -> Value:
+        """Return the value of an expression, and apply its effects."""
+        match node:
+            case ast.Name(name):
+                return self._checked(self._name(name))
+            case ast.Attribute(owner, name):
+                return self._member(owner, name)[1]
+            case ast.Call():
+                return self._call_expression(node)
+            case None | ast.Constant(None):
+                return NONE
+            case ast.Constant(value):
+                return Value(kind=type(value), live=value, truth=bool(value))
+            case ast.Subscript(owner, index):
+                return self._subscript(self.evaluate(owner), owner, index)
+            case ast.BinOp(left, operator, right):
+                return self._operation(self.evaluate(left), operator, self.evaluate(right))
+            case ast.BoolOp() | ast.IfExp() | ast.Compare() | ast.UnaryOp(ast.Not()):
+                return self._logic(node)
+            case ast.List() | ast.Tuple() | ast.Set():
+                return self._sequence(node)
+            case ast.Dict():
+                return self._dict(node)
+            case ast.ListComp() | ast.SetComp() | ast.GeneratorExp() | ast.DictComp():
+                return self._comprehension(node)
+            case ast.Lambda():
+                return self._closure(node, self.title)
+            case ast.NamedExpr(target, value):
+                self._assign(target, found := self.evaluate(value), value)
+                return found
+            case ast.Yield(value) | ast.YieldFrom(value):
+                found = self.evaluate(value)
+                order = self.order_of(found, value) if isinstance(node, ast.YieldFrom) else NO_LABELS
+                order |= recast(found.all_labels() & self.run.items, Cause.ORDER)
+                found = self.element(found) if isinstance(node, ast.YieldFrom) else found
+                self._yielded.append(container(abc.Iterator, self.accepted(found), order | self.conditions))
+                return NOTHING
+        inner = (self.evaluate(each) for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr))
+        return Value(labels_of(inner), str if isinstance(node, ast.JoinedStr) else None)
+
+    def _name(self, name: str) -> Value:
+        if self.locals and name in self.locals:
+            return self.locals[name]
+        if self.function is None or (live := self.function.live) is None:
+            outer: Interpreter | None = self.function and self.function.outer
+            return outer._name(name) if outer else lookups.global_name(self, self.module, name)
+        if name in live.__code__.co_freevars:
+            return lookups.closure_variable(self, live, name)
+        is_local = name in live.__code__.co_varnames or name in live.__code__.co_cellvars
+        return NOTHING if is_local else lookups.global_name(self, self.module, name)
+
+    def _member(self, node: ast.expr, name: str) -> tuple[Value, Value]:
+        """Return the value of an expression, and its attribute."""
+        if isinstance(node, ast.Call) and isinstance(node.func, ast.Name) and node.func.id == "super":
+            return self.receiver, lookups.attribute(self, self.receiver, name, self._name("__class__").live)
+        owner = self.evaluate(node)
+        return owner, self.attribute(owner, name)
+
+    def _subscript(self, owner: Value, node: ast.expr, index: ast.expr) -> Value:
+        key = self.evaluate(index)
+        if issubclass(type(owner.live), type):
+            return owner if not issubclass(owner.live, enum.Enum) else Value(key.labels, owner.live)
+        picked = recast(origins(owner.own_labels, Cause.ORDER), Cause.PICK)
+        if not isinstance(index, ast.Slice):
+            return self.item(owner, key.constant).plus(key.all_labels() | picked)
+        shape = owner.own_labels | key.labels | (picked if index.lower or index.upper else NO_LABELS)
+        return container(owner.type, self.item(owner), shape)
+
+    def _operation(self, left: Value, operator: ast.operator, right: Value) -> Value:
+        if left.is_a(abc.Set):
+            shape = without(left.own_labels | right.all_labels(), Cause.ORDER)
+            return container(set, self.element(left), shape | self.run.items)
+        if left.is_a(list, tuple) and isinstance(operator, ast.Add):
+            items = merge([self.item(left), self.item(right)])
+            return container(left.type, items, left.own_labels | right.own_labels | self.run.items)
+        if left.is_a(dict) and right.is_a(dict):
+            return merge(library.call_function(self, "builtins.dict", Call(None, [each], {})) for each in (left, right))
+        return Value(labels_of([left, right]), left.type if left.is_a(int, str) and right.is_a(int, str) else None)
+
+    def _logic(self, node: Any) -> Value:
+        conditions = self.conditions
+        match node:
+            case ast.UnaryOp(_, operand):
+                found = self._test(operand)
+                return found._replace(truth=None if found.truth is None else not found.truth)
+            case ast.Compare(left, [ast.Is() | ast.IsNot() as operator], [ast.Constant(None)]):
+                found = self.evaluate(left)
+                is_none = (
+                    False if found.truth else True if found.kind is types.NoneType and found.truth is False else None
+                )
+                truth = None if is_none is None else is_none == isinstance(operator, ast.Is)
+                return Value(without(found.labels, Cause.ORDER, Cause.PICK), truth=truth)
+            case ast.Compare(left, operators, others):
+                values = [*map(self.evaluate, (left, *others))]
+                if isinstance(operators[-1], ast.In | ast.NotIn) and values[-1].is_a(abc.Mapping):
+                    values[-1] = key_of(values[-1])
+                return Value(without(labels_of(values), Cause.ORDER))
+            case ast.IfExp(test, body, orelse):
+                found = self._test(test)
+                self.conditions |= found.labels
+                ways = [body, orelse] if found.truth is None else [body if found.truth else orelse]
+                found = merge(map(self.evaluate, ways)).plus(found.labels)
+            case _:
+                found = self._short_circuit(node.values, stops_at=isinstance(node.op, ast.Or))
+        self.conditions = conditions
+        return found
+
+    def _short_circuit(self, nodes: Sequence[ast.expr], stops_at: bool) -> Value:
+        values = []
+        for node in nodes:
+            found = self.evaluate(node)
+            self.conditions |= without(found.own_labels, Cause.ORDER, Cause.EACH)
+            if found.truth is not (not stops_at) or node is nodes[-1]:
+                values.append(found)
+            if found.truth is stops_at:
+                break
+        return merge(values)
+
+    def _dict(self, node: ast.Dict) -> Value:
+        fields = {SHAPE: Value(self.run.items)}
+        for key_node, value_node in zip(node.keys, node.values, strict=True):
+            key, value = self.evaluate(key_node), self.evaluate(value_node)
+            if key_node is None:
+                fields.update(library.call_function(self, "builtins.dict", Call(None, [value], {})).fields or {})
+                continue
+            name = ITEM if key.constant is None else key.constant
+            fields[name] = merge([fields[name], value]) if name is ITEM and name in fields else value
+            fields[KEY] = fields.get(KEY, NOTHING).plus(key.all_labels())
+        return Value(kind=dict, fields=fields)
+
+    def _sequence(self, node: ast.List | ast.Tuple | ast.Set) -> Value:
+        fields: dict[Any, Value] = {SHAPE: Value(self.run.items)}
+        has_positions = isinstance(node, ast.Tuple) and not any(isinstance(it, ast.Starred) for it in node.elts)
+        for at, each in enumerate(node.elts):
+            value = self.evaluate(each.value if isinstance(each, ast.Starred) else each)
+            if isinstance(each, ast.Starred):
+                order = NO_LABELS if isinstance(node, ast.Set) else self.order_of(value, each.value)
+                value, fields[SHAPE] = self.element(value), fields[SHAPE].plus(order)
+            key = at if has_positions else ITEM
+            fields[key] = merge([fields[key], value]) if key in fields else value
+        return Value(kind=_DISPLAYS[type(node)], fields=fields)
+
+    def _comprehension(self, node: Any) -> Value:
+        before, order = (self.locals, self.conditions, self.run.items), NO_LABELS
+        self.locals, self.conditions = dict(self.locals or {}), NO_LABELS
+        for each in node.generators:
+            order |= self._iterate(each.target, each.iter)
+            self.conditions = self.conditions.union(*(self._test(test).labels for test in each.ifs))
+        shape, self.conditions = self.conditions, self.conditions | before[1]
+        is_dict = isinstance(node, ast.DictComp)
+        key, item = self.evaluate(node.key if is_dict else None), self.evaluate(node.value if is_dict else node.elt)
+        if is_dict or isinstance(node, ast.SetComp) or not origins(item.all_labels(), Cause.EACH):
+            order = NO_LABELS
+        self.locals, self.conditions, self.run.items = before
+        found = container(_COMPREHENSIONS[type(node)], item, shape | order | self.run.items)
+        return found._replace(fields={**(found.fields or {}), KEY: Value(key.labels)})
+
+    # -- calls
+
+    def _closure(self, node: Any, title: str) -> Value:
+        return Value(callees=(Callee(Function(node, self.module, title, outer=self)),))
+
+    def _call_expression(self, node: ast.Call) -> Value:
+        if not isinstance(node.func, ast.Attribute):
+            return self.call(self.evaluate(node.func), self._arguments(node))
+        receiver, callee = self._member(node.func.value, node.func.attr)
+        is_known = callee.callees or callee.name or issubclass(type(callee.live), type)
+        if is_known or (callee.type and self.attribute(callee, "__call__").callees):
+            return self.call(callee, self._arguments(node))
+        return library.call_method(self, receiver, node.func.attr, self._arguments(node))
+
+    def _arguments(self, node: ast.Call) -> Call:
+        arguments, keywords, is_partial = [], {}, False
+        for each in node.args:
+            value = self.evaluate(each.value if isinstance(each, ast.Starred) else each)
+            if not isinstance(each, ast.Starred):
+                arguments.append(value)
+            elif value.kind is tuple and value.fields is not None and ITEM not in value.fields:
+                arguments += [it for at, it in value.fields.items() if type(at) is int]
+            else:
+                arguments, is_partial = [*arguments, self.element(value)], True
+        for keyword in node.keywords:
+            value = self.evaluate(keyword.value)
+            if keyword.arg:
+                keywords[keyword.arg] = value
+            else:
+                fields = value.fields if value.kind is dict and value.place is None else None
+                keywords |= {at: it for at, it in (fields or {}).items() if type(at) is str and at.isidentifier()}
+                is_partial |= fields is None or ITEM in fields
+        return Call(node, arguments, keywords, is_partial)
+
+    def call(self, callee: Value, call: Call, is_repeated: bool = False) -> Value:
+        """See `Frame`."""
+        if callee.callees:
+            return merge(self._call_function(each, call, is_repeated) for each in callee.callees).plus(callee.labels)
+        if issubclass(type(callee.live), type) and not callee.name:
+            return lookups.construct(self, callee.live, call)
+        if callee.type and (method := self.attribute(callee, "__call__")).callees:
+            return self.call(method, call)
+        if type(callee.live) is types.MethodWrapperType and type(callee.place) is Variable:
+            self.change(callee, None, Store("next"))
+        return library.call_function(self, callee.name, call).plus(callee.labels)
+
+    def _call_function(self, callee: Callee, call: Call, is_repeated: bool) -> Value:
+        given = [*callee.bound, *call.arguments, *call.keywords.values()]
+        # Without the labels of the state, far more calls have equal arguments, and can share a result.
+        carried = frozenset(label for each in given for label in each.labels if type(label) is State)
+        plain = [each._replace(labels=each.labels - carried) for each in given] if carried else given
+        count = len(given) - len(call.keywords)
+        call = Call(None, plain[:count], dict(zip(call.keywords, plain[count:], strict=True)), call.is_partial)
+        result, effects = self.run.result_of(callee, call, is_repeated)
+        if effects.matters:
+            self.use(self.conditions)
+        self.effects.matters |= effects.matters
+        self.effects.change_count += effects.change_count
+        self.effects.accidents += effects.accidents
+        # Each caller gets a copy, because it may change the result.
+        is_argument = any(each.fields is result.fields for each in given)
+        return (result if is_argument or result.place else result.mapped(lambda labels: labels)).plus(carried)
+
+    def interpret(self, call: Call) -> Value:
+        """Interpret this frame's function, and return its result."""
+        assert self.function is not None
+        node = self.function.node
+        with self.at(node):
+            self.locals = self._parameters(node.args, call)
+        self.receiver = call.first
+        self.block([ast.copy_location(ast.Return(node.body), node)] if isinstance(node, ast.Lambda) else node.body)
+        is_intended = self.effects.accidents and self.function.has_comment(KEEPS_CHANGES)
+        self.effects.accidents = [] if is_intended else [*dict.fromkeys(self.effects.accidents)]
+        if self._yielded:
+            return merge(self._yielded)
+        # The conditions don't matter if the function returns the same in any case.
+        nodes = [each for _, _, each in self._returned]
+        is_decided = self.locals is not None or not all(_is_same(each, nodes[0]) for each in nodes[1:])
+        results = [it.plus(labels) if is_decided and it is not NONE else it for it, labels, _ in self._returned]
+        return merge([*results, *([NONE] if self.locals is not None else [])])
+
+    def _parameters(self, node: ast.arguments, call: Call) -> Locals:
+        names = [each.arg for each in (*node.posonlyargs, *node.args)]
+        defaults = dict(zip(reversed(names), reversed(node.defaults), strict=False))
+        defaults |= {it.arg: default for it, default in zip(node.kwonlyargs, node.kw_defaults, strict=True) if default}
+        given, found = dict(zip(names, call.arguments, strict=False)) | call.keywords, {}
+        for name in (*names, *(each.arg for each in node.kwonlyargs)):
+            default = defaults.get(name)
+            if name not in given and default is not None and not call.is_partial:
+                found[name] = self._default(name, default)
+            elif isinstance(default, ast.Constant) and not default.value:
+                found[name] = lookups.as_passed(given.get(name, NOTHING))
+            else:
+                found[name] = given.get(name, NOTHING)
+        rest = {ITEM: NOTHING} if call.is_partial else {}
+        if node.kwarg:
+            others = {name: each for name, each in call.keywords.items() if name not in found}
+            found[node.kwarg.arg] = Value(kind=dict, fields={**others, **rest})
+        if node.vararg:
+            found[node.vararg.arg] = Value(kind=tuple, fields={**dict(enumerate(call.arguments[len(names) :])), **rest})
+        return found
+
+    def _default(self, name: str, node: ast.expr) -> Value:
+        """Return a parameter's default, which Python computes once, at import time."""
+        assert self.function is not None
+        if isinstance(node, ast.Constant | ast.Name) or self.function.outer:
+            return self.evaluate(node)
+        title = f"{self.title}'s default for {name}"
+        statement = ast.copy_location(ast.Assign([ast.Name(name)], node), node)
+        value = self.accepted(self.run.declare(self.module, [statement], name, title))
+        if value.is_a(*MUTABLE) and value.place is None:
+            return lookups.hidden_variable(self, Site(self.module.file, node.lineno, title), value, self.is_accepted)
+        return value
+
+
+def _merged(ends: Sequence[Locals | None]) -> Locals | None:
+    """Return the variables after one of several paths. None if no path reaches this point."""
+    reached = [each for each in ends if each is not None]
+    if len(reached) <= 1:
+        return dict(reached[0]) if reached else None
+    found = dict(reached[0])
+    for other in reached[1:]:
+        for name, value in other.items():
+            if found.setdefault(name, value) is not value:
+                found[name] = merge([found[name], value])
+    return found
+
+
+def _call_in(statement: ast.AST) -> str:
+    """Return a text that identifies the call whose value a statement assigns, returns or discards; "" if none."""
+    value = getattr(statement, "value", None)
+    return ast.dump(value) if isinstance(value, ast.Call) else ""
+
+
+def _is_same(one: ast.expr | None, other: ast.expr | None) -> bool:
+    return type(one) is type(other) and (one and ast.dump(one)) == (other and ast.dump(other))

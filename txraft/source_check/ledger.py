@@ -1,0 +1,115 @@
+"""Collects what the interpreter observes in a machine's methods, and turns it into findings."""
+
+from __future__ import annotations
+
+import enum
+from collections.abc import Iterator, Mapping
+from typing import NamedTuple
+
+from txraft.source_check.source import ALLOWED, Site
+from txraft.source_check.values import TIME, Cause, Labels, Origin, State, Variable
+
+
+class Finding(NamedTuple):
+    """
+    A reason to refuse a machine.
+
+    :ivar text: the fault and its remedy. It continues a sentence that starts with the site's title.
+    :ivar rescue: the manual's page on saving the data, if a clean stop would destroy it.
+    :ivar comment: the comment that accepts the finding.
+    :ivar is_stub: whether the finding is about `snapshot` or `restore`.
+    :ivar is_caught: for a `raise` after a change, whether the user's code catches the exception.
+    """
+
+    site: Site
+    text: str
+    rescue: str = ""
+    comment: str = ALLOWED
+    is_caught: bool = False
+    is_stub: bool = False
+
+
+class Write(enum.Enum):
+    """How a statement changes a variable."""
+
+    MEMO = enum.auto()
+    """It stores a value that any server could compute again."""
+    REMOVAL = enum.auto()
+    OTHER = enum.auto()
+
+
+class Ledger:
+    """
+    The observations about one machine.
+
+    :ivar advice: the remedy for each cause, which differs between typed classes and plugins.
+    :ivar changed: the parts of the state that commands change.
+    :ivar used: the variables on which the state or a result depends.
+    :ivar writes: how each variable is changed, with the first site that does so.
+    :ivar caches: the labels of each cached function's result.
+    :ivar saved: the labels of a plugin's snapshot. None means that every attribute is state.
+    """
+
+    def __init__(self, advice: Mapping[Cause | str, str]) -> None:
+        self.advice = advice
+        self.changed: set[State] = set()
+        self.used: set[Variable] = set()
+        self.writes: dict[Variable, dict[Write, Site]] = {}
+        self.caches: dict[Site, Labels] = {}
+        self.saved: Labels | None = None
+        self._found: dict[tuple[str, int], Finding] = {}
+
+    def add(self, finding: Finding) -> None:
+        """Record a finding, unless its line has one already."""
+        self._found.setdefault(finding.site[:2], finding)
+
+    def use(self, labels: Labels, user: str | None) -> None:
+        """
+        Record that the state or a result depends on these labels.
+
+        :param user: the name of the running command. None in a query, which only one server runs.
+        """
+        self.used.update(each for each in labels if type(each) is Variable)
+        found = (each for each in labels if user and type(each) is Origin and each.cause is not Cause.EACH)
+        for origin in sorted(found, key=lambda each: (each.site, each.name)):
+            self.add(Finding(origin.site, f"{_fault(origin, str(user))}; {self.advice[origin.cause]}"))
+
+    def is_state(self, attribute: State) -> bool:
+        """Return False for an attribute that a plugin's snapshot leaves out, such as a statistic."""
+        if self.saved is None or attribute in self.saved:
+            return True
+        names = {each.name for each in self.saved if type(each) is State and each.owner is attribute.owner}
+        # A snapshot that names no attribute of an object saves all of it, as with `pickle.dumps(self.orders)`.
+        return not names or not names.isdisjoint(("", "__dict__"))
+
+    def findings(self) -> list[Finding]:
+        """Return all findings. Those come first for which the operator must save the data."""
+        for finding in (*self._forgotten_variables(), *self._stale_caches()):
+            self.add(finding)
+        return sorted(self._found.values(), key=lambda each: (not each.rescue, each.site))
+
+    def _forgotten_variables(self) -> Iterator[Finding]:
+        saved = [each for each in self.saved or () if type(each) is Variable]
+        memos = {variable.site for variable, writes in self.writes.items() if Write.MEMO in writes}
+        for variable, writes in self.writes.items():
+            site = writes.get(Write.OTHER) or (None if variable.site in memos else writes.get(Write.REMOVAL))
+            if site and any(map(variable.overlaps, self.used)) and not any(map(variable.overlaps, saved)):
+                text = f"changes {variable.site.title}, which isn't part of the state, so a restart forgets the change"
+                yield Finding(site, f"{text}; {self.advice['variable']}", self.advice["rescue"])
+
+    def _stale_caches(self) -> Iterator[Finding]:
+        for site, labels in self.caches.items():
+            if names := sorted("the time" if each is TIME else each.name for each in labels & {*self.changed, TIME}):
+                yield Finding(
+                    site,
+                    f"is cached, but depends on {names[0]}, which changes. A restart forgets the cache, so results "
+                    "differ between servers; remove the cache",
+                )
+
+
+def _fault(origin: Origin, user: str) -> str:
+    if origin.cause is Cause.CONSTANT:
+        return f"comes from {origin.name} at import time, so it can differ between servers, but {user} uses it"
+    if origin.cause in (Cause.ORDER, Cause.PICK):
+        return f"depends on the order of the set {origin.name}, which differs between servers"
+    return f"uses {origin.name}, which differs between servers"

@@ -1,0 +1,308 @@
+"""Describes what the functions of Python and of libraries do to abstract values."""
+
+from __future__ import annotations
+
+import ast
+import random
+import re
+from collections import abc, deque
+from typing import TYPE_CHECKING, Any
+
+from txraft.source_check.source import has_operator
+from txraft.source_check.values import (
+    APPENDING,
+    ITEM,
+    KEY,
+    MUTABLE,
+    NO_LABELS,
+    NOTHING,
+    REMOVING,
+    SHAPE,
+    Call,
+    Callee,
+    Cause,
+    Labels,
+    Store,
+    Value,
+    Variable,
+    container,
+    key_of,
+    labels_of,
+    merge,
+    origins,
+    recast,
+    without,
+)
+
+if TYPE_CHECKING:
+    from txraft.source_check.frame import Frame
+
+_CAUSES = {
+    Cause.CLOCK: r"time\.(time|monotonic|perf_counter|process_time|thread_time|clock_gettime)(_ns)?"
+    r"|(datetime\.date(time)?|django\.utils\.timezone|arrow(\.api)?|pendulum)\.(now|utcnow|today)",
+    Cause.RANDOM: r"(numpy\.)?random\.(?!seed|default_rng)[a-z_0-9]+|random\.SystemRandom|uuid\.uuid[1467]",
+    Cause.SECRET: r"secrets\.(?!compare_digest)\w+|os\.(urandom|getrandom)|bcrypt\.gensalt",
+    Cause.ENVIRONMENT: r"os\.(getenvb?|getpid|getlogin|cpu_count|uname)|socket\.(gethostname|getfqdn)|platform\.node"
+    r"|getpass\.getuser|decouple\.config",
+    Cause.HASH: r"builtins\.hash",
+}
+_CAUSE_OF = re.compile("|".join(f"(?P<{cause.name}>{pattern})" for cause, pattern in _CAUSES.items())).fullmatch
+_WITH_FEW_ARGUMENTS = {
+    **dict.fromkeys(("time.localtime", "time.gmtime", "time.ctime", "time.asctime"), (0, Cause.CLOCK)),
+    "time.strftime": (1, Cause.CLOCK),
+    "numpy.random.default_rng": (0, Cause.RANDOM),
+}
+"""The functions that differ between servers only if they get at most this many arguments."""
+
+_SEQUENCES = {"builtins.list": list, "builtins.tuple": tuple, "collections.deque": deque} | dict.fromkeys(
+    ("builtins.iter", "builtins.reversed", "itertools.chain", "itertools.cycle"), abc.Iterator
+)
+_CALLERS = "builtins.", "functools.", "itertools.", "heapq."
+"""The modules whose functions immediately call a function that they get."""
+_CHANGE_ARGUMENT = re.compile(r"heapq\.heap(push|pop|ify|replace|pushpop)|bisect\.insort\w*|random\.shuffle").fullmatch
+
+_CHANGING = {*APPENDING, *REMOVING, "add", "reverse", "rotate", "setdefault", "sort", "subtract", "update"}
+_CHANGING |= {"difference_update", "intersection_update", "symmetric_difference_update"}
+_SET_OPERATIONS = {"difference", "intersection", "symmetric_difference", "union"}
+
+
+def call_function(frame: Frame, name: str, call: Call) -> Value:
+    """Return the result of a library's function or class, such as `builtins.sorted`. `name` is empty if unknown."""
+    labels = without(call.labels, Cause.ORDER) | _differences(frame, name, call)
+    if name == "functools.partial":
+        bound = (Callee(it.function, (*it.bound, *call.arguments[1:]), it.is_cached) for it in call.first.callees)
+        return NOTHING if call.keywords else Value(callees=(*bound,))
+    results = _callbacks(frame, call) if name.startswith(_CALLERS) else []
+    if _CHANGE_ARGUMENT(name):
+        frame.change(
+            call.first, call.source(0), Store("pop" if "pop" in name else "add", Value(labels), call.source(1))
+        )
+    if name == "random.Random":
+        is_seeded = (call.arguments or call.keywords or call.is_partial) and call.first.truth is not False
+        is_seeded = is_seeded or call.first.kind in (int, str)
+        return container(random.Random, shape=labels if is_seeded else frame.origin(Cause.RANDOM, "random.Random()"))
+    if name == "random.seed" and call.arguments:
+        frame.run.seed = labels
+    found = _reflect(frame, name, call) or _collect(frame, name, call, results) or _select(frame, name, call, results)
+    if name in ("json.dumps", "builtins.str", "builtins.repr"):
+        labels |= call.labels
+    kind = {"builtins.range": range, "builtins.int": int, "builtins.str": str}.get(name)
+    return found or Value(labels | labels_of(results) | frame.run.items, kind, fields={})
+
+
+def _differences(frame: Frame, name: str, call: Call) -> Labels:
+    """Return the label for a function that differs between servers."""
+    count, cause = _WITH_FEW_ARGUMENTS.get(name, (-1, None))
+    if cause and len(call.arguments) + len(call.keywords) <= count and not call.is_partial:
+        return frame.origin(cause, name)
+    if not (match := _CAUSE_OF(name)) or (name == "builtins.hash" and not _has_text(call.first)):
+        return NO_LABELS
+    if name.startswith("random.") and frame.run.seed is not None:
+        return frame.run.seed
+    return frame.origin(Cause[str(match.lastgroup)], name)
+
+
+def _has_text(value: Value) -> bool:
+    """Return whether a value may contain a string, whose hash differs between processes."""
+    if value.is_a(tuple) and value.fields:
+        return any(_has_text(each) for key, each in value.fields.items() if key != SHAPE)
+    return not value.is_a(int, float)
+
+
+def _callbacks(frame: Frame, call: Call) -> list[Value]:
+    """Call the functions among the arguments, such as a `key`, with the items of the other arguments."""
+    values = [*call.arguments, *call.keywords.values()]
+    items = [frame.element(each) for each in call.arguments if not (each.callees or each.name)]
+    return [frame.call(each, Call(None, items, {}, is_partial=True)) for each in values if each.callees]
+
+
+def _reflect(frame: Frame, name: str, call: Call) -> Value | None:
+    """Handle the functions that inspect an object."""
+    first = call.first
+    match name.removeprefix("builtins."), call.source(1):
+        case "getattr", ast.Constant(str(attribute)):
+            return merge([frame.attribute(first, attribute), *call.arguments[2:]])
+        case "getattr", ast.JoinedStr([ast.Constant(str(prefix)), *_]) | ast.BinOp(ast.Constant(str(prefix))):
+            names = {each for base in getattr(first.type, "__mro__", ()) for each in vars(base)}
+            found = (frame.attribute(first, each) for each in sorted(names) if each.startswith(prefix.split("%")[0]))
+            return Value(call.arguments[1].labels, callees=merge(found).callees)
+        case "setattr" | "object.__setattr__", attribute if len(call.arguments) == 3:
+            frame.set_attribute(first, str(getattr(attribute, "value", "?")), call.arguments[2], call.source(0))
+            return NOTHING
+        case "vars", _:
+            return frame.attribute(first, "__dict__")
+        case "type", _ if len(call.arguments) == 1:
+            return frame.attribute(first, "__class__")
+        case "isinstance" | "callable" | "hasattr" | "id", _:
+            return NOTHING
+        case "typing.cast", _:
+            return call.arguments[-1]
+    return None
+
+
+def _collect(frame: Frame, name: str, call: Call, results: list[Value]) -> Value | None:
+    """Handle the functions that build a collection from the items of others."""
+    short = name.removeprefix("builtins.")
+    if short in ("dict", "copy.copy") and call.first.is_a(abc.Mapping):
+        return merge([_copy(frame, call.first), Value(fields=dict(call.keywords))])
+    if short in ("dict", "collections.OrderedDict", "collections.Counter"):
+        shape = without(labels_of(call.arguments), Cause.ORDER) | frame.run.items
+        return Value(kind=dict, fields={SHAPE: Value(shape), **call.keywords})
+    if short == "collections.defaultdict":
+        return container(dict, frame.call(call.first, Call(None, [], {})), frame.run.items)
+    if name not in _SEQUENCES and short not in ("set", "frozenset", "sorted", "filter", "map", "zip", "enumerate"):
+        return None
+    sources = [(each, call.source(at)) for at, each in enumerate(call.arguments) if not (each.callees or each.name)]
+    items = [frame.element(each) for each, _ in sources]
+    order = NO_LABELS.union(*(frame.order_of(*each) for each in sources))
+    shape = NO_LABELS.union(frame.run.items, *(without(each.own_labels, Cause.ORDER) for each, _ in sources))
+    if short in ("set", "frozenset", "sorted"):
+        kind = {"set": set, "frozenset": frozenset, "sorted": list}[short]
+        return container(kind, merge(items), shape | labels_of(results))
+    if short in ("zip", "enumerate"):
+        row = [Value(kind=int), *items[:1]] if short == "enumerate" else items
+        if order:
+            # Which item gets which number depends on the order. It is harmless to use only one of the two.
+            row[0] = row[0].plus(recast(order, Cause.PICK))
+        return container(abc.Iterator, Value(kind=tuple, fields=dict(enumerate(row))), shape | order)
+    if short == "map":
+        return container(abc.Iterator, merge(results or [Value(labels_of(items))]), shape | order)
+    return container(_SEQUENCES.get(name, abc.Iterator), merge(items), shape | order | labels_of(results))
+
+
+def _select(frame: Frame, name: str, call: Call, results: list[Value]) -> Value | None:
+    """Handle the functions that return an item or a property of a collection."""
+    first, source = call.first, call.source(0)
+    match name:
+        case "builtins.len" | "builtins.bool":
+            return Value(without(first.own_labels, Cause.ORDER), int)
+        case "builtins.min" | "builtins.max":
+            found = call.arguments if len(call.arguments) > 1 else [frame.element(first)]
+            if len(call.arguments) == 1 and call.node and any(_is_count(each.value) for each in call.node.keywords):
+                found = [frame.pick(first, source)]
+            return merge([*found, call.keywords.get("default", found[0])]).plus(labels_of(results))
+        case "builtins.next":
+            if type(first.place) is Variable:
+                frame.change(first, source, Store("next"))
+            # A search with `==` is taken to have one match.
+            is_search = isinstance(source, ast.GeneratorExp) and has_operator(source, ast.Eq)
+            return merge([frame.element(first) if is_search else frame.pick(first, source), *call.arguments[1:]])
+        case "itertools.islice":
+            return container(abc.Iterator, frame.pick(first, source), call.labels - first.all_labels())
+        case "copy.deepcopy" | "copy.copy" | "dataclasses.replace" | "attr._make.evolve":
+            labels = without(first.all_labels(), Cause.ORDER)
+            return Value(labels, first.kind, fields=dict(call.keywords))
+    return None
+
+
+def _is_count(key: ast.expr) -> bool:
+    """Return whether a `key` function counts something, so that ties are certain, and the first of them wins."""
+    match key:
+        case ast.Name("len") | ast.Attribute(_, "count") | ast.Lambda(_, ast.Call(ast.Attribute(_, "get"), [_, _])):
+            return True
+    return isinstance(key, ast.Lambda) and isinstance(key.body, ast.Call) and _is_count(key.body.func)
+
+
+def _copy(frame: Frame, value: Value) -> Value:
+    """Return a shallow copy of a container."""
+    known = {key: frame.item(value, key) for key in (*(value.fields or ()), ITEM) if key not in (SHAPE, KEY)}
+    shape = origins(value.own_labels, Cause.ORDER) | frame.run.items
+    # The entries of a dict are independent, so one that comes from the environment doesn't affect the others.
+    shape |= value.own_labels if len(known) == 1 else NO_LABELS
+    return Value(kind=value.kind, fields=known | {SHAPE: Value(shape), KEY: key_of(value)})
+
+
+def call_method(frame: Frame, receiver: Value, name: str, call: Call) -> Value:
+    """Return the result of a method that isn't the user's, and apply its change to the receiver."""
+    source: Any = call.node and getattr(call.node.func, "value", None)
+    member = getattr(receiver.type, name, None) if hasattr(receiver.type, "wake_at") else None
+    if member is not None:
+        return _call_part(frame, receiver, member, call, source)
+    if name in ("choice", "choices", "sample"):
+        return _draw(frame, receiver, call, source, frame.pick(call.first, call.source(0)))
+    if receiver.is_a(random.Random):
+        return _use_generator(frame, receiver, name, call, source)
+    is_statement = isinstance(frame.statement, ast.Expr) and frame.statement.value is call.node
+    is_unknown = receiver.type is None and (is_statement or name in ("pop", "popitem", "popleft", "setdefault"))
+    if name in _CHANGING and (receiver.is_a(*MUTABLE) or is_unknown):
+        return _change(frame, receiver, name, call, source)
+    if name == "cache_clear":
+        frame.run.cleared.update(each.function.site for each in receiver.callees)
+    return _read(frame, receiver, name, call)
+
+
+def _call_part(frame: Frame, part: Value, method: Any, call: Call, source: ast.expr) -> Value:
+    """Handle a method of one of txraft's ready-made parts."""
+    if getattr(method, "txraft_kind", "") == "command":
+        # `put` numbers the jobs in the order of the calls.
+        frame.change(part, source, Store("append" if method.__name__ == "put" else "add", Value(call.labels)))
+    elif getattr(method, "__name__", "") in ("execute", "executemany"):
+        # The order of the rows for `executemany` rarely matters.
+        frame.execute_sql(part, call.labels if method.__name__ == "execute" else without(call.labels, Cause.ORDER))
+    return Value(part.labels | without(call.labels, Cause.ORDER), fields={})
+
+
+def _use_generator(frame: Frame, generator: Value, name: str, call: Call, source: ast.expr) -> Value:
+    if name == "seed" and call.arguments and generator.fields is not None:
+        generator.fields[SHAPE] = Value(call.labels)
+        frame.reset(generator)
+    elif name == "shuffle":
+        frame.change(call.first, call.source(0), Store("reverse", key=Value(generator.own_labels)))
+    return _draw(frame, generator, call, source, NOTHING)
+
+
+def _draw(frame: Frame, generator: Value, call: Call, source: ast.expr, drawn: Value) -> Value:
+    is_seeded = not origins(generator.own_labels, Cause.CONSTANT)
+    if type(generator.place) is Variable and generator.is_a(random.Random) and is_seeded:
+        frame.change(generator, source, Store("next"))
+    return Value(drawn.labels | generator.own_labels | without(call.labels, Cause.ORDER), fields={})
+
+
+def _change(frame: Frame, receiver: Value, name: str, call: Call, source: ast.expr) -> Value:
+    """Handle a method that changes a container."""
+    key = call.first.constant
+    if name == "sort":
+        stored = Value(labels_of(_callbacks(frame, call._replace(arguments=[receiver]))))
+        if receiver.fields and SHAPE in receiver.fields:
+            receiver.fields[SHAPE] = Value(without(receiver.fields[SHAPE].labels, Cause.ORDER))
+        frame.change(receiver, source, Store(name, key=stored))
+    elif name == "setdefault":
+        default = call.arguments[1] if len(call.arguments) > 1 else NOTHING
+        frame.change(receiver, source, Store(name, default, call.source(1), call.first, call.source(0)))
+        return frame.item(receiver, key).plus(call.first.labels)
+    elif name in REMOVING:
+        found = frame.item(receiver, key) if receiver.is_a(abc.Mapping) else frame.pick(receiver, source)
+        frame.change(receiver, source, Store(name, key=call.first))
+        return merge([found, *call.arguments[1:]]).plus(call.first.labels)
+    elif name in ("extend", "extendleft", "update", "subtract") or name.endswith("_update"):
+        frame.extend(receiver, source, merge([*call.arguments, *call.keywords.values()]), call.source(0), name)
+    else:
+        last = len(call.arguments) - 1
+        frame.change(receiver, source, Store(name, merge(call.arguments[last:]), call.source(max(last, 0))))
+    return NOTHING
+
+
+def _read(frame: Frame, receiver: Value, name: str, call: Call) -> Value:
+    """Handle a method that doesn't change its receiver."""
+    shape = without(receiver.own_labels, Cause.ORDER)
+    if receiver.is_a(abc.Mapping) or (receiver.type is None and receiver.place is not None):
+        match name:
+            case "get":
+                key = call.first.constant
+                found = merge([frame.item(receiver, key), *call.arguments[1:]]).plus(call.first.labels)
+                return found._replace(truth=None)
+            case "keys":
+                return container(abc.KeysView, key_of(receiver), shape)
+            case "values":
+                return container(abc.Iterator, frame.item(receiver), shape)
+            case "items":
+                pair = Value(kind=tuple, fields={0: key_of(receiver), 1: frame.item(receiver)})
+                return container(abc.Iterator, pair, shape)
+    if name == "copy" and receiver.is_a(*MUTABLE):
+        return _copy(frame, receiver)
+    if name in _SET_OPERATIONS:
+        return container(set, frame.element(receiver), shape | without(call.labels, Cause.ORDER))
+    labels = receiver.all_labels() | without(call.labels, Cause.ORDER) | frame.run.items
+    if name == "join":
+        return Value(labels | frame.order_of(call.first, call.source(0)), str)
+    return Value(labels if name in ("encode", "decode") else without(labels, Cause.ORDER), fields={})

@@ -1,0 +1,63 @@
+"""Recognizes a pure memo: a variable that only remembers what any server could compute again."""
+
+from __future__ import annotations
+
+import ast
+import re
+from typing import TYPE_CHECKING, Any
+
+from txraft.source_check.source import Definition, names_bound_by, names_in, statements_in
+from txraft.source_check.values import NOTHING, TIME, State, Store, Variable
+
+if TYPE_CHECKING:
+    from txraft.source_check.frame import Frame
+
+
+def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
+    """Return whether a statement fills a missing entry of a variable with a value that only depends on its key."""
+    # A constant such as `True` or `[]` marks a fact, instead of saving work.
+    if frame.function is None or not names_in(store.node):
+        return False
+    labels, function = (store.value or NOTHING).all_labels() - frame.conditions, frame.function.node
+    if {each for each in labels if type(each) is State or each is TIME} - store.key.all_labels():
+        return False
+    reads = any(type(each) is Variable and each.overlaps(variable) for each in labels)
+    reads |= variable.site.title.rpartition(".")[2] in re.findall(r"\w+", ast.unparse(store.node))
+    # A table may grow from its own items, as in `while len(FIBONACCI) <= n`. Otherwise, that is a counter.
+    if reads and not (frame.loops and isinstance(frame.loops[-1].node, ast.While)):
+        return False
+    if _inputs_of(function, store.node, store.key_node):
+        # The setter of a cache class can't know where the value comes from.
+        return frame.receiver.place == variable.whole and bool(store.key_node) and isinstance(store.node, ast.Name)
+    is_tested = any(type(each) is Variable and each.overlaps(variable) for each in frame.conditions)
+    is_lazy = is_tested or store.how == "setdefault" or frame.has_text("except KeyError")
+    return is_lazy or (store.how == "=" and not _inputs_of(function, store.node, None))
+
+
+def _inputs_of(function: Definition, value: ast.AST, key: ast.AST | None) -> set[str]:
+    """
+    Return the parameters on which a stored value depends, other than through its key. `self` and `cls` don't count.
+
+    After `key = (a, b)`, the statement `MEMO[key] = f(a, b, c)` has the input `c`.
+    """
+    body: Any = function.body
+    sources: dict[str, set[str]] = {}
+    known = names_in(key) if key else set()
+    aliases: set[str] = set()
+    for node in statements_in(body if isinstance(body, list) else []):
+        if source := getattr(node, "iter", None) or getattr(node, "value", None):
+            for name in names_bound_by(node):
+                sources.setdefault(name, set()).update(names_in(source))
+            if isinstance(node, ast.Assign) and isinstance(node.targets[0], ast.Name) and node.targets[0].id in known:
+                aliases |= names_in(source)
+    found = [*names_in(value) - known - aliases]
+    for name in found:
+        # The memo itself, as in `MEMO.get(key)`, is no source of its other entries.
+        if not _is_subscripted(function, name):
+            found += sources.get(name, set()) - known - aliases - {*found}
+    return {each.arg for each in ast.walk(function.args) if isinstance(each, ast.arg)} & {*found} - {"self", "cls"}
+
+
+def _is_subscripted(function: Definition, name: str) -> bool:
+    stores = (each for each in ast.walk(function) if isinstance(each, ast.Subscript) and type(each.ctx) is ast.Store)
+    return any(isinstance(each.value, ast.Name) and each.value.id == name for each in stores)

@@ -1,0 +1,124 @@
+"""Applies `txraft.source_check` to a typed class: lists the methods to start from, and words the advice."""
+
+from __future__ import annotations
+
+import functools
+import inspect
+from collections.abc import Iterator
+from typing import Any
+
+from txraft.source_check import lookups
+from txraft.source_check.frame import Mode
+from txraft.source_check.interpreter import Interpreter, Run
+from txraft.source_check.ledger import Finding, Ledger
+from txraft.source_check.names import callee_of, member_of
+from txraft.source_check.source import Project
+from txraft.source_check.values import Call, Callee, Cause, Origin, State, Value, hints_of
+from txraft.typed.lint.declarations import declaration_findings
+from txraft.typed.model.machine import has_store
+from txraft.typed.model.parts import Part, hooks_in, layout_of
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import fields_of, is_record
+from txraft.typed.versions.migration import lineage_of
+from txraft.util.decorators import undecorated
+
+_ADVICE: dict[Cause | str, str] = {
+    Cause.CLOCK: "use self.now",
+    Cause.RANDOM: "use self.random",
+    Cause.SECRET: "use self.random, or let the caller make the secret",
+    Cause.ENVIRONMENT: "let the caller pass the value",
+    Cause.HASH: "use zlib.crc32, for example",
+    Cause.CONSTANT: "make it an attribute of the machine, and add a command that sets it",
+    Cause.ORDER: "use sorted",
+    Cause.PICK: "use sorted or min",
+    "variable": "declare it as an attribute of the machine, without ClassVar",
+    "rescue": "docs/typed-machine.md#constants-and-other-variables",
+}
+_QUERY = "is a @query, but changes {} only on the server that answers it; use @command"
+_ON_LEADER = "is @on_leader, but changes {} on the leader alone; make the change in its command"
+_WAKE_AT = "changes {}, although each server calls it at different times; make the change in wake"
+
+
+@functools.cache
+def findings_in_class(machine: Any) -> list[Finding]:
+    """
+    Return what is wrong with a valid typed class and its parts. The classes that it migrates from aren't checked.
+
+    :raises OSError: the source of the class isn't available.
+    """
+    root = class_of(machine)
+    run = Run(Project(root), Ledger(_ADVICE))
+    if not root.__module__.startswith("txraft.") and run.project.module(root.__module__) is None:
+        raise OSError(f"the module {root.__module__} has no source file")
+    run.has_rollback = has_store(machine)
+    for part in layout_of(machine).parts.values():
+        for finding in declaration_findings(run.project, part):
+            run.ledger.add(finding)
+        for name, mode, why in _entries(part):
+            _enter(run, part.machine, name, mode, why)
+    # A migration that raises an exception leaves the old state.
+    run.has_rollback = True
+    for migration in lineage_of(machine).migrations:
+        if migration.new is machine and (callee := callee_of(run.project, migration.method)):
+            attributes = layout_of(migration.old).parts[""].attributes
+            old = Value(fields={name: Value(kind=kind, place=State(None, name)) for name, kind in attributes.items()})
+            run.enter(Mode.COMMAND, callee, Call(None, [_self(root), old], {}), migration.name)
+    return run.ledger.findings()
+
+
+def _entries(part: Part) -> Iterator[tuple[str, Mode, str]]:
+    """Yield the methods that txraft calls, each with its mode, and why it must not change the state."""
+    hooks = {name for name, _ in hooks_in(part.machine)}
+    for name, method in inspect.getmembers(part.machine, callable):
+        kind = getattr(method, "txraft_kind", None)
+        if kind == "command" or name == "wake" or name in hooks:
+            yield name, Mode.COMMAND, ""
+        elif kind == "query" or name == "wake_at":
+            yield name, Mode.QUERY, _WAKE_AT if kind is None else _QUERY
+        elif hasattr(method, "txraft_proposes"):
+            yield name, Mode.LEADER, _ON_LEADER
+
+
+def _self(machine: type) -> Value:
+    return Value(kind=machine, place=State(machine, ""))
+
+
+def _enter(run: Run, machine: type, name: str, mode: Mode, why: str) -> None:
+    member = member_of(machine, name)[1]
+    callee, written = callee_of(run.project, member, is_entry=True), undecorated(member)
+    if callee is None or written is None:
+        return
+    title = f"{machine.__name__}.{name}"
+    parameters = [*inspect.signature(written).parameters.values()][1:]
+    run.mode, run.entry = mode, (title, why)
+    arguments = {each.name: _argument(run, callee, hints_of(written).get(each.name), each) for each in parameters}
+    # A call may omit an argument, so its default can matter.
+    omitted = {each.name for each in parameters if each.default is not each.empty}
+    for given in [arguments, *([{it: arguments[it] for it in arguments.keys() - omitted}] if omitted else [])]:
+        _, effects = run.enter(mode, callee, Call(None, [_self(machine)], given), title, why)
+        for accident in effects.accidents:
+            run.ledger.add(accident)
+
+
+def _argument(run: Run, callee: Callee, annotation: Any, parameter: inspect.Parameter) -> Value:
+    """Return the value of an argument. The servers run a record's `__post_init__` again, with all fields."""
+    value = Value(kind=annotation)
+    if not is_record(value.type):
+        return value
+    fields = {each.name: Value(truth=True) for each in fields_of(value.type) if each.is_passed}
+    record = lookups.construct(
+        Interpreter(run, callee.function.module, parameter.name), value.type, Call(None, [], fields)
+    )
+    # The other fields have their annotated types.
+    return value._replace(fields={name: it for name, it in (record.fields or {}).items() if it.all_labels()})
+
+
+def differing_default(kind: type, name: str) -> str:
+    """Return the name of a clock or a similar source on which a record's field depends if it isn't passed, or ""."""
+    run = Run(Project(kind), Ledger(_ADVICE))
+    if (module := run.project.module(kind.__module__)) is None:
+        return ""
+    others = {each.name: Value() for each in fields_of(kind) if each.is_passed and each.name != name}
+    record = lookups.construct(Interpreter(run, module, kind.__name__), kind, Call(None, [], others))
+    found = [each for each in (record.fields or {})[name].all_labels() if type(each) is Origin]
+    return min((each.name for each in found if each.cause is not Cause.EACH), default="")
