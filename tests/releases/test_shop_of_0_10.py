@@ -11,7 +11,6 @@ from tests.support.processes import wait_until
 from tests.support.releases import check_out
 from tests.support.rollouts import KEPT, SCHEMA, Cluster, Host, Release, shop
 from tests.support.slow_switches import SITECUSTOMIZE
-from txraft.parts import Database
 
 pytestmark = [pytest.mark.soak, pytest.mark.process, pytest.mark.cold]
 
@@ -37,9 +36,9 @@ def wait_until_healthy(cluster):
     wait_until(lambda: all(host.serves() and not host.problems() for host in cluster.hosts), "all servers are healthy")
 
 
-def has_current_revision(host):
+def has_revision_9(host):
     versions = json.loads(host.get("/v1/status")[1])["machine"]["version"]
-    return f"txraft-parts={Database._txraft_revision}" in versions.split(",")
+    return "txraft-parts=9" in versions.split(",")
 
 
 def upgrade(cluster, release):
@@ -99,7 +98,7 @@ def test_no_order_is_lost_and_each_backup_is_exact(tmp_path, tmp_path_factory, s
         upgrade(cluster, cheap)
         assert raftctl(first, "members").count(f" {txraft.__version__} ") == 3
         if has_database:
-            wait_until(lambda: has_current_revision(first), "this release's revision of Database is active")
+            wait_until(lambda: has_revision_9(first), "the revision that needs no new version is active")
         cluster.order(1, name="after the upgrade")
         deploy(cluster, dear, tmp_path / "slow-digests")
         if not has_database:

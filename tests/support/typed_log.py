@@ -21,17 +21,17 @@ class Log:
     def ask(self, method, *args):
         return decode_outcome(method, self.replica.query(encode_call(method, args, {})))
 
-    def begin(self):
-        """Return the entry that ends the attempt."""
+    def begin(self, *level):
+        """Return the entry that ends the attempt. `level` is that of all members, if it matters."""
         switching = self.replica.switching
-        self.append(switching.begin())
+        self.append(switching.begin(*level))
         attempt = switching.attempt()
         [*attempt.load(attempt.compute(lambda: None))]
         return switching.end(len(self.entries), attempt.digest, attempt.problem)
 
-    def migrate(self):
+    def migrate(self, *level):
         """Return the problem."""
-        self.append(self.begin())
+        self.append(self.begin(*level))
         return self.replica.switching.problem
 
     def replayed(self, machine):

@@ -52,7 +52,7 @@ Release 0.14 decodes an outcome with an unknown first byte as a result, so its c
 them, so never change one. Each mark must sort after the first bytes of all other outcomes; see `OutcomeSums.add_pack`.
 """
 
-_TEXTS = {b"d": Decimal, b"u": UUID, b"t": (dt.date, dt.time, dt.timedelta)}
+_TEXTS: dict[bytes, Any] = {b"d": Decimal, b"u": UUID, b"t": (dt.date, dt.time, dt.timedelta)}
 _SEQUENCES = list, tuple, set, frozenset
 
 
@@ -102,7 +102,9 @@ def _is_record(node: Any) -> bool:
 
 
 def _has_wider(kind: Any) -> bool:
-    return any(len(names_of(each)) > len(names_of(kind)) or _has_wider(each) for each in type.__subclasses__(kind))
+    """Return whether a record class has a subclass with further fields."""
+    subclasses: list[Any] = type.__subclasses__(kind)
+    return any(len(names_of(each)) > len(names_of(kind)) or _has_wider(each) for each in subclasses)
 
 
 def _is_ambiguous(node: Any) -> bool:
@@ -117,8 +119,7 @@ def _alternatives(node: Any) -> list[Any]:
     return [it for each in node.types for it in _alternatives(each)] if isinstance(node, inspect.UnionType) else [node]
 
 
-@functools.lru_cache(1024)
-def _mark_of(kind: Any) -> bytes:
+def _classify(kind: Any) -> bytes:
     """Return the key in `LOSSES` for an instance of this class in an untyped place; empty if it has no loss."""
     if issubclass(kind, Enum):
         return b"e"
@@ -127,6 +128,9 @@ def _mark_of(kind: Any) -> bytes:
     if family_of(kind) == ROW or (issubclass(kind, msgspec.Struct) and kind.__struct_config__.array_like):
         return b"n"
     return b"r" if is_record(kind) else next((mark for mark, base in _TEXTS.items() if issubclass(kind, base)), b"")
+
+
+_mark_of: Callable[[Any], bytes] = functools.lru_cache(1024)(_classify)
 
 
 def _check_any(value: Any) -> None:
@@ -181,7 +185,7 @@ class _Compiler:
         is_ambiguous = _is_ambiguous(node)
 
         def check_union(value: Any) -> None:
-            kind = type(value)
+            kind: Any = type(value)
             if is_ambiguous and _mark_of(kind) in _TEXTS:
                 _check_any(value)
             for check in checks_for(kind):
