@@ -1,6 +1,6 @@
 """
 Stops a server whose class doesn't fit the data at the end of the log: it declares different SQL tables than the
-database has, or it would misread stored values.
+database has, it would misread stored values, or its edit would have no effect.
 
 This can't be checked at startup, since the log may contain an operator's script that changes the tables, or a later
 deployment. So the server catches up first.
@@ -10,6 +10,7 @@ from __future__ import annotations
 
 from twisted.logger import Logger
 
+from txraft.core.cluster_id import is_restored_to
 from txraft.core.follower import Follower
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
@@ -17,6 +18,7 @@ from txraft.deploy.rules.facts import Facts
 from txraft.deploy.rules.switch import Step, next_step
 from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import WrongVersion
+from txraft.seams import Identity
 
 LEADERLESS_S = 5.0
 """
@@ -34,7 +36,14 @@ class FitCheck:
         self._state = state
         self._extras = state.extras
         self._leaderless_s = 0.0
-        self._has_warned = False
+        self._has_warned = self._is_restore = False
+        self._judged_origin: int | None = None
+
+    def start(self, raft: Raft, identity: Identity) -> None:
+        """Note whether this server starts from a restored backup, to which no command has been added yet."""
+        # A restore drops the log's checksums, and each later snapshot has them again.
+        is_untouched = not (raft.log.has_commands() or raft.log.checksum(raft.log.base_index))
+        self._is_restore = is_untouched and is_restored_to(identity.cluster_id, identity.incarnation)
 
     @property
     def _refusal(self) -> str:
@@ -49,6 +58,10 @@ class FitCheck:
         if not (facts.is_current and _has_caught_up(raft)):
             return
         if not self._refusal:
+            # A snapshot of the active code may bring records that this server's own state didn't have.
+            if self._judged_origin != self._state.origin:
+                self._extras.require_sound_edit(not self._state.has_inactive_code, self._is_restore)
+                self._judged_origin = self._state.origin
             # Warn only once. After a switch, the class would be compared with its successor.
             for warning in () if self._has_warned else self._extras.class_warnings():
                 self._log.warn("{warning}", warning=warning)

@@ -3,10 +3,8 @@
 from __future__ import annotations
 
 import ast
-import contextlib
-import enum
 from collections.abc import Iterable, Iterator, Mapping
-from typing import Any, NamedTuple, cast
+from typing import Any, NamedTuple
 
 from txraft.config.keys import Config
 from txraft.core.log import EntryKind
@@ -18,18 +16,13 @@ from txraft.sessions.table import comparisons_after
 from txraft.storage.files import Syncs
 from txraft.storage.peeking import Peeked
 from txraft.storage.stopped import ReadOnlyFiles
-from txraft.typed.model.machine import has_store
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.replica.offline_checks import active_schemas, active_version, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
+from txraft.typed.versions.edits import lost_fields, require_sound_edit
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
 from txraft.typed.versions.schemas import Schema
-from txraft.typed.versions.stored_values import (
-    MAX_PROBLEMS,
-    recorded_in,
-    require_same_meaning,
-    warnings_on_stored_values,
-)
+from txraft.typed.versions.stored_values import LINK, MAX_PROBLEMS, require_same_meaning, warnings_on_stored_values
 from txraft.user_code.fingerprint import Code, prune, tree_of
 
 
@@ -62,8 +55,11 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
         script_warning = require_fit(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
         schemas = active_schemas(machine, data.first_chunk, data.entries(EntryKind.COMMAND))
         code = fingerprinted(machine if old is None else old)
-        if schemas and code and active and (changes(code, active) or not code.has_fingerprint(active.fingerprint)):
+        is_active = not (code and active and (changes(code, active) or not code.has_fingerprint(active.fingerprint)))
+        if schemas and not is_active:
             require_same_meaning(lineage_of(machine), schemas)
+        if schemas and not (data.is_backup or wrong_copy):
+            require_sound_edit(lineage_of(machine), schemas, is_active)
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)
         facts = f". Version {version} is active{wrong_copy and ', and '}{wrong_copy}" if old else ""
@@ -78,24 +74,17 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
             "see docs/migrations.md#the-copy"
         )
     warnings = [script_warning] if script_warning else []
-    warnings += _warnings_on_values(machine, config, active, schemas) if schemas else ()
+    warnings += _warnings_on_values(machine, schemas, is_active) if schemas else ()
     notes = [*(f"warning: {each}" for each in warnings), *_notes_on_version(machine, version)]
     return Fit(code, wrong_copy, notes)
 
 
-def _warnings_on_values(
-    machine: Any, config: Config, active: Activate | None, schemas: Mapping[str, Schema]
-) -> Iterator[str]:
+def _warnings_on_values(machine: Any, schemas: Mapping[str, Schema], is_active: bool) -> Iterator[str]:
     """Warn about edited classes whose instances may be stored where no annotation names them."""
     yield from warnings_on_stored_values(lineage_of(machine), schemas)
-    sources, code = _sources_of(active, config) if has_store(machine) else [], fingerprinted(machine)
-    # Use the oldest archive, because a newer one may have the active code only as the copy for a migration.
-    if sources and code and (found := [*_changed_enum_values(sources[-1], code, recorded_in(schemas[""]).meanings)]):
-        yield (
-            f"{'; '.join(found[:MAX_PROBLEMS])}. SQL rows keep the old values. If a column stores such an "
-            "enum, undo this change, or make sure that a migration converts the rows; "
-            "see docs/deploy.md#change-an-enum-or-a-named-tuple"
-        )
+    # Only a server has the state, which decides whether this edit is refused.
+    if not is_active and (found := [*lost_fields(lineage_of(machine).class_for(schemas), schemas).values()]):
+        yield f"{'; '.join(found[:MAX_PROBLEMS])}. If the state holds such a record, a server will exit; see {LINK}"
 
 
 def edited_migrations(machine: Any, config: Config, data: Peeked) -> Iterator[str]:
@@ -126,59 +115,6 @@ def _migrations_in(sources: Iterable[bytes]) -> dict[str, str]:
     """Map the syntax tree of each `@migration` method, as text without formatting or comments, to the method's name."""
     trees = filter(None, map(tree_of, sources))
     return {ast.dump(each): each.name for tree in trees for each in prune(tree) if isinstance(each, ast.FunctionDef)}
-
-
-def _changed_enum_values(archived: Mapping[str, bytes], code: Code, recorded: Iterable[str]) -> Iterator[str]:
-    """
-    Describe each enum member of the `archived` modules whose value no longer identifies that member in `code`.
-
-    Skip the `recorded` enums. The others are those of a cluster that has no record yet, those that share a name, and
-    those in a module that only a function imports.
-    """
-    for module in code.files:
-        before, after = _enums_in(archived.get(module.name, b"")), _enums_in(module.data)
-        for title in sorted(before.keys() & after.keys() - recorded):
-            for name, value in before[title].items():
-                if name in after[title] and after[title][name] != value:
-                    yield f"`{title}.{name} = {value!r}` is now {after[title][name]!r}"
-                elif value not in after[title].values():
-                    yield f"`{title}.{name} = {value!r}` is missing"
-
-
-def _enums_in(source: bytes) -> dict[str, dict[str, int | str]]:
-    """
-    Return the member values that a column can store, by enum name and member name, without running the `source`.
-
-    An enum is omitted unless it derives directly from a class of `enum`, and its values are literals or `auto()`.
-    """
-    found = {}
-    for title, node in _classes_in(tree) if (tree := tree_of(source)) else ():
-        if not node.bases or "_generate_next_value_" in ast.dump(node):
-            continue
-        base = getattr(enum, ast.unparse(node.bases[-1]).removeprefix("enum."), None)
-        texts = {
-            ast.unparse(it.targets[0] if isinstance(it, ast.Assign) else it.target): ast.unparse(it.value)
-            for it in node.body
-            if isinstance(it, ast.Assign | ast.AnnAssign) and it.value
-        }
-        if isinstance(base, enum.EnumType):
-            with contextlib.suppress(ValueError, TypeError):
-                values = {
-                    key: enum.auto() if it.endswith("auto()") else ast.literal_eval(it) for key, it in texts.items()
-                }
-                members = cast(Any, base)(node.name, values).__members__
-                found[title] = {key: it.value for key, it in members.items() if isinstance(it.value, int | str)}
-    return found
-
-
-def _classes_in(parent: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.ClassDef]]:
-    """Yield each class below `parent`, with a name that includes the classes around it."""
-    for node in ast.iter_child_nodes(parent):
-        if isinstance(node, ast.ClassDef):
-            yield prefix + node.name, node
-            yield from _classes_in(node, f"{prefix}{node.name}.")
-        elif isinstance(node, ast.stmt):
-            yield from _classes_in(node, prefix)
 
 
 def _notes_on_version(machine: Any, active: int) -> Iterator[str]:

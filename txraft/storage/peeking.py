@@ -11,6 +11,7 @@ from contextlib import closing
 
 import attrs
 
+from txraft.core.cluster_id import is_restored_to
 from txraft.core.log import EntryKind, EntryRun
 from txraft.errors import StorageError
 from txraft.storage.files import IFileSystem, Syncs
@@ -32,11 +33,13 @@ class Peeked:
     :ivar first_chunk: the state machine's first chunk in the newest snapshot; None if there is none.
     :ivar sessions: the chunks of that snapshot's session table.
     :ivar runs: the log after the snapshot. Its last entries may not be committed yet.
+    :ivar is_backup: whether this is a restored backup to which no command has been added yet.
     """
 
     first_chunk: bytes | None = None
     sessions: Sequence[bytes] = ()
     runs: Sequence[EntryRun] = ()
+    is_backup: bool = False
 
     def entries(self, kind: EntryKind) -> Iterator[tuple[int, bytes]]:
         """Yield the index and the bytes of each entry of this kind."""
@@ -70,7 +73,9 @@ def _peek(files: IFileSystem, paths: Paths, with_log: bool) -> Peeked:
     found, last_index, last_term = Peeked(), 0, 0
     for path in snapshot_paths(files, paths.snapshot_dir)[-1:]:
         with closing(SnapshotFileReader(files, path)) as reader:
-            found = Peeked(reader.next_chunk(), [*iter(reader.next_sessions, None)])
+            # A restore drops the log's checksums, and each later snapshot has them again.
+            is_backup = is_restored_to(state[0].cluster_id, state[0].incarnation) and not reader.outline().meta.chain
+            found = Peeked(reader.next_chunk(), [*iter(reader.next_sessions, None)], is_backup=is_backup)
         last_index, last_term = last_entry_of(path)
     if not with_log:
         return found
@@ -79,4 +84,6 @@ def _peek(files: IFileSystem, paths: Paths, with_log: bool) -> Peeked:
     if any(run.first_index <= last_index <= run.last_index and run.term != last_term for run in runs):
         # The log conflicts with the snapshot, which came from the leader and replaces it.
         return found
-    return attrs.evolve(found, runs=[run.starting_at(last_index + 1) for run in runs if run.last_index > last_index])
+    runs = [run.starting_at(last_index + 1) for run in runs if run.last_index > last_index]
+    has_commands = any(run.kind in (EntryKind.COMMAND, EntryKind.SESSION) for run in runs)
+    return attrs.evolve(found, runs=runs, is_backup=found.is_backup and not has_commands)

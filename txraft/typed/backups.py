@@ -14,6 +14,7 @@ from txraft.storage.backup_file import open_backup
 from txraft.typed.model.machine import REPLICAS, Machine, is_machine
 from txraft.typed.replica.chunks import is_typed_snapshot
 from txraft.typed.state_machine import TypedStateMachine
+from txraft.typed.versions.edits import require_same_fields
 from txraft.typed.versions.migration import lineage_of, require_no_stripped_migration
 from txraft.typed.versions.stored_values import require_no_late_migration, require_same_meaning
 
@@ -91,5 +92,6 @@ def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStat
         require_no_stripped_migration(replica.running_class, replica.active.schema.version)
         require_no_late_migration(lineage_of(machine), replica.active.schemas)
         require_same_meaning(lineage_of(machine), replica.active.schemas)
+        require_same_fields(lineage_of(machine), replica.active.schemas, replica.state())
     replica.switching.run_all()
     return replica

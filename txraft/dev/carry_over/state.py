@@ -13,12 +13,14 @@ import msgspec
 from txraft.dev.carry_over.classless import Stored, read_classless
 from txraft.dev.carry_over.values import Constants, Conversion, Unfit, is_empty
 from txraft.parts import Jobs, Locks, Schedule
-from txraft.typed.model.parts import full_name, set_state
+from txraft.typed.model.machine import make
+from txraft.typed.model.parts import full_name, set_state, state_of
 from txraft.typed.model.stores import SQL, transactions_of
 from txraft.typed.replica.chunks import heads
 from txraft.typed.snapshots.image import image_of
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.values.records import Incomplete, complete_all
+from txraft.typed.versions.edits import edited_literals
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import Begin, Switches, after_switch
 from txraft.typed.versions.schemas import PART, Schema
@@ -66,6 +68,8 @@ class CarriedState:
             for path, schema in head.in_force.schemas.items():
                 self._carry_part(path, schema, _constants(schema, schemas.get(path, schema)))
         complete_all(self._incomplete)
+        fresh = state_of(make(machine), machine)
+        set_state(replica.machine, {name: fresh[name] for name in edited_literals(machine, head.in_force.schemas)})
         schemas = schemas | {"": with_constants(schemas[""], None, lineage_of(machine), machine)}
         # Each mark refers to a class version. Drop those above the new class's version, which may be lower.
         marks = {name: mark for name, mark in head.in_force.marks.items() if mark <= schemas[""].version}

@@ -32,7 +32,7 @@ Meanings = dict[str, Meaning]
 
 def meanings_of(classes: Iterable[Any]) -> Meanings:
     """Return the meanings of the enums, named tuples and `array_like` structs among `classes`. See `by_name`."""
-    return {name: _meaning_of(kind) for name, kind in by_name(filter(_meaning_of, classes)).items()}
+    return {name: meaning_of(kind) for name, kind in by_name(filter(meaning_of, classes)).items()}
 
 
 def by_name(classes: Iterable[type]) -> dict[str, type]:
@@ -46,7 +46,8 @@ def by_name(classes: Iterable[type]) -> dict[str, type]:
     return dict(sorted((kind.__qualname__, kind) for kind in unique if counts[kind.__qualname__] == 1))
 
 
-def _meaning_of(kind: Any) -> Meaning:
+def meaning_of(kind: Any) -> Meaning:
+    """Return the meaning of a class. It is empty if the encoding uses neither values nor positions."""
     if family_of(kind) == ROW:
         return [*kind._fields]
     if family_of(kind) != ENUM:

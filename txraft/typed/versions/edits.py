@@ -1,0 +1,182 @@
+"""
+Refuses a deployment whose edit would silently lose data or have no effect, although the declarations fit the data.
+
+These rules judge only code that is about to be deployed: a class that isn't the active code, and a migration that
+hasn't run yet. A replay never depends on them. A restore is only refused if it would lose a field, because a backup may
+predate any number of valid deployments.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import datetime as dt
+import gc
+import inspect
+from collections import deque
+from collections.abc import Iterator, Mapping, Sequence
+from decimal import Decimal
+from typing import Any
+
+import msgspec
+
+from txraft.typed.calls.round_trip import has_untyped
+from txraft.typed.model.machine import extends_builtin_part, make
+from txraft.typed.model.parts import layout_of, state_of
+from txraft.typed.snapshots.image import image_of
+from txraft.typed.values.encoding import classes_in
+from txraft.typed.values.meanings import Meanings, meaning_of, moves, paired
+from txraft.typed.values.records import ENUM, RECORD, family_of, fields_of
+from txraft.typed.versions.advice import UnfitClass
+from txraft.typed.versions.assignments import LIMITS, SET_LIMITS
+from txraft.typed.versions.hidden_classes import aligned, hidden_classes
+from txraft.typed.versions.literals import changed_by, literals_of
+from txraft.typed.versions.migration import Lineage, Migration, reference_to
+from txraft.typed.versions.references import refers_to
+from txraft.typed.versions.run_migration import carried_by
+from txraft.typed.versions.schemas import Schema
+from txraft.typed.versions.stored_values import LINK, MAX_PROBLEMS, record_for, recorded_in
+
+_ON_SETTINGS = "docs/deploy.md#change-an-initial-value"
+_CONTAINERS = dict, list, tuple, set, frozenset, deque
+
+
+def require_sound_edit(lineage: Lineage, active: Mapping[str, Schema], is_active: bool) -> None:
+    """
+    Apply the rules that don't need the state. Don't call this for a backup that is being restored.
+
+    :param active: the schemas at the end of a log.
+    :param is_active: whether the class that runs under these schemas is the active code.
+    :raises UnfitClass: the edit of a setting would have no effect, or an enum would be misread after a migration.
+    """
+    machine = lineage.class_for(active)
+    if not is_active and (names := edited_literals(machine, active)):
+        raise _without_effect(machine, names, "add a command that")
+    while (migration := lineage.following(machine)) is not None:
+        _require_enums_converted(migration)
+        _require_literals_assigned(migration)
+        machine = migration.new
+
+
+# -- settings
+
+
+def edited_literals(machine: Any, active: Mapping[str, Schema]) -> list[str]:
+    """Return the dotted names of the class's settings whose literal differs from that of the active code."""
+    recorded, own = recorded_in(active[""]).literals, literals_of(machine)
+    stored = {f"{path}.{name}".lstrip(".") for path, schema in active.items() for name in schema.attributes}
+    return [name for name in own if name in stored and recorded.get(name, own[name]) != own[name]]
+
+
+def _without_effect(machine: Any, names: Sequence[str], remedy: str) -> UnfitClass:
+    state, (path, _, name) = state_of(make(machine), machine), names[0].rpartition(".")
+    # A text may be a secret.
+    values = {it: f" = {state[it]}" for it in names if isinstance(state[it], int | float | Decimal | dt.timedelta)}
+    shown = ", ".join(f"`{machine.__name__}.{it}{values.get(it, '')}`" for it in names[:MAX_PROBLEMS])
+    action = f"calls `{f'self.{path}'.rstrip('.')}.{SET_LIMITS}`" if _is_limit(machine, names[0]) else "sets it"
+    return UnfitClass(
+        f"the new initial value of {shown} would have no effect, because the cluster keeps its stored value. Restore "
+        f"the old value, or {remedy} {action}",
+        f"a command that sets `{name}`",
+        _ON_SETTINGS,
+    )
+
+
+def _is_limit(machine: Any, name: str) -> bool:
+    path, _, attribute = name.rpartition(".")
+    return attribute in LIMITS and extends_builtin_part(layout_of(machine).parts[path].machine)
+
+
+# -- migrations
+
+
+def _require_enums_converted(migration: Migration) -> None:
+    # The new code may import the copy, whose classes would then seem to be unchanged.
+    shared = {*hidden_classes(migration.old).values()} & {*hidden_classes(migration.new).values()}
+    olds, news = (
+        {key: kind for key, kind in hidden_classes(each).items() if family_of(kind) == ENUM and kind not in shared}
+        for each in (migration.old, migration.new)
+    )
+    after: Meanings = {key: meaning_of(kind) for key, kind in news.items()}
+    before = aligned({key: meaning_of(kind) for key, kind in olds.items()}, after)
+    olds = dict(zip(before, olds.values(), strict=True))
+    for key, new_key in paired(before, after):
+        found = [*moves({key: before[key]}, {new_key: after[new_key]})]
+        if found and not refers_to(migration, [olds[key], news[new_key]]):
+            raise UnfitClass(
+                f"stored values could change their meaning: {'; '.join(found[:MAX_PROBLEMS])}, and {migration.name} "
+                "doesn't refer to that enum. Keep the old values, or convert the stored ones in that method. If none "
+                "needs converting, accept the edit with this line in the method: "
+                f"`{_mention(migration, news[new_key])}`",
+                "the old values, or a migration that converts them",
+                LINK,
+            )
+
+
+def _mention(migration: Migration, kind: type) -> str:
+    """Return a line of Python with which a migration's method refers to a class."""
+    top = kind.__qualname__.partition(".")[0]
+    found = inspect.unwrap(migration.method).__globals__.get(top)
+    is_visible = isinstance(found, type) and found.__module__ == kind.__module__
+    return f"{'' if is_visible else f'from {kind.__module__} import {top}; '}_ = {kind.__qualname__}"
+
+
+def _require_literals_assigned(migration: Migration) -> None:
+    before, after = literals_of(migration.old), literals_of(migration.new)
+    edited = [name for name in after if before.get(name, after[name]) != after[name] and not migration.drops(name)]
+    # `Jobs.migrate_from` also takes over the limits.
+    kept = [name for name in edited if name in carried_by(migration) or _is_limit(migration.new, name)]
+    if names := sorted({*kept} - {*changed_by(migration, kept)}) if kept else []:
+        raise _without_effect(migration.new, names, f"make sure that {migration.name}")
+
+
+# -- records
+
+
+def lost_fields(machine: Any, active: Mapping[str, Schema]) -> dict[type, str]:
+    """Return the record classes with a new field that the active code's records can't fill, each with the reason."""
+    new, found = record_for(machine).all_records, {}
+    for key, old in aligned(recorded_in(active[""]).all_records, new).items():
+        lost = [name for name in old if name not in new.get(key, old)]
+        # A struct with an undefined annotation has no readable fields, and can't be stored either.
+        with contextlib.suppress(NameError, AttributeError):
+            for field in fields_of(kind := hidden_classes(machine)[key]) if key in new else ():
+                if field.key not in old and (lost or (field.is_passed and not field.has_default)):
+                    instead = f" instead of `{lost[0]}`" if lost else ""
+                    value = "its default" if field.has_default else "no value"
+                    found[kind] = f"`{key}.{field.name}` is new{instead}, and would have {value} in each stored record"
+    return found
+
+
+def require_same_fields(lineage: Lineage, active: Mapping[str, Schema], state: Mapping[str, object]) -> None:
+    """
+    Reject a class whose records don't fit those in the `state`. Only after such an edit is the state searched.
+
+    :param active: the schemas at the end of a log.
+    :raises UnfitClass: a stored record would lose a field's value, or have no value for a field.
+    """
+    edited = lost_fields(machine := lineage.class_for(active), active)
+    bases, types = {base for kind in edited for base in kind.__mro__}, image_of(machine).types
+    for name, value in state.items() if edited else ():
+        may_hold = has_untyped([types[name]]) or bases.intersection(classes_in([types[name]]))
+        for kind in (each for each in _classes_within(value) if each in edited) if may_hold else ():
+            raise UnfitClass(
+                f"{edited[kind]}, such as those in {machine.__name__}.{name}. Undo this edit, or write a migration "
+                "that converts them: get the old class with",
+                "a migration",
+                LINK,
+                reference_to(lineage.newest),
+            )
+
+
+def _classes_within(value: object) -> Iterator[type]:
+    """Yield the types of a value and of everything that it contains, some of them repeatedly."""
+    level, seen = [value], set[int]()
+    while level:
+        yield from (kinds := {*map(type, level)})
+        branches = {kind for kind in kinds if issubclass(kind, _CONTAINERS) or family_of(kind) == RECORD}
+        fresh = {id(each): each for each in level if type(each) in branches and id(each) not in seen}
+        seen.update(fresh)
+        level = gc.get_referents(*fresh.values())
+        # The garbage collector can't see into a struct with `gc=False`.
+        if any(issubclass(kind, msgspec.Struct) and not kind.__struct_config__.gc for kind in branches):
+            level += [getattr(it, name, None) for it in fresh.values() for name in getattr(it, "__struct_fields__", ())]

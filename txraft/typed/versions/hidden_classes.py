@@ -1,0 +1,120 @@
+"""
+Finds the classes whose instances a machine may store where no annotation names them, as in SQL rows or under `Any`.
+
+A class's *key* is its qualified name. A class that shares that name, or whose module isn't imported yet, has a key such
+as `orders:Status` instead. A deployment may rename a module, so `aligned` matches the keys of two releases.
+"""
+
+from __future__ import annotations
+
+import ast
+import contextlib
+import enum
+import functools
+import sys
+from collections.abc import Iterable, Iterator, Mapping
+from typing import Any, cast
+
+from txraft.typed.calls.round_trip import has_untyped
+from txraft.typed.model.machine import has_store, is_machine
+from txraft.typed.model.parts import layout_of
+from txraft.typed.model.stores import fingerprinted
+from txraft.typed.snapshots.image import image_of
+from txraft.typed.values.encoding import classes_in
+from txraft.typed.values.generics import class_of
+from txraft.typed.values.meanings import Meaning, by_name
+from txraft.typed.values.records import ENUM, family_of
+from txraft.user_code.fingerprint import Module, tree_of
+
+
+@functools.cache
+def hidden_classes(machine: Any) -> dict[str, type]:
+    """Return the classes that a machine may store without an annotation, by key."""
+    if (code := fingerprinted(machine)) is None:
+        return {}
+    types = [kind for part in layout_of(machine).parts.values() for kind in part.attributes.values()]
+    modules, declared = {class_of(machine).__module__, *(each.name for each in code.files)}, {*classes_in(types)}
+    found = {kind for name in modules for kind in _defined_in(sys.modules.get(name), modules, "") if family_of(kind)}
+    # The annotation `object` admits anything, and that of a record admits its subclasses, with their own fields.
+    is_open = has_untyped(types) or any(declared.intersection(kind.__mro__) for kind in found - declared)
+    if not (is_open or has_store(machine)):
+        return {}
+    # Any enum may be stored as its plain value. Other classes are only stored if a snapshot can name them.
+    names = next(iter(image_of(machine).classes.values())) if is_open else None
+    stored = [it for it in found if family_of(it) == ENUM or (names and names.name_of(it) and not is_machine(it))]
+    unique = by_name(stored)
+    unimported = [kind for each in code.files[1:] if each.name not in sys.modules for kind in _enums_in(each)]
+    return unique | _by_module([*(kind for kind in stored if kind.__qualname__ not in unique), *unimported])
+
+
+def _by_module(classes: Iterable[type]) -> dict[str, type]:
+    keyed: dict[str, list[type]] = {}
+    for kind in classes:
+        keyed.setdefault(f"{kind.__module__}:{kind.__qualname__}", []).append(kind)
+    return {key: kinds[0] for key, kinds in sorted(keyed.items()) if len(kinds) == 1}
+
+
+def aligned(old: Mapping[str, Meaning], new: Mapping[str, Meaning]) -> dict[str, Meaning]:
+    """
+    Return `old` with the keys that its classes have in `new`.
+
+    If a class's module has moved, or the class has gained or lost a namesake, it gets the key of the most similar class
+    of its name.
+    """
+    candidates = [
+        (_similarity(old[key], new[other]), key, other)
+        for key in old.keys() - new
+        for other in new.keys() - old
+        if key.rpartition(":")[2] == other.rpartition(":")[2] and {*old[key]} & {*new[other]}
+    ]
+    keys: dict[str, str] = {}
+    for _, key, other in sorted(candidates, reverse=True):
+        if key not in keys and other not in keys.values():
+            keys[key] = other
+    return {keys.get(key, key): meaning for key, meaning in old.items()}
+
+
+def _similarity(old: Meaning, new: Meaning) -> tuple[bool, float]:
+    before, after = ({*each.items()} if isinstance(each, dict) else {*enumerate(each)} for each in (old, new))
+    return before <= after, len({*old} & {*new}) / len({*old, *new})
+
+
+def _defined_in(owner: object, modules: set[str], prefix: str) -> Iterator[type]:
+    """Yield the classes in a module or a class that these modules define, including nested classes."""
+    for each in [*getattr(owner, "__dict__", {}).values()]:
+        if issubclass(type(each), type) and each.__module__ in modules and each.__qualname__.startswith(prefix):
+            yield each
+            yield from _defined_in(each, modules, f"{each.__qualname__}.")
+
+
+def _enums_in(module: Module) -> Iterator[type]:
+    """
+    Rebuild the enums of a module that only a function imports, without running the module.
+
+    An enum is omitted unless it derives directly from a class of `enum`, and its values are literals or `auto()`.
+    """
+    for title, node in _classes_in(tree) if b"enum" in module.data and (tree := tree_of(module.data)) else ():
+        if not node.bases or "_generate_next_value_" in ast.dump(node):
+            continue
+        base = getattr(enum, ast.unparse(node.bases[-1]).removeprefix("enum."), None)
+        texts = {
+            ast.unparse(it.targets[0] if isinstance(it, ast.Assign) else it.target): ast.unparse(it.value)
+            for it in node.body
+            if isinstance(it, ast.Assign | ast.AnnAssign) and it.value
+        }
+        if isinstance(base, enum.EnumType):
+            with contextlib.suppress(ValueError, TypeError):
+                values = {
+                    key: enum.auto() if it.endswith("auto()") else ast.literal_eval(it) for key, it in texts.items()
+                }
+                yield cast(Any, base)(node.name, values, module=module.name, qualname=title)
+
+
+def _classes_in(parent: ast.AST, prefix: str = "") -> Iterator[tuple[str, ast.ClassDef]]:
+    """Yield each class below `parent`, with a name that includes the classes around it."""
+    for node in ast.iter_child_nodes(parent):
+        if isinstance(node, ast.ClassDef):
+            yield prefix + node.name, node
+            yield from _classes_in(node, f"{prefix}{node.name}.")
+        elif isinstance(node, ast.stmt):
+            yield from _classes_in(node, prefix)

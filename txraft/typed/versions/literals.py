@@ -1,0 +1,269 @@
+"""
+Finds a machine's *settings*: the attributes whose initial value is a literal, and that no code changes.
+
+A cluster keeps the value that an attribute had when it was added. So an edit of a setting, such as `fee: int = 5` or
+`Jobs(max_jobs=2)`, would have no effect. Any other initial value may differ between starts, and isn't compared.
+
+Migrations don't count as code here, because each runs only once, and the fingerprint ignores them.
+"""
+
+from __future__ import annotations
+
+import ast
+import builtins
+import contextlib
+import enum
+import functools
+import inspect
+import sys
+import zlib
+from collections.abc import Iterator, Sequence
+from decimal import Decimal
+from types import ModuleType
+from typing import Any
+
+from txraft.typed.model.machine import BUILTIN_PARTS, extends_builtin_part, is_machine, make
+from txraft.typed.model.parts import Part, layout_of, state_of
+from txraft.typed.model.stores import fingerprinted
+from txraft.typed.values.generics import class_of
+from txraft.typed.versions.assignments import DYNAMIC, LIMITS, SET_LIMITS, Assignments
+from txraft.typed.versions.migration import Migration
+from txraft.user_code.fingerprint import Code, prune, tree_of
+from txraft.user_code.loaded import globals_of
+from txraft.util.real_time import dt, real_class
+
+_CONSTRUCTORS = Decimal, dt.timedelta, dt.date, frozenset, set, dict
+_OPERATIONS = ast.BinOp, ast.BoolOp, ast.Compare, ast.Dict, ast.IfExp, ast.List, ast.Set, ast.Tuple, ast.UnaryOp
+
+Scopes = Sequence[Any]
+"""The syntax nodes in which a name is looked up: a function or a class, if any, and then the module."""
+
+
+@functools.cache
+def literals_of(machine: Any) -> dict[str, int]:
+    """
+    Return the checksum of each setting's initial value, by dotted names such as `mails.max_jobs`.
+
+    Logs store the checksums, so their algorithm must never change.
+    """
+    if (code := fingerprinted(machine)) is None:
+        return {}
+    source, state = _Source(machine, code), state_of(make(machine), machine)
+    texts = {name: text for name in source.literal_attributes() if (text := _text_of(state[name]))}
+    words = {*DYNAMIC, *(name.rpartition(".")[2].rpartition("__")[2] for name in texts)}
+    assignments = Assignments(machine, source.trees_with(words), {*source.initializations()}) if texts else None
+    return {
+        name: zlib.crc32(text.encode())
+        for name, text in sorted(texts.items())
+        if assignments and not _may_change(assignments, name, state[name])
+    }
+
+
+def changed_by(migration: Migration, names: Sequence[str]) -> list[str]:
+    """Return those of the new class's attributes `names` that the method of a migration may change."""
+    code, state = fingerprinted(migration.new), state_of(make(migration.new), migration.new)
+    trees = filter(None, (tree_of(each.data) for each in (code.files if code else ())))
+    methods = [it for tree in trees for it in prune(tree) if getattr(it, "name", "") == migration.method.__name__]
+    assignments = Assignments(migration.new, methods, title=migration.new.__name__)
+    return [name for name in names if not methods or _may_change(assignments, name, state[name])]
+
+
+def _may_change(assignments: Assignments, name: str, value: object) -> bool:
+    path, _, attribute = name.rpartition(".")
+    return assignments.may_change(path, attribute, isinstance(value, list | set | dict))
+
+
+def _text_of(value: Any, is_item: bool = False) -> str:
+    """
+    Return a text that equal values share, such as 5 and 5.0. It is empty if the value can't be a setting.
+
+    A container's items must be immutable, so that reading an item can't lead to a change.
+    """
+    kind = real_class(type(value))
+    if isinstance(value, enum.Enum):
+        return _text_of(value.value, True)
+    if kind in (bool, int, float, Decimal):
+        with contextlib.suppress(OverflowError, ValueError):
+            return "{:x}/{:x}".format(*value.as_integer_ratio())
+    if value is None or kind in (str, bytes):
+        return ascii(value)
+    if kind in (dt.timedelta, dt.date, float, Decimal):
+        return str(value)
+    if kind not in ((tuple, frozenset) if is_item else (tuple, frozenset, list, set, dict)):
+        return ""
+    items = [_text_of(each, True) for each in (value.items() if kind is dict else value)]
+    return f"[{','.join(items if kind in (tuple, list) else sorted(items))}]" if all(items) else ""
+
+
+class _Source:
+    """The user's modules of one machine class. Each is parsed when it is first needed."""
+
+    def __init__(self, machine: Any, code: Code) -> None:
+        self._parts = layout_of(machine).parts
+        # With `python -m`, the class's module has a different name at runtime.
+        self._data = {each.name: each.data for each in code.files[1:]}
+        self._data.setdefault(class_of(machine).__module__, code.files[0].data)
+        self._trees: dict[str, ast.Module] = {}
+        self._modules: dict[ast.AST, str] = {}
+        self._visiting: set[ast.AST] = set()
+
+    def trees_with(self, words: set[str]) -> list[ast.Module]:
+        """Return the syntax trees of the modules that contain one of these words."""
+        return [self._tree(name) for name, data in self._data.items() if any(it.encode() in data for it in words)]
+
+    def _tree(self, module: str) -> ast.Module:
+        if module not in self._trees:
+            tree = self._trees[module] = tree_of(self._data.get(module, b"")) or ast.Module([], [])
+            self._modules[tree] = module
+            prune(tree)
+        return self._trees[module]
+
+    def _scopes_of(self, kind: type) -> Scopes:
+        """Return the definition of a class and its module. The result is empty unless the source has exactly one."""
+        found: list[Any] = [tree := self._tree(kind.__module__)]
+        for name in kind.__qualname__.replace(".<locals>", "").split("."):
+            found = [each for scope in found for each in _bindings(scope, name)]
+        return (found[0], tree) if len(found) == 1 and isinstance(found[0], ast.ClassDef) else ()
+
+    # -- attributes
+
+    def literal_attributes(self) -> Iterator[str]:
+        """Yield the dotted names of the attributes to which the classes give a literal, or no value."""
+        configured = set()
+        for path, part in self._parts.items():
+            owner, _, name = path.rpartition(".")
+            is_placed = not path or (owner in configured and self._has_literal_arguments(self._parts[owner], name))
+            if is_placed and all(self._scopes_of(each) for each in _users_bases(part)):
+                configured.add(path)
+                private = _builtin_names(part) - {*LIMITS}
+                yield from (part.full(it) for it in part.attributes if it not in private and self._declares(part, it))
+
+    def _has_literal_arguments(self, owner: Part, name: str) -> bool:
+        # One of txraft's parts chooses the arguments of its own parts, or has a command that changes them.
+        is_chosen = any(_bindings(self._scopes_of(each)[0], name) for each in _users_bases(owner))
+        is_builtin = name in _builtin_names(owner) and (not is_chosen or hasattr(owner.machine, SET_LIMITS))
+        return not is_builtin and self._declares(owner, name)
+
+    def _declares(self, part: Part, name: str) -> bool:
+        """Return whether the class that gives an attribute its value, if there is one, gives it a literal."""
+        for base in _users_bases(part):
+            scopes, written = self._scopes_of(base), name.replace(f"_{base.__name__.lstrip('_')}__", "__")
+            if _bindings(scopes[0], written):
+                return self._is_constant(written, scopes)
+        return True
+
+    def initializations(self) -> Iterator[ast.stmt]:
+        """Yield the statements in the classes' `__init__` methods that only assign or pass on literals."""
+        for base in {each for part in self._parts.values() for each in _users_bases(part)}:
+            scopes = self._scopes_of(base)
+            for method in _bindings(scopes[0], "__init__") if scopes else ():
+                body = method.body if isinstance(method, ast.FunctionDef) else []
+                yield from (each for each in body if self._initializes(each, (method, scopes[-1])))
+
+    def _initializes(self, statement: ast.stmt, scopes: Scopes) -> bool:
+        match statement:
+            case ast.Assign([ast.Attribute()], value) | ast.AnnAssign(ast.Attribute(), _, ast.expr() as value):
+                return self._is_literal(value, scopes)
+            case ast.Expr(ast.Call(ast.Attribute(_, method)) as call) if method in ("__init__", SET_LIMITS):
+                return self._has_literals(call, scopes)
+        return False
+
+    # -- expressions
+
+    def _is_literal(self, node: ast.AST, scopes: Scopes) -> bool:
+        match node:
+            case ast.Constant():
+                return True
+            case ast.Starred(value):
+                return self._is_literal(value, scopes)
+            case ast.Name(name):
+                return self._is_constant(name, scopes)
+            case ast.Attribute(value, name):
+                return self._is_member(self._resolve(value, scopes), name)
+            case ast.Call(function):
+                called = self._resolve(function, scopes)
+                is_known = isinstance(called, type) and (real_class(called) in _CONSTRUCTORS or is_machine(called))
+                return is_known and self._has_literals(node, scopes)
+        operands = (each for each in ast.iter_child_nodes(node) if isinstance(each, ast.expr))
+        return isinstance(node, _OPERATIONS) and all(self._is_literal(each, scopes) for each in operands)
+
+    def _has_literals(self, call: ast.Call, scopes: Scopes) -> bool:
+        return all(self._is_literal(each, scopes) for each in (*call.args, *(it.value for it in call.keywords)))
+
+    def _is_member(self, owner: object, name: str) -> bool:
+        if isinstance(owner, enum.EnumType):
+            return name in owner.__members__
+        if isinstance(owner, ModuleType):
+            return self._is_constant(name, (self._tree(owner.__name__),))
+        return isinstance(owner, type) and bool(scopes := self._scopes_of(owner)) and self._is_constant(name, scopes)
+
+    def _is_constant(self, name: str, scopes: Scopes) -> bool:
+        """Return whether a name is bound exactly once, to a literal. A parameter's default must be a literal."""
+        scope, *outer = scopes
+        # In `fee: int = fee`, the second name is that of the outer scope.
+        match [each for each in _bindings(scope, name) if each not in self._visiting]:
+            case [] if outer:
+                return self._is_constant(name, outer)
+            case [] | [ast.ImportFrom()] as imports:
+                aliases = {each.asname: each.name for it in imports for each in it.names}
+                return not outer and self._is_imported_constant(name, aliases.get(name, name), self._modules[scope])
+            case [ast.arguments(posonlyargs=first, args=second, defaults=defaults) as it]:
+                names = [each.arg for each in (*first, *second, *it.kwonlyargs)]
+                default = dict(zip(names[::-1], [*defaults, *it.kw_defaults][::-1], strict=False)).get(name)
+                return default is None or self._is_literal(default, outer)
+            case [ast.Assign([ast.Name()], value) | ast.AnnAssign(ast.Name(), _, ast.expr() as value) as statement]:
+                self._visiting.add(statement)
+                is_literal = self._is_literal(value, scopes)
+                self._visiting.remove(statement)
+                return is_literal
+        return False
+
+    def _is_imported_constant(self, name: str, original: str, module: str) -> bool:
+        value = globals_of(module).get(name, ...)
+        origins = [self._tree(each) for each in self._data if globals_of(each).get(original, self) is value]
+        return any(
+            self._is_constant(original, (tree,))
+            for tree in origins
+            for each in _bindings(tree, original)
+            if not isinstance(each, ast.ImportFrom) and each not in self._visiting
+        )
+
+    def _resolve(self, node: ast.AST, scopes: Scopes) -> object:
+        """Return the module or class that a dotted name such as `dt.timedelta` or `Jobs[str]` stands for, or None."""
+        match node:
+            case ast.Name(name):
+                return globals_of(self._modules[scopes[-1]]).get(name, vars(builtins).get(name))
+            case ast.Attribute(value, name):
+                return inspect.getattr_static(self._resolve(value, scopes), name, None)
+            case ast.Subscript(value):
+                return self._resolve(value, scopes)
+        return None
+
+
+def _users_bases(part: Part) -> list[type]:
+    packages = {"txraft", *sys.stdlib_module_names}
+    return [each for each in part.machine.__mro__ if each.__module__.partition(".")[0] not in packages]
+
+
+def _builtin_names(part: Part) -> set[str]:
+    bases = part.machine.__mro__ if extends_builtin_part(part.machine) else ()
+    return {name for it in bases if it.__module__.startswith(BUILTIN_PARTS) for name in inspect.get_annotations(it)}
+
+
+def _bindings(scope: Any, name: str) -> list[Any]:
+    """Return the statements of a module, class or function that bind a name, and its parameters if they do."""
+    nodes = getattr(scope, "args", None), *getattr(scope, "body", ())
+    return [each for each in nodes if isinstance(each, ast.AST) and name in _bound_by(each)]
+
+
+def _bound_by(node: ast.AST) -> set[str]:
+    match node:
+        case ast.ClassDef(name) | ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
+            return {name}
+        case ast.AnnAssign(value=None) | ast.BinOp() | ast.Call() | ast.Dict():
+            return set()
+        case ast.Name(name, ast.Store()) | ast.arg(name):
+            return {name}
+        case ast.alias(name, other):
+            return {other or name}
+    return {name for each in ast.iter_child_nodes(node) for name in _bound_by(each)}

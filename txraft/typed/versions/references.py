@@ -1,0 +1,111 @@
+"""Finds out whether a migration's method, or a function that it calls, refers to a class. Nothing is executed."""
+
+from __future__ import annotations
+
+import dis
+import enum
+import inspect
+import sys
+from collections.abc import Iterator, Sequence
+from types import CodeType, FunctionType, ModuleType
+from typing import Any
+
+from txraft.typed.model.parts import layout_of
+from txraft.typed.versions.migration import Migration
+from txraft.util.decorators import functions_of
+
+_CALLED = "__init__", "__post_init__", "__attrs_post_init__", "__call__"
+
+
+def refers_to(migration: Migration, kinds: Sequence[type]) -> bool:
+    """Return whether a migration's method, or any of the user's functions that it reaches, names one of the `kinds`."""
+    sides = migration.old, migration.new
+    search = _Search([part.machine for side in sides for part in layout_of(side).parts.values()])
+    wanted = {(kind.__module__, kind.__qualname__) for kind in kinds}
+    # A module that only a function imports may not be loaded, and then there is only the name.
+    unloaded = {kind.__name__ for kind in kinds if kind.__module__ not in sys.modules}
+    found = search.run(migration.method)
+    return any((it.__module__, it.__qualname__) in wanted for it in found) or bool(unloaded & search.names)
+
+
+class _Search:
+    """
+    Follows the names in bytecode to the objects that they stand for.
+
+    An attribute of an unknown object, such as `self`, is looked up in all `owners`: the machine classes, the classes
+    that the code uses, and what it imports locally.
+
+    :ivar names: the attributes and imported names that the visited functions use.
+    """
+
+    def __init__(self, owners: list[Any]) -> None:
+        self.names: set[str] = set()
+        self._owners = owners
+        self._unresolved = set[str]()
+        self._seen: dict[int, object] = {}
+
+    def run(self, method: object) -> list[type]:
+        """Return the classes that are reachable from a function."""
+        waiting = [method]
+        while waiting:
+            value = waiting.pop()
+            if id(value) not in self._seen:
+                self._seen[id(value)] = value
+                waiting += self._inside(value)
+            if not waiting:
+                waiting = [each for each in self._members() if id(each) not in self._seen]
+        return [each for each in self._seen.values() if issubclass(type(each), type)]
+
+    def _members(self) -> Iterator[object]:
+        for owner in self._owners:
+            members = (inspect.getattr_static(owner, name, None) for name in self._unresolved)
+            # To read `order.status` isn't to refer to the default of that field.
+            yield from (it for it in members if isinstance(owner, ModuleType) or not issubclass(type(it), enum.Enum))
+
+    def _inside(self, value: Any) -> Iterator[object]:
+        kind = type(value)
+        if kind in (dict, list, tuple, set, frozenset):
+            yield from (*value, *value.values()) if kind is dict else value
+        elif not issubclass(kind, type):
+            yield from (kind, *functions_of(value))
+        elif _is_users(value.__module__):
+            self._owners.append(value)
+            yield from (inspect.getattr_static(value, name, None) for name in _CALLED)
+        # A generated function, such as a dataclass's `__init__`, has no file.
+        if kind is FunctionType and _is_users(value.__module__) and not value.__code__.co_filename.startswith("<"):
+            cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
+            space = value.__globals__ | {name: cell.cell_contents for name, cell in cells if _is_filled(cell)}
+            yield from (value.__defaults__, value.__kwdefaults__, *self._used_by(value.__code__, space))
+
+    def _used_by(self, code: CodeType, space: dict[str, Any]) -> Iterator[object]:
+        last: object = None
+        for each in dis.get_instructions(code):
+            operation, name, receiver, last = each.opname, each.argval, last, None
+            if operation in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"):
+                yield (last := space.get(name))
+            elif operation in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR") and isinstance(receiver, ModuleType):
+                self.names.add(name)
+                yield (last := inspect.getattr_static(receiver, name, None))
+            elif operation in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "IMPORT_FROM"):
+                self.names.add(name)
+                self._unresolved.add(name)
+            elif operation == "IMPORT_NAME":
+                # The name may be relative, and `import a.b` also gives access to `a`.
+                names = [it for it in [*sys.modules] if f".{it}".endswith(f".{name}") or name.startswith(f"{it}.")]
+                self._owners += [sys.modules[it] for it in [*names, space.get("__package__")] if it in sys.modules]
+            elif operation == "EXTENDED_ARG":
+                last = receiver
+        for inner in code.co_consts:
+            if isinstance(inner, CodeType):
+                yield from self._used_by(inner, space)
+
+
+def _is_users(module: object) -> bool:
+    return str(module).partition(".")[0] not in {"txraft", *sys.stdlib_module_names}
+
+
+def _is_filled(cell: Any) -> bool:
+    try:
+        return cell.cell_contents is not cell
+    except ValueError:
+        return False
