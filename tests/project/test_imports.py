@@ -25,6 +25,7 @@ RULES = {
     "reason_codes": "",
     "user_code": "errors util.patches util.system",
     "user_code.tracer": "config_values user_code util.breakpoints util.patches",
+    "source_check": "errors machine_extras user_code util.decorators util.fields",
     "machine_extras": "user_code",
     "core": "",
     "interfaces": "seams",
@@ -50,7 +51,7 @@ RULES = {
     "client": "errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.exports util.green "
     "util.real_time util.signals",
-    "typed": "core.levels errors user_code interfaces machine_extras util.development util.duplicates "
+    "typed": "core.levels errors source_check util.fields user_code interfaces machine_extras util.development util.duplicates "
     "util.decorators util.durations util.real_time util.replay util.signals util.tracebacks",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
@@ -92,7 +93,7 @@ RULES = {
     "server": "admin client config config_values core.quorum deploy errors frontend interfaces "
     "machine_extras net node reason_codes storage typed user_code.ownership util",
     "server.process.user_logging": "server.process.log_streams user_code.libraries user_code.ownership util",
-    "server.check_config": "config.plugins core.log errors user_code interfaces deploy.rules deploy.texts server.plan "
+    "server.check_config": "config.keys config.plugins core.log deploy.source_archive.collecting errors user_code interfaces deploy.rules deploy.texts server.plan "
     "config_values machine_extras server.check_class sessions storage",
     "server.secret_values": "config_values errors user_code.redaction",
     "server.check_class": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed "
@@ -104,13 +105,13 @@ RULES = {
     "server.collector": "core.leader core.raft deploy.raft_node node util",
     "server.new_version": "config core.log errors server.check_class server.plan storage typed",
     "server.tap": "__version__ config config_values errors net.open_files server storage.writer util",
-    "server.assembly": "admin api config config_values deploy errors user_code frontend interfaces "
+    "server.assembly": "source_check.check admin api config config_values deploy errors user_code frontend interfaces "
     "machine_extras monitoring net node reason_codes server storage util.development util.exiting",
-    "dev": "admin.cli admin.client admin.private_files config deploy.source_archive errors interfaces net.client_tls "
+    "dev": "source_check.check admin.cli admin.client admin.private_files config deploy.source_archive errors interfaces net.client_tls "
     "reason_codes server storage.stopped typed user_code util",
     "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",
-    "testing.memory": "client core.levels errors node.settings parts sessions.results typed machine_extras",
-    "testing": "config.plugins config_values core deploy errors formats interfaces machine_extras net node "
+    "testing.memory": "source_check.check client core.levels errors node.settings parts sessions.results typed machine_extras",
+    "testing": "source_check config.plugins config_values core deploy errors formats interfaces machine_extras net node "
     "seams storage typed user_code.launching util.exports util.working_directory",
 }
 MAY_IMPORT = {

@@ -54,7 +54,7 @@ SUBJECTS = {
     "admin": ("admin", "monitoring", "process/admin"),
     "clients": ("client", "api", "frontend", "portability", "process/clients"),
     "cluster": ("core", "node", "process/cluster"),
-    "deploy": ("deploy", "user_code", "process/deploy"),
+    "deploy": ("deploy", "user_code", "source_check", "process/deploy"),
     "dev": ("dev", "process/dev"),
     "kv": ("kv", "process/kv"),
     "manual": ("project", "process/manual"),

@@ -21,14 +21,16 @@ def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
     labels, function = (store.value or NOTHING).all_labels() - frame.conditions, frame.function.node
     if {each for each in labels if type(each) is State or each is TIME} - store.key.all_labels():
         return False
+    # The setter of a cache class can't know where the value comes from.
+    if frame.receiver.place == variable.whole and store.key_node and isinstance(store.node, ast.Name):
+        return True
     reads = any(type(each) is Variable and each.overlaps(variable) for each in labels)
     reads |= variable.site.title.rpartition(".")[2] in re.findall(r"\w+", ast.unparse(store.node))
     # A table may grow from its own items, as in `while len(FIBONACCI) <= n`. Otherwise, that is a counter.
     if reads and not (frame.loops and isinstance(frame.loops[-1].node, ast.While)):
         return False
     if _inputs_of(function, store.node, store.key_node):
-        # The setter of a cache class can't know where the value comes from.
-        return frame.receiver.place == variable.whole and bool(store.key_node) and isinstance(store.node, ast.Name)
+        return False
     is_tested = any(type(each) is Variable and each.overlaps(variable) for each in frame.conditions)
     is_lazy = is_tested or store.how == "setdefault" or frame.has_text("except KeyError")
     return is_lazy or (store.how == "=" and not _inputs_of(function, store.node, None))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import itertools
 import os
 import random
 import re
@@ -57,7 +58,8 @@ def is_wrapper(live: Any) -> bool:
 def callee_of(project: Project, member: Any, is_entry: bool = False) -> Callee | None:
     """Return the outermost of the user's functions in a decorated function or a property. Libraries are skipped."""
     is_cached = False
-    for layer in layers_of(member):
+    # Most members are the user's plain functions, which need no search.
+    for layer in itertools.chain([member], (each for it in [member] for each in layers_of(it)[1:])):
         kind, attributes = type(layer), attributes_of(layer)
         if not is_entry and any(mark in attributes for mark in _CLIENT_SIDE):
             return None

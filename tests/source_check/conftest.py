@@ -1,0 +1,43 @@
+import importlib
+import sys
+
+import pytest
+
+from txraft.errors import UnsafeCode
+from txraft.source_check.check import require_safe
+from txraft.typed.state_machine import TypedStateMachine
+
+
+@pytest.fixture
+def load(tmp_path, monkeypatch):
+    """Return a function that writes files, given by name, and returns the `MAIN` of app.py."""
+    monkeypatch.syspath_prepend(tmp_path)
+
+    def load(files):
+        for name, text in files.items():
+            (tmp_path / name).parent.mkdir(parents=True, exist_ok=True)
+            (tmp_path / name).write_text(text)
+        importlib.invalidate_caches()
+        return importlib.import_module("app").MAIN
+
+    before = set(sys.modules)
+    yield load
+    for name in sys.modules.keys() - before:
+        if (tmp_path / name.partition(".")[0]).is_dir() or (tmp_path / f"{name}.py").exists():
+            del sys.modules[name]
+
+
+@pytest.fixture
+def refusal(load):
+    """Return a function that checks a program like `load`, and returns the refusal's lines, or an empty list."""
+
+    def refusal(files):
+        main = load(files)
+        machine = main.build({}) if hasattr(main, "build") else main() if hasattr(main, "apply") else None
+        try:
+            assert require_safe(machine or TypedStateMachine(main)) == []
+        except UnsafeCode as error:
+            return str(error).splitlines()
+        return []
+
+    return refusal
