@@ -187,8 +187,13 @@ def test_a_file_in_utf_16_with_other_pages_and_an_odd_name_is_read():
         ("UPDATE users SET name = NULL WHERE id = 7", "users, rowid 7: NOT NULL constraint failed: users.name"),
         (
             "DROP TABLE users; CREATE TABLE users (id, name); INSERT INTO users VALUES ('u7', 'ann')",
-            "users, rowid 1: datatype mismatch: users.id is an INTEGER PRIMARY KEY",
+            "users.id: 'u7' is not an integer. Correct or delete such rows",
         ),
+        (
+            "DROP TABLE users; CREATE TABLE users (id, name); INSERT INTO users VALUES (1.5, 'ann')",
+            "users.id: 1.5 is not an integer",
+        ),
+        ("UPDATE notes SET author = CAST(x'e4' AS TEXT)", r"notes, row number 1: the text b'\xe4' isn't UTF-8"),
         ("UPDATE users SET name = 'ann'", "users, rowid 7: UNIQUE constraint failed: users.name"),
         ("DELETE FROM users", "notes, rowid -2: FOREIGN KEY constraint failed: it refers to a missing row of users"),
         ("UPDATE notes SET rowid = 9223372036854775807 WHERE rowid = 30", "is too large"),
@@ -351,10 +356,8 @@ def import_values(column, values):
 @pytest.mark.parametrize(
     ("column", "values", "why"),
     [
-        ("whole", ["12345678901234567890", "12345678901234567891", "1e999", "1e" + "9" * 30], "loses digits"),
-        ("real", [2**53 + 1, str(2**53 + 1)], "loses digits"),
+        ("whole", ["1e999", "1e" + "9" * 30], "loses digits"),
         ("price", ["1234567890123456.78", "1e-400"], "loses digits"),
-        ("whole", ["1,200", "", "0x10", "1_000", "\x1b[2J", b"7"], "is not a number"),
         ("whole", ["01234", "+4930123456"], "loses its leading"),
         ("text", [0.1 + 0.2, 1 / 3], "may lose digits"),
         ("text", [ID.hex, str(ID).upper(), f"{{{ID}}}", ID.bytes], "looks like a UUID"),
@@ -362,7 +365,7 @@ def import_values(column, values):
     ],
 )
 def test_a_value_that_changes_its_meaning_gets_a_warning(capsys, column, values, why):
-    import_values(column, ["7", None, *values])
+    import_values(column, ["0", None, *values])
     [warning] = capsys.readouterr().err.splitlines()
     assert warning.startswith(f"Warning: t.{column}: {values[0]!r} (and {len(values) - 1} more) {why}")
 

@@ -148,7 +148,7 @@ def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
                 for warning in copying.warnings:
                     print(tables.printable(f"Warning: {warning} See docs/import.md#warnings."), file=sys.stderr)
         except DatabaseError as error:
-            raise TxraftError(f"{path}: {error}") from None
+            raise TxraftError("\n".join(map(tables.printable, f"{path}: {error}".split("\n")))) from None
     lines = tables.table(("table", "rows"), [*counts.items()])
     if copying.lacking:
         lines.append(

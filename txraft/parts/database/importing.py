@@ -8,11 +8,11 @@ and columns are matched by name. The file's own definitions, indexes, views and 
 from __future__ import annotations
 
 import contextlib
-from collections.abc import Callable
+from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
 
 from txraft.errors import DatabaseError
-from txraft.parts.database import misfits, schema
+from txraft.parts.database import column_types, schema
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.engine import apsw
 from txraft.parts.database.store import Store
@@ -20,6 +20,9 @@ from txraft.parts.database.tokens import lower, quoted, words
 
 STEP_ROWS = 2000
 """How many rows the import copies before it reports its progress, and checks the database's size."""
+
+_SEPARATORS = {";": ("semicolons", ";"), "\t": ("tabs", r"\t"), "|": ("vertical bars", "|"), ",": ("commas", ",")}
+"""The name of each CSV separator, and its spelling in the `sqlite3` shell."""
 
 
 class _Copy(NamedTuple):
@@ -29,8 +32,8 @@ class _Copy(NamedTuple):
     :ivar key: the name of a selected row's first value, which identifies the row in error messages. It is the rowid, if
         the source table has one.
     :ivar skipped: the number of leading values in a selected row that aren't inserted.
-    :ivar columns: a checker for each copied column. These columns are the trailing values of a selected row.
-    :ivar integer_key: the table's INTEGER PRIMARY KEY, if it has one.
+    :ivar columns: a checker for each copied column.
+    :ivar is_blank: an SQL condition for a row without any value.
     """
 
     name: str
@@ -38,8 +41,9 @@ class _Copy(NamedTuple):
     insert: str
     key: str
     skipped: int
-    columns: list[misfits.Column]
-    integer_key: str | None
+    columns: list[column_types.Column]
+    is_strict: bool
+    is_blank: str
 
 
 class Import:
@@ -47,6 +51,7 @@ class Import:
     Replaces all rows of a store with those of an SQLite file. After an error, the store is unusable.
 
     :ivar lacking: the declared tables and columns that are missing from the file, such as `the table orders`.
+    :ivar warnings: after `run`, even if it failed, the warnings about values whose meaning may have changed.
     :raises DatabaseError: the file has a table or a column that the class doesn't declare.
     """
 
@@ -55,6 +60,7 @@ class Import:
         self._source, self._store, self._target = source, store, store.connection
         self.lacking: list[str] = []
         self._undeclared: list[str] = []
+        self.warnings: list[str] = []
         listed = "SELECT name, wr FROM pragma_table_list WHERE schema = 'main' AND type NOT IN ('view', 'shadow')"
         found = {lower(row[0]): row for row in source.execute(listed) if not _is_internal_table(row[0])}
         declared = users_tables(self._target)
@@ -76,8 +82,10 @@ class Import:
         ours = {lower(row[1]): row for row in self._target.own(columns)}
         # The last field of a `table_xinfo` row is 0 unless the column is generated.
         settable = {key: row[1] for key, row in ours.items() if not row[-1]}
+        _check_header(table.name, [row[1] for row in theirs.values()], ours.keys())
         self._undeclared += [
-            f"the column {table.name}.{row[1]}{' (the class declares it as a generated column)' if key in ours else ''}"
+            f"the column {table.name}.{column_types.sql_name(row[1])}"
+            f"{' (the class declares it as a generated column)' if key in ours else ''}"
             for key, row in theirs.items()
             if key not in settable and not row[-1]
         ]
@@ -88,7 +96,7 @@ class Import:
         keeps_rowid = bool(rowid and table.rowid) and alias not in theirs
         inserted = [table.rowid] * keeps_rowid + copied
         is_strict = bool(self._target.own(f"PRAGMA main.table_list({name})")[0][-1])
-        types = {each: ours[key][2] for key, each in settable.items() if key in theirs}
+        types = [(ours[key][1], ours[key][2], bool(ours[key][3]), key == alias) for key in settable if key in theirs]
         # ABORT overrides a declared ON CONFLICT, which would skip or replace rows.
         return _Copy(
             table.name,
@@ -96,14 +104,10 @@ class Import:
             f"INSERT OR ABORT INTO {name} ({', '.join(inserted)}) VALUES ({', '.join('?' * len(inserted))})",
             "".join([*rowid, *copied][:1]),
             len(rowid) - keeps_rowid,
-            [misfits.Column(f"{table.name}.{each}", kind, is_strict) for each, kind in types.items()],
-            alias and settable[alias],
+            [column_types.Column(self._source, table.name, *each) for each in types],
+            is_strict,
+            " AND ".join(f"trim(ifnull({column_types.sql_name(each)}, '')) = ''" for each, *_ in types),
         )
-
-    @property
-    def warnings(self) -> list[str]:
-        """Warnings about copied values whose meaning may have changed: one for each column and kind of problem."""
-        return [warning for copy in self._copies for column in copy.columns for warning in column.warnings()]
 
     def count(self) -> int:
         """Return how many rows the file has."""
@@ -115,8 +119,12 @@ class Import:
 
         `progress` is called with the number of rows copied since its previous call.
 
-        :raises DatabaseError: a row violates a constraint or a foreign key, or the rows exceed `max_bytes`.
+        :raises DatabaseError: a value doesn't fit its column's type, a row violates a constraint or a foreign key, or
+            the rows exceed `max_bytes`.
         """
+        if refusals := [line for each in self._copies for line in self._check_types(each)]:
+            heading = "some values don't fit their column's type. Convert them in a copy of the file"
+            raise DatabaseError("\n".join([f"{heading}; see docs/import.md#numbers-dates-and-times", *refusals]))
         # Temporary triggers still fire, and only `schema.guard_rowids` makes those.
         self._target.raw.config(apsw.SQLITE_DBCONFIG_ENABLE_TRIGGER, 0)
         self._target.own("PRAGMA foreign_keys=OFF")
@@ -128,25 +136,34 @@ class Import:
         self._target.own("COMMIT")
         return counts
 
+    def _check_types(self, copy: _Copy) -> Iterator[str]:
+        """Yield the lines of an error about the table's values that don't fit, and collect the warnings."""
+        refusals: list[str] = []
+        for column in copy.columns:
+            # `_copy` fails on the same text, and names its row.
+            with contextlib.suppress(UnicodeDecodeError):
+                if found := [*column.refusals()]:
+                    refusals += found
+                else:
+                    self.warnings += column.warnings(copy.is_strict)
+        blank = f"FROM {column_types.sql_name(copy.name)} WHERE {copy.is_blank}"
+        # A CSV file's empty lines would otherwise be converted into rows of NULLs.
+        if refusals and len(copy.columns) > 1 and (count := self._source.execute(f"SELECT count(*) {blank}").get):
+            yield f"{copy.name}: some rows have no value at all ({count:,} of them)."
+            yield from ("  If they are a CSV file's empty lines, run:", f"    DELETE {blank};")
+        yield from refusals
+
     def _copy(self, copy: _Copy, progress: Callable[[int], None]) -> int:
         run, count = self._target.run, 0
         try:
             with contextlib.closing(self._source.execute(copy.select)) as rows:
                 for count, row in enumerate(rows, 1):
-                    for column, value in zip(copy.columns, row[-len(copy.columns) :], strict=False):
-                        column.check(value)
                     try:
                         if count == 1:
                             self._target.check(copy.insert, row[copy.skipped :])
                         run(copy.insert, row[copy.skipped :])
                     except DatabaseError as error:
                         why = str(error).partition(", in `")[0]
-                        # SQLite names the column in its other errors about types.
-                        if why == "datatype mismatch" and copy.integer_key:
-                            why += (
-                                f": {copy.name}.{copy.integer_key} is an INTEGER PRIMARY KEY, but this row's value is "
-                                "not an integer. Correct it in the file, or declare another type"
-                            )
                         raise DatabaseError(f"{copy.name}, {copy.key} {row[0]!r:.80}: {why}") from None
                     if not count % STEP_ROWS:
                         progress(STEP_ROWS)
@@ -175,6 +192,32 @@ class Import:
                 f"{row}: FOREIGN KEY constraint failed: it refers to a missing row of {parent}{others}. `PRAGMA "
                 "foreign_key_check` lists such rows, if the file declares that foreign key"
             )
+
+
+def _check_header(table: str, names: list[str], declared: Collection[str]) -> None:
+    """Refuse column names that result from a misread CSV file, because changing the class wouldn't help."""
+    unknown = [each for each in names if lower(each) not in declared]
+    problems = [f"the column {name!r:.80}, {why}" for name in unknown if (why := _misreading(name, declared))]
+    if len(unknown) == len(names):
+        problems.append(
+            f"the columns {names!r:.200}, but the class declares {', '.join(declared)}. If it comes from a CSV file, "
+            "save that file in UTF-8, with these names in its first line. Otherwise, rename the columns in a copy"
+        )
+    if problems:
+        raise DatabaseError(f"the table {table} has {problems[0]}; see docs/import.md#csv-and-dumps")
+
+
+def _misreading(name: str, declared: Collection[str]) -> str | None:
+    """Return why the `sqlite3` shell has given a column this undeclared name and what to do, or None if unknown."""
+    if lower(name.strip()) in declared:
+        return "whose name has extra spaces. Remove them from the CSV file"
+    if "\r" in name:
+        return "so its CSV file's lines end with a carriage return. Save that file with line feeds"
+    for separator, (plural, setting) in _SEPARATORS.items():
+        if separator in name and any(lower(each.strip('" ')) in declared for each in name.split(separator)):
+            action = f'Create the SQLite file again with `.separator "{setting}"`'
+            return f"so its CSV file is separated by {plural}. {action}"
+    return None
 
 
 def copy_counters(source: apsw.Connection, target: Connection) -> None:
