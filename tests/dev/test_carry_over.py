@@ -274,3 +274,12 @@ def test_a_required_column_without_a_default_is_empty_in_old_rows(edit, old):
 )
 def test_rows_that_the_new_tables_cannot_hold_are_named(edit, new, losses):
     assert edit_tables(edit, new)[1].losses == losses
+
+
+def test_an_edited_setting_gets_its_new_value(project, tmp_path):
+    source = SOURCE.format(classes="", body="fee: int = 5; size: int = 1\n    def grow(self): self.size += 1")
+    replica = TypedStateMachine(project.load("shop:Shop", {"shop.py": source}))
+    replica.apply(1, [replica.next_upgrade(CURRENT, True)], 0)
+    edited = project.load("shop:Shop", {"shop.py": source.replace("5; size: int = 1", "7; size: int = 2")})
+    with contextlib.closing(CarriedState(edited, replica.snapshot(), {}, str(tmp_path))) as state:
+        assert state.replica.state() == {"fee": 7, "size": 1}

@@ -80,9 +80,9 @@ def release_of(source):
 
 
 class Shops(Cluster):
-    def __init__(self, directory, stack, size, checkout=None):
+    def __init__(self, directory, stack, size, checkout=None, source=FIRST):
         self.directory, self.checkout = directory, checkout
-        super().__init__(directory, stack, release_of(FIRST), size)
+        super().__init__(directory, stack, release_of(source), size)
         self.servers = ",".join(f"127.0.0.1:{host.client_port}" for host in self.hosts)
 
     def start(self, host, release):
@@ -134,3 +134,30 @@ def test_a_worker_with_a_renumbered_enum_waits_until_the_servers_have_it(tmp_pat
         output = (worker / "output").read_text()
         assert "got OPEN in attempt 1" in output
         assert "in the servers' class, the value of `Status.DRAFT` now belongs to `Status.OPEN`" in output
+
+
+RECEIPTS = f"""\
+from dataclasses import dataclass
+
+@dataclass
+class Receipt:
+    total: int = 0
+{FIRST}
+    @query
+    def receipt(self) -> Receipt:
+        return Receipt(7)
+"""
+READ = CLIENT.replace("shop.size().width", "repr(shop.receipt())[-2]")
+
+
+@pytest.mark.parametrize("is_previous", [False, True], ids=["this release", "previous release"])
+def test_a_renamed_field_of_a_result_is_refused_if_both_sides_have_this_release(tmp_path, is_previous):
+    (old := tmp_path / "previous").mkdir()
+    check_out(PREVIOUS, old)
+    with ExitStack() as stack:
+        shops = Shops(tmp_path, stack, 1, old if is_previous else None, RECEIPTS)
+        assert shops.run(RECEIPTS, program=READ) == shops.run(RECEIPTS, old, READ) == ["OPEN", "7"]
+        assert shops.run(RECEIPTS.replace("total", "amount"), program=READ) == [
+            "OPEN",
+            "0" if is_previous else "refused",
+        ]

@@ -39,7 +39,7 @@ from txraft.deploy.tracked_state import TrackedState
 from txraft.errors import WrongVersion
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.migration import lineage_of
-from txraft.typed.versions.stored_values import require_no_late_migration
+from txraft.typed.versions.stored_values import record_for, recorded_in, require_no_late_migration
 
 ARCHIVE = pathlib.Path(__file__).parent / "data" / "0.14" / "raffle.tar.xz"
 SERVER_ID = "127.0.0.1:27001"
@@ -167,7 +167,8 @@ def test_the_stored_constants_describe_the_unchanged_class(tmp_path, load, start
     _, replica = replayed(tmp_path, load, start)
     assert {key: msgspec.msgpack.decode(replica.active.schema.constants[key]) for key in CONSTANTS} == CONSTANTS
     assert (replica.meaning_refusal, replica.class_refusal, [*replica.class_warnings()]) == ("", "", [])
-    assert replica.next_upgrade(10, False) is None, "a leader would replace a record that differs from its own"
+    stored, own = recorded_in(replica.active.schema), record_for(replica.running_class)
+    assert (own.meanings, own.records) == (stored.meanings, stored.records), "a leader of 0.14 would replace the record"
 
 
 @pytest.mark.parametrize(

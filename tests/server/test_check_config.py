@@ -1,15 +1,17 @@
 """What `--check-config` says about the copy of an old class, about edits, and about changed keys."""
 
 import asyncio
+import re
 import shutil
 
 import pytest
 
 from tests.support.plugin_rollouts import plugin_shop
 from tests.support.projects import bank, in_asyncio
+from txraft import load_backup
 from txraft.admin.cli.raftctl import main
 from txraft.config.embedded import as_overrides
-from txraft.errors import ConfigError
+from txraft.errors import ConfigError, WrongVersion
 from txraft.server.check_config import check_fit
 from txraft.server.new_version import check_new_version
 from txraft.server.plan import make_plan
@@ -98,30 +100,79 @@ def warnings_about(project, files):
     return [line.removeprefix("warning: ").partition(". ")[0] for line in lines if line.startswith("warning: ")]
 
 
+async def serve_once(project, machine, **settings):
+    """Start a server, and return why it has stopped; empty if it has run the command `ship`."""
+    async with project.serving(machine, **settings) as server:
+        call, failure = (asyncio.ensure_future(each) for each in (server.call(machine.ship), server.when_failed()))
+        await asyncio.wait([call, failure], timeout=60, return_when=asyncio.FIRST_COMPLETED)
+        return str(await asyncio.wait_for(failure, 60)) if not call.done() or call.exception() else ""
+
+
+FIRST = {"shop.py": SHOP + "    fee: int = 5\n", "models.py": ENUM}
+COPY = {"shop_v1.py": FIRST["shop.py"].replace("import models", "import models_v1 as models"), "models_v1.py": ENUM}
+MIGRATION = "    version = 2\n    @migration\n    def convert(self, old: shop_v1.Shop) -> None: pass\n"
+UNSOUND = {
+    "the new initial value of `Shop.fee = 7`": {"shop.py": SHOP + "    fee: int = 7\n"},
+    "Shop.convert doesn't refer to that enum": {
+        "shop.py": f"import shop_v1\nfrom txraft import migration\n{FIRST['shop.py']}{MIGRATION}",
+        "models.py": ENUM.replace("    PAID", "    OPEN = enum.auto()\n    PAID"),
+    },
+}
+
+
 @in_asyncio
-@pytest.mark.parametrize("why", ["an earlier release wrote the data", "two enums have the name"])
-async def test_changed_values_of_an_enum_without_a_record_are_named(project, monkeypatch, why):
+@pytest.mark.parametrize("text", UNSOUND, ids=["setting", "migration"])
+async def test_an_unsound_edit_is_refused_by_the_check_and_the_server_but_not_in_a_restore(project, text):
     pytest.importorskip("apsw")
-    namesake = "\nimport enum\nclass Status(enum.Enum):\n    OPEN = 7\n" if "two" in why else ""
-    machine = project.load("shop:Shop", {"shop.py": SHOP + namesake, "models.py": ENUM})
-    with monkeypatch.context() as patch:
-        if not namesake:
-            patch.setattr("txraft.typed.replica.running.with_constants", lambda root, *_: root)
-        async with project.serving(machine) as server:
-            await server.call(machine.ship)
+    first = {"shop.py": FIRST["shop.py"].replace("import models", "import models as models"), "models.py": ENUM}
+    assert await serve_once(project, project.load("shop:Shop", first)) == ""
+    [backup] = sorted(project.data_dir.glob("snapshots/*"))[-1:]
+    backup = shutil.copy(backup, project.directory)
 
-    def after(old, new):
-        return warnings_about(project, {"models.py": ENUM.replace(old, new)})
+    async def require_refusal(files):
+        with pytest.raises(ConfigError, match=re.escape(text)):
+            warnings_about(project, files)
+        assert text in await serve_once(project, project.load("shop:Shop"))
 
-    assert after("    SHIPPED", "    HELD = enum.auto()\n    SHIPPED") == ["`Status.SHIPPED = 2` is now 3"]
-    assert after("    PAID = enum.auto()\n", "") == ["`Status.SHIPPED = 2` is now 1"]
-    assert after("    SHIPPED = enum.auto()\n", "") == ["`Status.SHIPPED = 2` is missing"]
-    assert after(".Enum", ".StrEnum") == ["`Status.PAID = 1` is now 'paid'; `Status.SHIPPED = 2` is now 'shipped'"]
-    for harmless in "SHIPPED = 2", "SENT = enum.auto()", "SHIPPED = enum.auto(); HELD = enum.auto()", "SHIPPED = 1 + 1":
-        assert after("SHIPPED = enum.auto()", harmless) == []
-    assert after("SHIPPED =", "SHIPPED: int =") == []
-    namesake = "\nclass Invoice:\n    class Status(enum.Enum):\n        OPEN = 7\n"
-    assert warnings_about(project, {"models.py": ENUM + namesake}) == []
+    def restore():
+        shutil.rmtree(project.data_dir)
+        assert main(["restore", backup, "--data-dir", str(project.data_dir), "--server-id", project.server_id]) == 0
+
+    await require_refusal(COPY | UNSOUND[text])
+    restore()
+    assert warnings_about(project, {}) == []
+    assert await serve_once(project, project.load("shop:Shop")) == ""
+
+    restore()
+    assert await serve_once(project, project.load("shop:Shop", first)) == ""
+    await require_refusal(UNSOUND[text])
+
+
+NOTES = """
+from dataclasses import dataclass
+from txraft import Machine, command
+
+@dataclass
+class Note:
+    text: str = ""
+
+class Shop(Machine):
+    notes: list
+
+    @command
+    def ship(self) -> None:
+        self.notes.append(Note("fragile"))
+"""
+
+
+@in_asyncio
+async def test_a_renamed_field_is_refused_by_whatever_has_the_state(project):
+    assert await serve_once(project, project.load("shop:Shop", {"shop.py": NOTES})) == ""
+    text = "`Note.body` is new instead of `text`, and would have its default in each stored record"
+    assert warnings_about(project, {"shop.py": NOTES.replace("text", "body")}) == [text]
+    with pytest.raises(WrongVersion, match=text):
+        load_backup(project.load("shop:Shop"), max(project.data_dir.glob("snapshots/*")))
+    assert text in await serve_once(project, project.load("shop:Shop"))
 
 
 @in_asyncio

@@ -30,6 +30,7 @@ class Project:
         self.directory.mkdir(exist_ok=True)
         self._tops = set()
         self._ports = dict(zip(("rpc_port", "client_port"), free_ports(2), strict=True))
+        self.server_id = f"127.0.0.1:{self._ports['rpc_port']}"
         monkeypatch.syspath_prepend(self.directory)
 
     def write(self, files):
@@ -57,7 +58,7 @@ class Project:
     @contextlib.asynccontextmanager
     async def serving(self, machine, **settings):
         settings = {"data_dir": self.data_dir, "http_server_port": None, **self._ports, **settings}
-        async with txraft.serve(machine, servers=f"127.0.0.1:{self._ports['rpc_port']}", **settings) as server:
+        async with txraft.serve(machine, servers=self.server_id, **settings) as server:
             yield server
 
     def kept(self):

@@ -45,13 +45,14 @@ class Shop(Machine):
 ROW = "@dataclass\nclass Row:\n    value: models.Edited"
 SUBCLASS = "@dataclass\nclass Base:\n    pass\n\n@dataclass\nclass Sub(Base):\n    value: models.Edited"
 TABLE = 'db: Database = Database("CREATE TABLE t (value)")', 'self.db.execute("INSERT INTO t VALUES (?)", (value,))'
+OLD_PUT = "self.jobs.put(0); self.jobs._jobs[1].payload = value"  # Earlier revisions accept any payload.
 PLACES = {
     "a row read with into": (ROW, *TABLE, 'self.db.execute("SELECT value FROM t", into=Row) == [Row(value)]'),
     "a row found by its value": ("", *TABLE, 'bool(self.db.execute("SELECT 1 FROM t WHERE value = ?", (value,)))'),
     "dict[str, Any]": ("", "kept: dict[str, Any]", "self.kept['it'] = value", "same(self.kept['it'], value)"),
     "a bare list": ("", "kept: list", "self.kept.append(value)", "same(self.kept[0], value)"),
     "a subclass": (SUBCLASS, "kept: list[Base]", "self.kept.append(Sub(value))", "same(self.kept[0].value, value)"),
-    "Jobs[Any]": ("", "jobs: Jobs[Any]", "self.jobs.put(value)", "same(self.jobs._jobs[1].payload, value)"),
+    "Jobs[Any]": ("", "jobs: Jobs[Any]", OLD_PUT, "same(self.jobs._jobs[1].payload, value)"),
     "an annotated attribute": ("", "kept: list[models.Edited]", "self.kept.append(value)", "self.kept == [value]"),
 }
 SAME = "def same(stored, value):\n    return stored == value and repr(stored).count('=') == repr(value).count('=')\n"
@@ -88,6 +89,14 @@ def deployed(machine, log):
     return log
 
 
+def edit_refusal(log, is_active=False, is_restore=False):
+    try:
+        log.replica.require_sound_edit(is_active, is_restore)
+    except WrongVersion as error:
+        return str(error)
+    return ""
+
+
 def next_upgrade(log):
     return log.replica.next_upgrade(Feature.EXACT_TYPED_STATE, True)
 
@@ -118,10 +127,12 @@ def test_a_stored_value_keeps_its_meaning_unless_the_edit_is_named(project, edit
     except WrongVersion as error:
         complaint = str(error)
 
+    if not complaint:
+        log.replica.restore(snapshot)
+        complaint = edit_refusal(log)
     if complaint:
         assert "Edited" in complaint and (is_annotated or not edit.is_harmless)
     else:
-        log.replica.restore(snapshot)
         assert log.ask(new.has_it)
 
 
@@ -143,7 +154,8 @@ def test_the_refusal_names_the_members_and_the_easy_remedy_first(release):
     assert restored(release(enum("DRAFT OPEN PAID")), log).replica.meaning_refusal == (
         "stored values could change their meaning: the value of `Edited.OPEN` now belongs to `Edited.DRAFT`; the value "
         "of `Edited.PAID` now belongs to `Edited.OPEN`. It is enough to add new members at the end, or to keep the old "
-        "values explicitly, and to keep a tuple's fields in their order. Otherwise write a migration, which must "
+        "values explicitly, and to keep a tuple's fields in their order. If an enum only holds settings, and nothing "
+        "stores it, replace it with plain constants. Otherwise write a migration, which must "
         "convert the stored values itself: get the old class with `raftctl copy-code shop:Shop --config RAFT_CONF`; "
         "see docs/deploy.md#change-an-enum-or-a-named-tuple"
     )
@@ -201,16 +213,60 @@ def test_an_enum_that_a_helper_module_makes_is_recorded(project, release):
     assert [*recorded_in(log.replica.active.schema).meanings] == ["Made"]
 
 
-def test_a_nested_enum_is_recorded_and_namesakes_are_skipped(release):
+def test_a_nested_enum_is_recorded_and_namesakes_are_kept_apart_for_release_0_14(release):
     namesake = "class Edited(Enum):\n    A = 1\nclass Order:\n    class Kind(Enum):\n        B = 1"
     log = Log(release(enum("OPEN PAID"), top=namesake))
     assert [*recorded_in(log.replica.active.schema).meanings] == ["Order.Kind"]
+    assert [*recorded_in(log.replica.active.schema).module_meanings] == ["models:Edited", "shop:Edited"]
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "moved"),
+    [
+        (
+            {"orders": "OPEN PAID", "users": "NEW BANNED"},
+            {"orders": "DRAFT OPEN PAID", "users": "NEW BANNED"},
+            "orders",
+        ),
+        ({"orders": "OPEN PAID", "bills": "PAID OPEN"}, {"orders": "PAID OPEN", "bills": "PAID OPEN"}, "orders"),
+        ({"orders": "OPEN PAID", "bills": "PAID OPEN"}, {"sales": "OPEN PAID LOST", "invoices": "PAID OPEN"}, ""),
+        ({"orders": "OPEN PAID", "users": "NEW BANNED"}, {"sales": "DRAFT OPEN PAID", "users": "NEW BANNED"}, "sales"),
+        ({"orders": "OPEN PAID"}, {"orders": "DRAFT OPEN PAID", "users": "NEW BANNED"}, "orders"),
+        ({"orders": "OPEN PAID"}, {"orders": "OPEN PAID LOST VOID", "bills": "DRAFT OPEN PAID"}, ""),
+        ({"orders": "OPEN PAID", "bills": "PAID OPEN"}, {"orders": "OPEN PAID"}, ""),
+    ],
+    ids=["inserted", "like its namesake", "moved", "moved and inserted", "first namesake", "similar namesake", "last"],
+)
+def test_enums_with_one_name_are_told_apart(project, release, old, new, moved):
+    def with_statuses(modules):
+        project.write({f"{name}.py": enum(members, "Status") for name, members in modules.items()})
+        return release("", top=f"import {', '.join(modules)}")
+
+    log = Log(with_statuses(old))
+    found = restored(with_statuses(new), log).replica.meaning_refusal
+    assert f"`{moved}:Status.OPEN` now belongs to" in found if moved else not found
+
+
+def test_an_enum_in_a_module_that_only_a_function_imports_is_checked(project, release):
+    def importing(members):
+        project.write({"late.py": "import enum\n" + enum(members, "Status")})
+        return release("def shared():\n    import late\n")
+
+    log = Log(importing("OPEN PAID"))
+    assert restored(importing("OPEN PAID LOST"), log).replica.meaning_refusal == ""
+    assert "`late:Status.PAID` now belongs to" in restored(importing("PAID OPEN"), log).replica.meaning_refusal
+
+
+def test_an_enum_of_settings_can_be_replaced_by_constants(release):
+    log = Log(release(enum("RETRIES=5 PAGE_SIZE=10")))
+    assert "plain constants" in restored(release(enum("RETRIES=10 PAGE_SIZE=50")), log).replica.meaning_refusal
+    deployed(release("class Edited:\n    RETRIES = 10\n    PAGE_SIZE = 50"), log)
 
 
 def test_a_struct_with_an_undefined_annotation_may_change(release):
     struct = "import msgspec\nclass Reply(msgspec.Struct):\n    {}: 'Undefined'"
     log = stored_by(release(enum("OPEN PAID"), top=struct.format("old")))
-    assert [*restored(release(enum("OPEN PAID"), top=struct.format("new")), log).replica.class_warnings()] == []
+    assert edit_refusal(restored(release(enum("OPEN PAID"), top=struct.format("new")), log)) == ""
 
 
 def test_a_class_whose_annotations_show_everything_has_no_record(release):
@@ -251,6 +307,110 @@ def test_a_migration_may_renumber_and_its_result_is_recorded(project, release):
     log.append(next_upgrade(log))
     assert log.replica.meaning_refusal == ""
     assert "Edited.OPEN" in restored(release(enum("OPEN DRAFT PAID"), version=2), log).replica.meaning_refusal
+
+
+# -- a migration that overlooks an enum
+
+ROWS = "a row found by its value"
+
+
+@pytest.fixture
+def migrating(project, release):
+    """Returns a function that deploys a release with an inserted member, whose migration has this body."""
+    log = stored_by(release(enum("OPEN PAID"), ROWS))
+    project.write({"models_v1.py": enum("OPEN PAID"), "shop_v1.py": shop(ROWS).replace("models", "models_v1")})
+    project.write({"users.py": enum("NEW PAID")})
+
+    def deploy(body, top="", members="DRAFT OPEN PAID"):
+        method = f"    @migration\n    def convert(self, old: shop_v1.Shop) -> None:\n        {body}\n"
+        return restored(release(enum(members), ROWS, 2, f"import shop_v1\n{top}", method), log)
+
+    return deploy
+
+
+ORDER = "@dataclass\nclass Order:\n    status: Edited = Edited.OPEN"
+
+
+@pytest.mark.parametrize(
+    ("body", "top", "is_refused"),
+    [
+        ("pass", "", True),
+        ("'Edited'  # Edited", "", True),
+        ("users.Edited, models.Enum", "import users", True),
+        ("Order().status", ORDER, True),
+        ("helper()", "def helper():\n    return shop_v1.Shop.version", True),
+        ("Edited.PAID", "", False),
+        ("[models.Edited[it] for it in ()]", "", False),
+        ("models_v1.Edited", "import models_v1", False),
+        ("Status", "Status = Edited", False),
+        ("MAPPING[1]", "MAPPING = {1: Edited.OPEN}", False),
+        ("models.shared()", "", False),
+        ("self.store()", "", False),
+        ("helper(1)", "import functools\n@functools.cache\ndef helper(n):\n    return helper(n - 1) or Edited", False),
+        ("Fixer().run()", "class Fixer:\n    def run(self):\n        return Edited", False),
+        ("import models as m; m.Edited", "", False),
+    ],
+)
+def test_a_migration_must_refer_to_a_renumbered_enum(migrating, body, top, is_refused):
+    found = edit_refusal(migrating(body, top), is_active=True)
+    assert ("Edited.PAID` now belongs to" in found, bool(found)) == (is_refused, is_refused)
+
+
+@pytest.mark.parametrize(
+    ("top", "line"), [("", "_ = Edited"), ("del Edited", "from models import Edited; _ = Edited")], ids=["", "import"]
+)
+def test_the_line_in_the_refusal_accepts_the_edit(migrating, top, line):
+    assert edit_refusal(migrating("pass", top), is_active=True) == (
+        "stored values could change their meaning: the value of `Edited.OPEN` now belongs to `Edited.DRAFT`; the value "
+        "of `Edited.PAID` now belongs to `Edited.OPEN`, and Shop.convert doesn't refer to that enum. Keep the old "
+        "values, or convert the stored ones in that method. If none needs converting, accept the edit with this line "
+        f"in the method: `{line}`; see docs/deploy.md#change-an-enum-or-a-named-tuple"
+    )
+    assert edit_refusal(migrating(line, top), is_active=True) == ""
+
+
+def test_a_migration_is_not_judged_for_an_appended_member_in_a_restore_or_once_it_has_run(migrating):
+    assert edit_refusal(migrating("pass", members="OPEN PAID LOST"), is_active=True) == ""
+    log = migrating("pass")
+    assert edit_refusal(log, is_active=True, is_restore=True) == ""
+    assert log.migrate() == ""
+    log.replica = log.replayed(log.replica.running_class)
+    assert edit_refusal(log) == ""
+
+
+# -- a renamed field
+
+NOTE = "import dataclasses, msgspec\n{head}\n    {field}: str = ''\ndef shared():\n    return {value}\n"
+DATACLASS = "@dataclasses.dataclass\nclass Note:"
+
+
+@pytest.mark.parametrize(
+    ("head", "value", "is_refused"),
+    [
+        (DATACLASS, "Note('x')", True),
+        (DATACLASS, "[{'a': (1, Note('x'))}]", True),
+        ("class Box(msgspec.Struct, gc=False):\n    it: object\n" + DATACLASS, "Box(Note('x'))", True),
+        ("class Note(msgspec.Struct):", "Note('x')", True),
+        (DATACLASS, "(it := [], it.append(it))", False),
+    ],
+)
+def test_a_renamed_field_is_refused_only_if_the_state_holds_such_a_record(release, head, value, is_refused):
+    log = stored_by(release(NOTE.format(head=head, field="text", value=value)))
+    log = restored(release(NOTE.format(head=head, field="body", value=value)), log)
+    text = "`Note.body` is new instead of `text`, and would have its default in each stored record, such as those in "
+    for is_restore in (False, True):
+        found = edit_refusal(log, is_restore=is_restore)
+        assert found.startswith(f"{text}Shop.kept.") if is_refused else not found
+    assert (edit_refusal(log, is_active=True), [*log.replica.class_warnings()]) == ("", [])
+
+
+def test_a_renamed_field_of_a_record_with_a_namesake_is_refused(release):
+    def with_field(name):
+        return release(NOTE.format(head=DATACLASS, field=name, value="Note('x')"), top=top)
+
+    top = "Real = Note\n@dataclass\nclass Note:\n    text: str"
+    log = stored_by(with_field("text"))
+    assert "`models:Note.body` is new instead of `text`" in edit_refusal(restored(with_field("body"), log))
 
 
 # -- a migration that would never run

@@ -90,12 +90,13 @@ def _is_limit(machine: Any, name: str) -> bool:
 
 
 def _require_enums_converted(migration: Migration) -> None:
-    # The new code may import the copy, whose classes would then seem to be unchanged.
-    shared = {*hidden_classes(migration.old).values()} & {*hidden_classes(migration.new).values()}
     olds, news = (
-        {key: kind for key, kind in hidden_classes(each).items() if family_of(kind) == ENUM and kind not in shared}
+        {key: kind for key, kind in hidden_classes(each).items() if family_of(kind) == ENUM}
         for each in (migration.old, migration.new)
     )
+    # The new code may import the copy, whose enums must be compared with their successors, and not with themselves.
+    successors = {kind.__qualname__ for kind in news.values() if kind not in olds.values()}
+    news = {key: kind for key, kind in news.items() if kind not in olds.values() or kind.__qualname__ not in successors}
     after: Meanings = {key: meaning_of(kind) for key, kind in news.items()}
     before = aligned({key: meaning_of(kind) for key, kind in olds.items()}, after)
     olds = dict(zip(before, olds.values(), strict=True))
@@ -155,7 +156,9 @@ def require_same_fields(lineage: Lineage, active: Mapping[str, Schema], state: M
     :raises UnfitClass: a stored record would lose a field's value, or have no value for a field.
     """
     edited = lost_fields(machine := lineage.class_for(active), active)
-    bases, types = {base for kind in edited for base in kind.__mro__}, image_of(machine).types
+    # An instance of a subclass may hold anything in its own fields.
+    bases = {base for kind in hidden_classes(machine).values() for base in kind.__mro__[1:]}
+    types = image_of(machine).types
     for name, value in state.items() if edited else ():
         may_hold = has_untyped([types[name]]) or bases.intersection(classes_in([types[name]]))
         for kind in (each for each in _classes_within(value) if each in edited) if may_hold else ():

@@ -108,8 +108,9 @@ class _Source:
         self._visiting: set[ast.AST] = set()
 
     def trees_with(self, words: set[str]) -> list[ast.Module]:
-        """Return the syntax trees of the modules that contain one of these words."""
-        return [self._tree(name) for name, data in self._data.items() if any(it.encode() in data for it in words)]
+        """Return the syntax trees of the modules that define a machine class or contain one of these words."""
+        names = {name for name, data in self._data.items() if any(it.encode() in data for it in words)}
+        return [*map(self._tree, names | self._trees.keys())]
 
     def _tree(self, module: str) -> ast.Module:
         if module not in self._trees:

@@ -42,7 +42,7 @@ class _Search:
         self.names: set[str] = set()
         self._owners = owners
         self._unresolved = set[str]()
-        self._seen: dict[int, object] = {}
+        self._seen: dict[int, Any] = {}
 
     def run(self, method: object) -> list[type]:
         """Return the classes that are reachable from a function."""
