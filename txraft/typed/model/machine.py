@@ -44,7 +44,7 @@ ENTRY_ATTRIBUTES = ("now", "elapsed", "random")
 _OWNER = "txraft owner"
 """The key in a part's `vars` that holds its owner. The space keeps it from clashing with a user's attribute."""
 DECLARED_TYPE = "txraft type"
-"""A key in a machine's `vars`. It holds a `DeclaredType`, unless the machine's type arguments are unknown."""
+"""A key in a built-in part's `vars`. It holds a `DeclaredType`, unless the part's type arguments are unknown."""
 IN_PACK = "txraft call"
 """The key in a machine's `vars` that holds the running call's 0-based position in its pack (a multi-call entry)."""
 TAKES_PARTS = "txraft takes parts"
@@ -474,11 +474,11 @@ class DeclaredType:
 
 def _record_types(made: Machine, kind: Any, is_complete: bool = True) -> None:
     """
-    Set `DECLARED_TYPE` in a machine and in its parts.
+    Set `DECLARED_TYPE` in each built-in part of a machine, and in the machine itself if it is one.
 
     :param is_complete: False for a plain object of a generic class, whose type arguments only a type checker may know.
     """
-    if is_complete or not getattr(kind, "__parameters__", ()):
+    if extends_builtin_part(type(made)) and (is_complete or not getattr(kind, "__parameters__", ())):
         vars(made)[DECLARED_TYPE] = DeclaredType(kind)
     for name, inner in part_types(kind).items():
         _record_types(vars(made)[name], inner, is_complete)
