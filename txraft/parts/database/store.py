@@ -279,8 +279,8 @@ class Store:
         self._max_bytes = max_bytes
         if self._connection is not None and self._connection.rules.revision != self._part._txraft_revision:
             # Reconnect to apply the new revision's rules. A connection can't restore a built-in function once it has
-            # been overridden.
-            self.install(self.detach())
+            # been overridden. Keep the sums, since this follows each restore of an earlier revision's snapshot.
+            self.install(Content(self._flushed().pages, self._sums.to_save()))
         if self._connection is not None:
             with self._guarded():
                 self._transaction.limit(self.connection, self.max_bytes)
