@@ -66,8 +66,8 @@ RULES = {
     "parts.database.sums": "errors machine_extras parts.database",
     "parts.database.values": "errors parts.database.revision_rules typed.values",
     "parts.jobs": "Machine command helper query client.Remote errors parts typed.calls.narrowing "
-    "typed.calls.round_trip typed.model.hooks typed.model.parts typed.model.revisions typed.values.encoding "
-    "typed.values.records",
+    "typed.calls.round_trip typed.calls.untyped typed.model.hooks typed.model.machine typed.model.parts "
+    "typed.model.revisions typed.values.encoding typed.values.records",
     "kv": "errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",
     "kv.store": "errors interfaces machine_extras sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed user_code.libraries util",

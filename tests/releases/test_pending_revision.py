@@ -1,13 +1,11 @@
 """
-Ordinary operations work while a revision of txraft's parts waits for the last member's upgrade.
+Ordinary operations work while a cluster has the previous release's revisions of txraft's parts.
 
-That member runs the previous release. The others run a copy of this one with a higher revision, because not every
-release has a new one.
+Revision 13 begins only with a higher version of the user's class, and only if no member runs the previous release.
 """
 
 import json
 import runpy
-import shutil
 
 import pytest
 
@@ -15,18 +13,16 @@ import txraft
 from tests.support.processes import DEADLINE_S, RAFTCTL, ROOT, TWISTD, run, wait_until
 from tests.support.releases import PREVIOUS, check_out
 from tests.support.rollouts import KEPT, SCHEMA, Release, UpgradingCluster, shop
-from txraft.parts import Database, Jobs, Locks, Schedule
 
 pytestmark = [pytest.mark.long, pytest.mark.process, pytest.mark.cold]
-
-REVISION = 1 + max(part._txraft_revision for part in (Database, Jobs, Locks, Schedule))
 
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
 WITH_COLUMN = SCHEMA.replace("price TEXT", "price TEXT, note TEXT")
 TOP = """
 import dataclasses
+from decimal import Decimal
 from txraft import migration
-from txraft.parts import Jobs, Locks, Schedule
+from txraft.parts import InvalidStatement, Jobs, Locks, Schedule
 
 @dataclasses.dataclass(frozen=True)
 class Receipt:
@@ -37,12 +33,27 @@ SUBCLASS = """
 class GiftReceipt(Receipt):
     message: str = "enjoy"
 """
-MEMBERS = """
+MEMBERS = '''
 receipt: Receipt | None
 mails: Jobs[str]
 locks: Locks
 schedule: Schedule
-"""
+bills: Jobs[dict]
+
+def surcharge(self) -> int:
+    """Return 10 if SQL refuses a Decimal, plus 100 if a queue does."""
+    total = 0
+    try:
+        self.db.execute("SELECT ?", (Decimal(1),))
+    except InvalidStatement:
+        total += 10
+    try:
+        self.bills.put({"price": Decimal(1)})
+    except TypeError:
+        total += 100
+    return total
+
+'''
 MIGRATION = """
 @migration
 def from_version_2(self, old: shop_v2.Shop) -> None:
@@ -54,32 +65,15 @@ def release_with(price=3, version=1, schema=SCHEMA, has_subclass=False, has_migr
     after = f"self.receipt = {'Gift' * has_subclass}Receipt(name); self.mails.put(name)"
     top = TOP + SUBCLASS * has_subclass + "import shop_v2" * has_migration
     members = f"{MEMBERS}version = {version}{MIGRATION * has_migration}"
-    source = shop(f"price = {price}", top, after=after, members=members, sql=True)
+    source = shop(f"price = {price} + self.surcharge()", top, after=after, members=members, sql=True)
     return Release({"app/shop.py": source, "app/schema.sql": schema})
-
-
-def copy_with_new_revision(directory):
-    """Copy this release into a directory, and raise the revision of its `Jobs` to `REVISION`."""
-    shutil.copytree(ROOT / "txraft", directory / "txraft")
-    path, line = directory / "txraft/parts/jobs/state.py", "_txraft_revision = {}\n".format
-    source = path.read_text()
-    assert line(Jobs._txraft_revision) in source
-    path.write_text(source.replace(line(Jobs._txraft_revision), line(REVISION)))
-    return directory
 
 
 class MixedCluster(UpgradingCluster):
     def __init__(self, directory, stack, release):
         (checkout := directory / "earlier").mkdir()
         check_out(PREVIOUS, checkout)
-        self._later = copy_with_new_revision(directory / "later")
         super().__init__(directory, stack, release, 3, SETTINGS, checkout)
-
-    def upgrade(self, host):
-        host.stop()
-        host.checkout = self._later
-        host.start()
-        wait_until(host.serves, "the upgraded server serves")
 
     def active_revision(self):
         versions = json.loads(self.hosts[0].get("/v1/status")[1])["machine"]["version"]
@@ -103,13 +97,11 @@ def begin_upgrade(cluster):
 
 
 def finish_upgrade(cluster):
-    """Check that the revision is still pending, and that it becomes active with all data intact."""
+    """Upgrade the last server, and check that all data is intact, and that this begins no refusal."""
     assert cluster.outcome() == KEPT
-    assert cluster.active_revision() < REVISION
     cluster.upgrade(cluster.hosts[-1])
-    wait_until(lambda: cluster.active_revision() == REVISION, "the revision is active")
-    cluster.order()
-    assert cluster.outcome() == KEPT
+    [price] = cluster.order()
+    assert (int(price) < 10, cluster.active_revision(), cluster.outcome()) == (True, 12, KEPT)
 
 
 def raftctl(host, *arguments):
@@ -120,16 +112,13 @@ def raftctl(host, *arguments):
 
 def check_config(host):
     command = [*TWISTD, "raftcore", "--config", "../raft.conf", "--set", "state_machine=shop:Shop", "--check-config"]
-    return run(["env", f"PYTHONPATH={host.checkout}", *command], host.directory / "app")
+    return run(["env", f"PYTHONPATH={host.checkout or ROOT}", *command], host.directory / "app")
 
 
-def test_the_leader_says_that_it_waits_for_txraft_and_not_for_a_new_version(cluster):
-    first = cluster.hosts[0]
-    begin_upgrade(cluster)
-    raftctl(first, "transfer", first.server_id)
-    wait_until(
-        lambda: "A new version of txraft's built-in parts waits for" in first.raftctl("why").stdout, "it says so"
-    )
+def migrate(cluster, **changes):
+    for host in cluster.hosts:
+        assert run([*RAFTCTL, "copy-code", "shop:Shop"], host.directory / "app").returncode == 0
+    cluster.rolling_restart(release_with(version=3, schema=WITH_COLUMN, has_migration=True, **changes))
 
 
 def test_a_class_with_a_new_column_is_refused_until_its_script_has_run(cluster):
@@ -177,10 +166,24 @@ def test_a_new_version_and_a_migration_become_active_without_the_revision(cluste
     begin_upgrade(cluster)
     cluster.rolling_restart(release_with(price=4, version=2, schema=WITH_COLUMN))
     assert cluster.order() == {"4"}
-    for host in cluster.hosts:
-        assert run([*RAFTCTL, "copy-code", "shop:Shop"], host.directory / "app").returncode == 0
-    cluster.rolling_restart(release_with(price=5, version=3, schema=WITH_COLUMN, has_migration=True))
+    migrate(cluster, price=5)
     wait_until(lambda: cluster.order(1) == {"5"}, "the migration")
     assert "migrated" in raftctl(cluster.hosts[0], "sql", "SELECT note FROM orders WHERE id = 1")
     finish_upgrade(cluster)
     assert cluster.logged_alarms() == []
+
+
+@pytest.mark.parametrize("has_migration", [False, True], ids=["version", "migration"])
+def test_the_refusals_begin_with_the_first_version_after_the_upgrade(cluster, has_migration):
+    begin_upgrade(cluster)
+    cluster.rolling_restart(second := release_with(price=4, version=2, schema=WITH_COLUMN))
+    finish_upgrade(cluster)
+    cluster.crash(second)
+    assert cluster.order() == {"4"}
+    if has_migration:
+        migrate(cluster, price=5)
+    else:
+        cluster.rolling_restart(release_with(price=5, version=3, schema=WITH_COLUMN))
+    wait_until(lambda: cluster.order(1) == {"115"}, "the refusals")
+    cluster.crash(cluster.hosts[0].release)
+    assert (cluster.outcome(), cluster.active_revision(), cluster.logged_alarms()) == (KEPT, 13, [])
