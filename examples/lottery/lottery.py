@@ -1,4 +1,4 @@
-"""A lottery with a bug: each server draws its own winner. Find it with `raftctl simulate --machine lottery:plugin`"""
+"""A lottery with a bug: a restart forgets the round. Find it with `raftctl simulate --machine lottery:plugin`"""
 
 import random
 
@@ -14,29 +14,29 @@ class Lottery:
     def __init__(self):
         self.tickets = []
         self.winners = []
+        self.round = 0
 
     def apply(self, first_index, commands, time_ms):
-        return [self.carry_out(index, command) for index, command in enumerate(commands, first_index)]
+        return [self.carry_out(command) for command in commands]
 
-    def carry_out(self, index, command):
+    def carry_out(self, command):
         if command != b"draw":
             self.tickets.append(command)
             return len(self.tickets)
         if not self.tickets:
             return None
-        winner = self.draw(index)
+        self.round += 1
+        # Each server has the same seed, so each draws the same winner.
+        winner = random.Random(self.round).choice(self.tickets)
         self.tickets.remove(winner)
         self.winners.append(winner)
-        return winner
-
-    def draw(self, index):
-        # The bug: other servers draw other winners. So does this server when it repeats the command after a restart.
-        return random.choice(self.tickets)
+        return b"round %d: %s" % (self.round, winner)
 
     def query(self, request):
         return list(self.winners)
 
     def snapshot(self):
+        # The bug: `round` is missing, so a server that loads a snapshot starts again at round 1.
         return [b" ".join(self.tickets), b" ".join(self.winners)]
 
     def restore(self, chunks):

@@ -108,7 +108,9 @@ def test_the_documented_bug_is_found_as_the_page_shows():
 
 
 def without_particulars(line: str) -> str:
-    return re.sub(r"b'\w+' on s\d( after restart \d+)?", "NAME on SERVER", re.sub(r"(index|seed) \d+", r"\1 N", line))
+    return re.sub(
+        r"b'round \d+: \w+' on s\d( after restart \d+)?", "NAME on SERVER", re.sub(r"(index|seed) \d+", r"\1 N", line)
+    )
 
 
 @pytest.mark.long
