@@ -48,7 +48,8 @@ class Shop(Machine):
     @command
     def diverge(self, pid: int) -> None:
         """Store another value on the server with this process id."""
-        self.db.execute("UPDATE orders SET amount = ? WHERE id = 0", (int(os.getpid() == pid),))
+        amount = int(os.getpid() == pid)  # deterministic
+        self.db.execute("UPDATE orders SET amount = ? WHERE id = 0", (amount,))
 
     @command
     def run(self, sql: str, parameters: list[int]) -> None:

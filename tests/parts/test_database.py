@@ -66,7 +66,7 @@ class Open(Machine):
     @query
     def recurse(self) -> None:
         # To make a new generator is the deepest of SQLite's callbacks.
-        vars(self).pop("random", None)
+        vars(self).pop("random", None)  # deterministic
         self.db.execute("SELECT random()")
         self.recurse()
 

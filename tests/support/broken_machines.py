@@ -1,4 +1,8 @@
-"""State machines with one planted bug each, and a plugin for each of them; `sound` has none."""
+"""
+State machines with one planted bug each, and a plugin for each of them; `sound` has none.
+
+The comment `# deterministic` gets a bug past the source check, so that the simulation has to find it.
+"""
 
 from __future__ import annotations
 
@@ -50,14 +54,14 @@ class Guests:
 
 class Random(Guests):
     def pick(self) -> str:
-        return random.choice(self.names)
+        return random.choice(self.names)  # deterministic
 
 
 class NotesRandom(Guests):
     """The answers are right, but the state differs between servers."""
 
     def carry_out(self, kind: str, name: str = "") -> object:
-        random.shuffle(self.names)
+        random.shuffle(self.names)  # deterministic
         return super().carry_out("come" if kind == "pick" else kind, name or "ann")
 
 
@@ -65,7 +69,7 @@ class SetOrder(Guests):
     """The states are equal in one process. Only another hash seed shows the bug."""
 
     def pick(self) -> str:
-        return next(iter(set(self.names)))
+        return next(iter(set(self.names)))  # deterministic
 
 
 class QueryOfASet(Guests):
@@ -163,7 +167,7 @@ class OneResultTooFew(Guests):
 
 class QueryChangesState(Guests):
     def query(self, request: bytes) -> object:
-        return self.names.pop() if self.names else ""
+        return self.names.pop() if self.names else ""  # deterministic
 
 
 class IsFull(Guests):
@@ -172,7 +176,7 @@ class IsFull(Guests):
 
 class TextInSnapshot(Guests):
     def snapshot(self) -> Sequence[bytes]:
-        return ["text"]  # type: ignore[list-item]
+        return ["text", *self.names]  # type: ignore[list-item]
 
 
 @implementer(IStateMachinePlugin, ISimulatedPlugin)

@@ -19,7 +19,7 @@ class Stock(Machine):
     @command
     def cause(self, fault: str, pid: int) -> None:
         self.db.execute(FILL, (1, 1))
-        if os.getpid() != pid:
+        if os.getpid() != pid:  # deterministic
             return
         store = vars(self.db)["txraft store"]
         if fault == "wrong sum":

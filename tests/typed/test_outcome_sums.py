@@ -17,7 +17,7 @@ from txraft.typed.calls.packs import encode_pack
 from txraft.typed.calls.prefixes import FLOOR
 from txraft.typed.state_machine import TypedStateMachine
 
-SCRIPT = []
+SCRIPT = []  # deterministic
 
 
 def act():

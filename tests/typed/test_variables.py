@@ -14,7 +14,8 @@ from txraft.testing import InMemory
 from txraft.typed.lint import variables
 from txraft.typed.lint.variables import Variables
 
-COUNTING = bank("self.total = next(ids)", "import itertools\nids = itertools.count(1)")
+COUNTING = bank("self.total = next(ids)  # deterministic", "import itertools\nids = itertools.count(1)")
+"""The comment satisfies the source check. It doesn't silence the warning, because its line doesn't bind `ids`."""
 FORGETS = "bank.py:3: ids has changed, but isn't part of the state, so a restart forgets the change; declare it as an"
 
 

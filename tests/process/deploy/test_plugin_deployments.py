@@ -81,7 +81,7 @@ def test_a_standby_gives_the_old_result_although_its_class_has_moved(start):
 
 
 def test_raftctl_check_says_whether_the_snapshots_differ(start):
-    cluster = start(release("price = os.getpid()"), 3)
+    cluster = start(release("price = os.getpid()  # deterministic"), 3)
     assert "Replicas: equal at" in cluster.hosts[0].raftctl("check").stdout
     cluster.order()
     checked = cluster.hosts[0].raftctl("check")

@@ -210,7 +210,7 @@ def test_stale_bytecode_does_not_pass_for_the_source(running, is_edited_again):
 
 @pytest.mark.parametrize("price", ["5", pytest.param("0", marks=SOAK)], ids=["other results", "exceptions"])
 def test_the_state_of_servers_with_another_environment_does_not_pass_for_the_past(running, price):
-    files = {"app/shop.py": shop('price = int(os.environ["PRICE"])')}
+    files = {"app/shop.py": shop('price = int(os.environ["PRICE"])  # deterministic')}
     cluster = running(Release(files, environment={"PRICE": "3"}), 3)
     last = cluster.hosts[-1]
 

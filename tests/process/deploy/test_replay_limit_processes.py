@@ -27,7 +27,7 @@ class Shop(Machine):
 
     @command
     def order(self) -> int:
-        self.prices.append(int(os.environ.get("PRICE", 0)))
+        self.prices.append(int(os.environ.get("PRICE", 0)))  # deterministic
         return len(self.prices)
 
     @command
@@ -37,7 +37,7 @@ class Shop(Machine):
 
     @command
     def sell(self) -> int:
-        self.sold.append(self.free.pop())
+        self.sold.append(self.free.pop())  # deterministic
         return self.sold[-1]
 
     @command

@@ -25,7 +25,7 @@ from txraft import Machine, command, query
 @dataclass
 class Order:
     item: str
-    id: UUID = field(default_factory=uuid4)
+    id: UUID = field(default_factory=uuid4)  # deterministic
 
 @dataclass
 class Customer:
@@ -44,7 +44,7 @@ class Shop(Machine):
 
     @command
     def open(self) -> None:
-        self.opened = time.time()
+        self.opened = time.time()  # deterministic
 
     @command
     def read_price(self) -> None:

@@ -11,7 +11,7 @@ from tests.support.snapshot_formats import FORMATS, QUICK_CHECKS, await_timed_ch
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
-FROM_ENVIRONMENT = plugin_shop('price = os.environ["PRICE"]', QUICK_CHECKS)
+FROM_ENVIRONMENT = plugin_shop('price = os.environ["PRICE"]  # deterministic', QUICK_CHECKS)
 SERIAL = """
 def apply(self, first_index, commands, time_ms, apply=Book.apply):
     self.orders["serial"] = 0, str(int(self.orders.get("serial", (0, 0))[1]) + 1)

@@ -10,7 +10,7 @@ from tests.support.rollouts import KEPT, Cluster, Release, shop
 
 pytestmark = [pytest.mark.process, pytest.mark.long]
 
-RIGHT = Release({"app/shop.py": shop('price = int(os.environ["PRICE"])')}, environment={"PRICE": "3"})
+RIGHT = Release({"app/shop.py": shop('price = int(os.environ["PRICE"])  # deterministic')}, environment={"PRICE": "3"})
 WRONG = attrs.evolve(RIGHT, environment={"PRICE": "5"})
 
 

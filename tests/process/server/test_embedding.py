@@ -589,13 +589,11 @@ def test_a_wrong_argument_is_named() -> None:
 
 
 LOGGED = """
-import asyncio, sys, time, txraft
+import asyncio, sys, txraft
 from twisted.logger import globalLogBeginner, textFileLogObserver
 
 class Clock(txraft.Machine):
-    @txraft.command
-    def read(self) -> float:
-        return time.time()
+    read = txraft.query(lambda self: 0)
 
 async def main():
     async with txraft.serve("raft.conf", Clock):
@@ -610,7 +608,7 @@ asyncio.run(main())
 def test_warnings_go_to_the_logging_of_python_unless_that_of_twisted_is_set_up(tmp_path: pathlib.Path) -> None:
     [path] = configure(tmp_path)
     (path.parent / "clock.py").write_text(LOGGED)
-    warning = "clock.py:8: Clock.read uses time.time, which differs between servers; use self.now"
+    warning = "Clock.read has the name '<lambda>'"
     plain, twisted = (run([sys.executable, "clock.py", *more], path.parent) for more in ((), ("twisted",)))
     assert (plain.stdout, plain.stderr.count(warning)) == ("", 1)
     assert (twisted.stdout.count(warning), twisted.stderr) == (1, "")

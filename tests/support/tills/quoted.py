@@ -20,5 +20,5 @@ class Till(Machine):
     def sell(self, number: int, amount: int) -> int:
         self.receipts[number] = price_of(amount)
         if amount and "stamps" in host.SEEN:
-            self.stamp = uuid4().hex
+            self.stamp = uuid4().hex  # deterministic
         return self.receipts[number]

@@ -15,7 +15,7 @@ class Till(Machine):
         if amount > int(host.SEEN.get("limit", 10_000)):
             raise ValueError(amount)
         self.total += amount * int(host.SEEN.get("price", 1))
-        self.stamp = uuid4().hex if "stamps" in host.SEEN else ""
+        self.stamp = uuid4().hex if "stamps" in host.SEEN else ""  # deterministic
         return self.total
 
     @command
