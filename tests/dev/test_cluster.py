@@ -77,13 +77,13 @@ def test_idle_servers_without_a_leader_are_given_up(tmp_path):
     reactor.stop.assert_called_once()
 
 
-def test_a_refused_line_says_that_nothing_runs_and_how_to_allow_it(tmp_path, monkeypatch):
+def test_a_refused_line_says_how_to_allow_it(tmp_path, monkeypatch):
     (tmp_path / "wall_clock.py").write_text(
         "import time\nfrom txraft import Machine, command\n\nclass Clock(Machine):\n"
         "    @command\n    def read(self) -> float:\n        return time.time()\n"
     )
     monkeypatch.syspath_prepend(tmp_path)
-    with pytest.raises(ConfigError, match=r"^wall_clock.py:7: .* self.now\nNo server was started.*`# deterministic`"):
+    with pytest.raises(ConfigError, match=r"^wall_clock.py:7: .* self.now\nCorrect the code, or .*`# deterministic`"):
         find_checked("wall_clock:Clock")
 
 

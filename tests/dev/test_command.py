@@ -226,7 +226,7 @@ def test_a_command_that_reads_the_clock_is_refused_with_its_line(
     monkeypatch.syspath_prepend(tmp_path)
     assert main(["dev", "--machine", "hasty:Bank", "--dir", str(tmp_path / "cluster")]) == 1
     assert re.fullmatch(
-        r"raftctl: hasty.py:\d+: Bank.deposit uses time.time, .*; use self.now\nNo server was started\. .*\n",
+        r"raftctl: hasty.py:\d+: Bank.deposit uses time.time, .*; use self.now\nCorrect the code, or .*\n",
         capsys.readouterr().err,
     )
     assert not (tmp_path / "cluster").exists()

@@ -1,4 +1,4 @@
-"""Methods under decorators: which one runs, which exception arrives, and what the warnings say."""
+"""Methods under decorators: which one runs, which exception arrives, and what warnings and refusals say."""
 
 import dataclasses
 import datetime as dt
@@ -9,16 +9,16 @@ import time
 import pytest
 from prometheus_client import Histogram
 
+from tests.support.source_findings import findings
 from tests.support.typed_log import Log
 from txraft import Machine, command, helper, migration, query
 from txraft.admin.cli.raftctl import main
 from txraft.client import stale
 from txraft.client.driver import Methods
 from txraft.dev.command import find_checked
-from txraft.errors import ConfigError
+from txraft.errors import ConfigError, UnsafeCode
 from txraft.parts import Jobs, on_failed
 from txraft.testing import InMemory, simulate
-from txraft.typed.lint.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.schemas import schema_of
 
@@ -109,10 +109,10 @@ def test_an_exception_keeps_its_class_and_the_librarys_clock_is_no_mistake(decor
         for method in shop.below, shop.above, stale(shop.above), shop.helping:
             with pytest.raises(Refused):
                 method()
-    assert doubts(Shop) == []
+    assert findings(Shop) == doubts(Shop) == []
 
 
-def test_the_warnings_are_those_without_the_decorator(decorator):
+def test_the_findings_are_those_without_the_decorator(decorator):
     def shop_with(decorator):
         class Shop(Machine):
             at: float
@@ -133,31 +133,36 @@ def test_the_warnings_are_those_without_the_decorator(decorator):
 
         return Shop
 
-    plain = doubts(shop_with(lambda function: function))
-    assert (len(plain), doubts(shop_with(decorator))) == (3, plain)
+    plain = findings(shop_with(lambda function: function))
+    assert (len(plain), findings(shop_with(decorator))) == (3, plain)
 
 
 class Stamps(Machine):
     @command
     @Histogram("stamps", "Stamps", registry=None).time()
     def stamp(self):
-        time.time()
+        return time.time()
 
 
-def test_a_mistake_that_a_decorator_hid_from_release_0_5_only_gets_a_warning(capsys):
-    class Refusing(Stamps):
+def test_the_tools_refuse_a_clock_below_a_librarys_decorator(capsys):
+    name, why = f"{__name__}:Stamps", "Stamps.stamp uses time.time"
+    with pytest.raises(UnsafeCode, match=why):
+        find_checked(name)
+    with pytest.raises(UnsafeCode, match=why):
+        simulate(name, seeds=0)
+    assert main(["simulate", "--machine", name, "--seeds", "0", "--jobs", "1"]) == 1
+    assert why in capsys.readouterr().err
+
+
+def test_a_clock_below_the_users_own_decorator_is_refused():
+    class Shop(Machine):
         @command
         @twice
-        def visible(self, amount: int):
-            time.time()
+        def stamp(self, amount: int):
+            return time.time()
 
-    [warning] = find_checked(name := f"{__name__}:Stamps").doubts()
-    with pytest.warns(UserWarning, match="Stamps.stamp uses time.time"):
-        simulate(name, seeds=0)
-    assert main(["simulate", "--machine", name, "--seeds", "0", "--jobs", "1"]) == 0
-    assert f"warning: {warning}" in capsys.readouterr().out
-    with pytest.raises(ConfigError, match="visible uses time"):
-        require_deterministic(Refusing)
+    [finding] = findings(Shop)
+    assert "Shop.stamp uses time.time" in finding
 
 
 def test_a_clock_for_a_decorator_and_a_cached_function_are_no_mistakes(library):
@@ -174,7 +179,7 @@ def test_a_clock_for_a_decorator_and_a_cached_function_are_no_mistakes(library):
         def settle(self):
             self.price = rounded(self.price)
 
-    assert doubts(Shop) == []
+    assert findings(Shop) == doubts(Shop) == []
 
 
 def test_a_failing_timer_is_reported(decorator):
@@ -199,7 +204,9 @@ def test_a_timer_that_calls_super_hides_no_other(decorator):
         def wake(self):
             super().wake()
 
-    assert doubts(type("Both", (Sweeping, Jobs), {})) == []
+    class Both(Sweeping, Jobs): ...
+
+    assert findings(Both) == doubts(Both) == []
 
 
 # -- names
@@ -272,7 +279,7 @@ def test_a_single_wrong_name_gets_a_warning_and_an_alias_none():
     assert warning.startswith("Till.deposit has the name 'wrapper'")
 
 
-def test_a_hidden_mark_gets_a_warning(library):
+def test_a_hidden_mark_is_refused_if_no_caller_would_notice_and_otherwise_gets_a_warning(library):
     class Shop(Machine):
         jobs: Jobs
 
@@ -294,9 +301,12 @@ def test_a_hidden_mark_gets_a_warning(library):
         @migration
         def convert(self, old: Till): ...
 
-    hidden = {"add_one": "command", "count": "query", "refund": "on_failed", "convert": "migration"}
-    expected = [f"@{mark} has no effect on Shop.{name}" for name, mark in hidden.items()]
+    hidden = {"add_one": "command", "count": "query"}
+    expected = [f"Shop.{name} has @{mark} without effect" for name, mark in hidden.items()]
     assert [each.partition(",")[0] for each in doubts(Shop)] == expected
+    hook, conversion = findings(Shop)
+    assert "Shop.refund has @on_failed without effect" in hook
+    assert "Shop.convert has @migration without effect" in conversion
 
 
 @pytest.mark.parametrize(
@@ -319,11 +329,11 @@ CACHES = [functools.cached_property, functools.cache, lambda method: property(fu
 
 
 def cached_in(machine):
-    return [each.partition(" is cached")[0].rpartition(".")[2] for each in doubts(machine)]
+    return [each.partition(" is cached")[0].rpartition(".")[2] for each in findings(machine)]
 
 
 @pytest.mark.parametrize("cache", CACHES)
-def test_a_cache_of_the_state_gets_a_warning(cache):
+def test_a_cache_of_the_state_is_refused(cache):
     class Shop(Machine):
         RATE = 2
         prices: list[int]
@@ -342,7 +352,7 @@ def test_a_cache_of_the_state_gets_a_warning(cache):
 
         @cache
         def passed_on(self):
-            return vars(self)
+            return str(vars(self))
 
         @cache
         def constant(self):
@@ -352,13 +362,19 @@ def test_a_cache_of_the_state_gets_a_warning(cache):
         def allowed(self):
             return self.prices
 
+        @command
+        def add(self, price: int):
+            self.prices.append(price)
+            if cache is functools.cache:
+                return self.direct(), self.indirect(), self.passed_on(), self.constant(), self.allowed()
+            return self.direct, self.indirect, self.passed_on, self.constant, self.allowed
+
     assert cached_in(Shop) == cached_in(owner_of(Shop)) == ["direct", "indirect", "passed_on"]
 
 
 @pytest.mark.parametrize("cache", CACHES)
-@pytest.mark.parametrize(("frozen", "expected"), [(True, ["count"]), (False, ["count", "tax"])])
-def test_a_cache_in_a_record_gets_a_warning_if_its_fields_can_change(cache, frozen, expected):
-    @dataclasses.dataclass(frozen=frozen, eq=False)
+def test_a_cache_in_a_record_is_refused_if_commands_change_its_fields(cache):
+    @dataclasses.dataclass(eq=False)
     class Order:
         items: list[str]
         cents: int
@@ -373,9 +389,20 @@ def test_a_cache_in_a_record_gets_a_warning_if_its_fields_can_change(cache, froz
 
     class Desk(Machine):
         @command
-        def take(self, order: Order): ...
+        def take(self, order: Order):
+            return (order.count(), order.tax()) if cache is functools.cache else (order.count, order.tax)
 
     class Shop(Desk):
         orders: dict[int, Order]
 
-    assert (cached_in(Desk), cached_in(Shop)) == ([], expected)
+        @command
+        def add(self, number: int, item: str):
+            self.orders[number].items.append(item)
+            return self.take(self.orders[number])
+
+    class Bargaining(Shop):
+        @command
+        def reduce(self, number: int):
+            self.orders[number].cents -= 1
+
+    assert [cached_in(each) for each in (Desk, Shop, Bargaining)] == [[], ["count"], ["count", "tax"]]

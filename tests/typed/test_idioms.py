@@ -22,7 +22,7 @@ SELECTION = {
         *("harmless: combined flags", "harmless: library's table", "harmless: silenced in its own module"),
     ],
     "constants": [
-        *("constant: capitals", "constant: silenced capitals", "constant: Final", "constant: Final[int], postponed"),
+        *("constant: capitals", "constant: changed capitals", "constant: Final", "constant: Final[int], postponed"),
         *("constant: mutable Final[dict[str, int]]", "constant: mutable Final[P]", "constant: Final of attrs records"),
         *("constant: Final of an empty tuple of them", "constant: Annotated Final", "Final, field"),
     ],

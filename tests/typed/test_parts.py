@@ -15,6 +15,7 @@ import pytest
 from twisted.logger import capturedLogs, formatEvent
 
 from tests.support.parts import Alarms, Full, Item, Leases, Leases2, Mail, Queue, Shop
+from tests.support.source_findings import findings
 from txraft import Machine, command, on_leader, query
 from txraft.config.plugins import id_of, plugin_of
 from txraft.core.levels import Level
@@ -23,7 +24,6 @@ from txraft.parts import Jobs, Locks
 from txraft.testing import pass_time
 from txraft.typed.calls import prefixes
 from txraft.typed.calls.methods import decode_outcome, encode_call
-from txraft.typed.lint.determinism import require_deterministic
 from txraft.typed.model.machine import EPOCH
 from txraft.typed.model.parts import layout_of
 from txraft.typed.plugin import TypedPlugin
@@ -143,7 +143,7 @@ class Doors(Machine):
         raise NotImplementedError
 
 
-def test_two_base_classes_with_timers_work_as_before_and_get_a_warning() -> None:
+def test_two_base_classes_with_timers_are_refused_but_replay_as_before() -> None:
     class Both(Leases, Doors):
         pass
 
@@ -151,9 +151,9 @@ def test_two_base_classes_with_timers_work_as_before_and_get_a_warning() -> None
         def wake(self) -> None:
             Leases.wake(self)
 
-    [warning] = TypedPlugin(Both).doubts()
-    assert warning.startswith("the timer of Doors never fires in Both, because Leases.wake hides it; make them parts")
-    assert TypedPlugin(Joined).doubts() == []
+    [finding] = findings(Both)
+    assert "the timer of Doors never fires in Both, because Leases.wake hides it; make them parts" in finding
+    assert findings(Joined) == TypedPlugin(Joined).doubts() == []
     replica = started(Both)
     apply(replica, Both.take, "a", 1)
     replica.advance(6, 0, 1000)
@@ -358,11 +358,10 @@ class Peeking(Machine):
 
 
 def test_the_source_of_parts_is_checked_except_for_helpers_and_the_leaders_methods() -> None:
-    assert TypedPlugin(Shop).doubts() == []
-    with pytest.raises(ConfigError, match=r"Clocked.stamp uses datetime.datetime.now"):
-        require_deterministic(owner(a=owner(b=Clocked)))
-    [warning] = TypedPlugin(Peeking).doubts()
-    assert "Peeking.peek is a @query, but changes self.notes" in warning
+    assert findings(Shop) == TypedPlugin(Shop).doubts() == []
+    [clock], [change] = findings(owner(a=owner(b=Clocked))), findings(Peeking)
+    assert "Clocked.stamp uses datetime.datetime.now" in clock
+    assert "Peeking.peek is a @query, but changes self.notes" in change
 
 
 # -- timers
@@ -457,7 +456,7 @@ def test_an_idle_leader_asks_once_a_second() -> None:
     for ms in range(1, 3000, 10):
         replica.next_command(ms)
     assert replica.machine.asked == 3
-    assert "is @on_leader, but changes self.asked" in TypedPlugin(Asking).doubts()[0]
+    assert "is @on_leader, but changes self.asked" in findings(Asking)[0]
 
 
 @pytest.mark.parametrize(

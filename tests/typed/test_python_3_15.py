@@ -6,8 +6,7 @@ import pytest
 
 from tests.support.projects import bank, in_asyncio
 from tests.support.rollouts import installed
-from txraft.errors import ConfigError
-from txraft.typed.lint.determinism import require_deterministic
+from tests.support.source_findings import findings
 from txraft.typed.lint.type_warnings import surprises
 
 pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python 3.15")
@@ -15,8 +14,8 @@ pytestmark = pytest.mark.skipif(sys.version_info < (3, 15), reason="needs Python
 
 def test_a_lazy_module_that_differs_between_servers_is_found(project):
     machine = project.load("bank:Bank", {"bank.py": bank("self.total = uuid.uuid4().int", "lazy import uuid")})
-    with pytest.raises(ConfigError, match=r"uses uuid\.uuid4"):
-        require_deterministic(machine)
+    [finding] = findings(machine)
+    assert "uses uuid.uuid4" in finding
 
 
 @pytest.mark.parametrize("kind", ["frozendict[str, int]", "list[frozendict]"])

@@ -23,15 +23,15 @@ import msgspec
 import pytest
 
 from tests.support.loaded_shops import loader
+from tests.support.source_findings import findings
 from txraft import Machine, command, query
 from txraft.config.plugins import find_state_machine, id_of
-from txraft.errors import ConfigError
+from txraft.errors import ConfigError, UnsafeCode
 from txraft.testing import MachineBroken, StateDiverged, simulate
 from txraft.testing.campaign import run_seeds
 from txraft.testing.simulation import Options
 from txraft.testing.workloads.machines import find_simulated
 from txraft.typed.calls.methods import signature_of
-from txraft.typed.lint.determinism import require_deterministic
 from txraft.typed.plugin import TypedPlugin
 
 
@@ -91,6 +91,8 @@ class Everything(Machine):
 
 
 class Bad(Machine):
+    """Its comment gets the bug past the source check, so that the simulation has to find it."""
+
     totals: dict[str, int]
 
     @command
@@ -99,9 +101,7 @@ class Bad(Machine):
 
     @query
     def count(self, name: str) -> int:
-        # The check of the source doesn't see that this changes the state.
-        totals = self.totals
-        return totals.setdefault(name, 0)
+        return self.totals.setdefault(name, 0)  # deterministic
 
 
 class Ordered(Machine):
@@ -110,7 +110,7 @@ class Ordered(Machine):
     @command
     def add(self, name: str) -> list[str]:
         self.names.add(name)
-        return list(self.names)
+        return list(self.names)  # deterministic
 
 
 class Diary(Machine):
@@ -155,7 +155,7 @@ class Queue(Machine):
         return min(self.waiting.values(), default=None)
 
     def wake(self) -> None:
-        self.done += set(self.waiting)
+        self.done += set(self.waiting)  # deterministic
         self.waiting = {}
 
 
@@ -165,6 +165,10 @@ class Hasty(Machine):
     @command
     def add(self, amount: int) -> None:
         self.total += 1
+        self._require_enough(amount)
+
+    def _require_enough(self, amount: int) -> None:
+        # Only the simulation finds this, because the source check doesn't follow a `raise` across functions.
         if amount < 5:
             raise ValueError("too little")
 
@@ -221,8 +225,13 @@ class Worldly(Machine):
         return uuid.uuid4()
 
     @command
-    def default(self, texts: list[str] = []) -> None:  # noqa: B006
+    def helped(self) -> uuid.UUID:
+        return self.helper()
+
+    @command
+    def default(self, texts: list[str] = []) -> int:  # noqa: B006
         texts.append("")
+        return len(texts)
 
 
 class Meddling(Machine):
@@ -353,31 +362,32 @@ def test_the_simulation_passes_a_machine_with_long_entries() -> None:
     ("method", "why"),
     [
         ("module", "time.time, which differs between servers; use self.now"),
-        ("function", "random.Random.choice, which differs between servers; use self.random"),
+        ("function", "random.choice, which differs between servers; use self.random"),
         ("method", "datetime.datetime.now, which differs between servers; use self.now"),
-        ("environment", "os._Environ, which differs between servers; let the caller pass the value"),
+        ("environment", "os.environ, which differs between servers; let the caller pass the value"),
         ("shard", "builtins.hash, which differs between servers; use zlib.crc32, for example"),
         (
             "token",
             "secrets.token_hex, which differs between servers; use self.random, or let the caller make the secret",
         ),
         ("helper", "uuid.uuid4, which differs between servers; use self.random"),
-        ("default", "the default [], which differs between servers; use None, since all calls share it"),
     ],
 )
 def test_a_command_that_reads_the_outside_world_is_refused(method: str, why: str) -> None:
-    function = getattr(Worldly, method)
-    with pytest.raises(ConfigError) as refusal:
-        require_deterministic(type("Part", (Machine,), {method: function}))
-    line = function.__code__.co_firstlineno + (1 if method in ("helper", "default") else 2)
-    assert str(refusal.value) == f"test_typed_plugin.py:{line}: Worldly.{method} uses {why}"
+    line = getattr(Worldly, method).__code__.co_firstlineno + (1 if method == "helper" else 2)
+    assert f"test_typed_plugin.py:{line}: Worldly.{method} uses {why}" in findings(Worldly)
+
+
+def test_a_command_that_changes_its_default_is_refused() -> None:
+    [finding] = [each for each in findings(Worldly) if "Worldly.default" in each]
+    assert "texts, which isn't part of the state" in finding
 
 
 @pytest.mark.parametrize(
     ("method", "changed"),
     [
         ("attribute", "self.total"),
-        ("item", "self.sums[name][0]"),
+        ("item", "self.sums[name]"),
         ("result", "self.jobs"),
         ("default", "self.sums"),
         ("statement", "self.sums[name]"),
@@ -386,10 +396,9 @@ def test_a_command_that_reads_the_outside_world_is_refused(method: str, why: str
 def test_a_query_that_changes_the_state_is_refused(method: str, changed: str) -> None:
     """Only one server would change."""
     function = getattr(Meddling, method)
-    with pytest.raises(ConfigError) as refusal:
-        require_deterministic(type("Part", (Machine,), {method: function}))
     place = f"test_typed_plugin.py:{function.__code__.co_firstlineno + 2}: Meddling.{method}"
-    assert str(refusal.value).startswith(f"{place} is a @query, but changes {changed} only on the server")
+    [finding] = [each for each in findings(Meddling) if each.startswith(place)]
+    assert finding.startswith(f"{place} is a @query, but changes {changed} only on the server")
 
 
 TALLY = """
@@ -408,20 +417,20 @@ class Tally(Machine):
 """
 
 
-def test_a_replaced_file_causes_no_warning_about_the_imported_class(tmp_path, monkeypatch) -> None:
+def test_a_replaced_file_causes_no_finding_about_the_imported_class(tmp_path, monkeypatch) -> None:
     """A web worker may take over the server long after its import."""
     module = loader(tmp_path, monkeypatch)(TALLY)
     [path] = tmp_path.glob("*.py")
     path.write_text("\n" * 4 + TALLY)
-    assert TypedPlugin(module.Tally).doubts() == []
+    assert findings(module.Tally) == TypedPlugin(module.Tally).doubts() == []
 
 
 def test_local_names_and_marked_lines_are_allowed() -> None:
-    require_deterministic(Careful)
+    assert findings(Careful) == findings(Everything) == []
 
 
 def test_the_simulation_refuses_it_too() -> None:
-    with pytest.raises(ConfigError, match="which differs between servers"):
+    with pytest.raises(UnsafeCode, match="which differs between servers"):
         find_simulated(f"{__name__}:Worldly", {})
 
 
@@ -458,20 +467,28 @@ class Desk(Machine):
             self.tickets[-1].notes.append(name)
         for name in sorted(self.names):
             self.names.discard(name)
-        return stamp() + time.monotonic()
+        return stamp() + time.monotonic() + COUNT
 
 
-def test_a_server_warns_of_each_likely_mistake_and_starts() -> None:
-    plugin = TypedPlugin(Desk)
-    assert [re.sub(r"^test_typed_plugin.py:\d+: |,? which.*|: .*", "", each) for each in plugin.doubts()] == [
-        "Desk.open uses time.monotonic",
-        "Ticket.__post_init__ uses os.environ.get",
-        "stamp uses time.time",
+def subjects(messages: list[str]) -> list[str]:
+    return [re.sub(r"^test_typed_plugin.py:\d+: |,? which.*|: .*", "", each) for each in messages]
+
+
+def test_one_refusal_lists_each_finding() -> None:
+    assert subjects(findings(Desk)) == [
         "Desk.open changes COUNT",
-        "Desk.open uses the order of the set self.names",
+        "stamp uses time.time",
+        "Ticket.key uses uuid.uuid4",
+        "Ticket.made uses datetime.datetime.now",
+        "Ticket.__post_init__ uses os.environ",
+        "Desk.open depends on the order of the set self.names",
+        "Desk.open uses time.monotonic",
+    ]
+
+
+def test_a_field_without_a_type_gets_a_warning() -> None:
+    assert subjects(TypedPlugin(Desk).doubts()) == [
         "Ticket.done has no type, so it is not a field",
         "Ticket.tags has no type, so it is not a field",
-        "the default of Ticket.key is uuid.uuid4",
-        "the default of Ticket.made is datetime.datetime.now",
     ]
     assert TypedPlugin(Careful).doubts() == TypedPlugin(Everything).doubts() == []

@@ -262,13 +262,12 @@ HARMLESS = {
     ),
 }
 
-STORED = r"^{here}: M.FEE looks like a constant, .* make it a ClassVar, .* by a migration; otherwise keep it"
 NOT_FINAL = r"M.thing is Final, .* ClassVar .* state"
 ATTRS = "@attrs.define\nclass P:\n    x: int"
 
 CONSTANTS = {
-    "capitals": Row("return self.FEE", "FEE: int = 5  # here", told=STORED),
-    "silenced capitals": Row("self.FEE += 1\nreturn self.FEE", "FEE: int = 5  # deterministic"),
+    "capitals": Row("return self.FEE", "FEE: int = 5"),
+    "changed capitals": Row("self.FEE += 1\nreturn self.FEE", "FEE: int = 5"),
     "capitals without a value": Row("self.FEE += 1\nreturn self.FEE", "FEE: int"),
     "untyped capitals": Row("return self.FEE", "FEE = 5"),
     "ClassVar": Row("return self.FEE", "FEE: ClassVar[int] = 5"),

@@ -20,6 +20,7 @@ import subprocess
 import sys
 import types
 import warnings
+from unittest import mock
 
 import attrs
 import msgspec
@@ -96,12 +97,15 @@ def as_plain_object(module):
 def as_replica(module):
     from twisted.logger import LogLevel, formatEvent, globalLogPublisher
 
+    from tests.support.source_findings import findings
     from txraft.testing import InMemory
     from txraft.typed.plugin import TypedPlugin
 
     snapshot = pathlib.Path(f"{module.__name__}.snapshot")
-    told = TypedPlugin(module.M).doubts()
-    cluster, events = InMemory(module.M), []
+    told = TypedPlugin(module.M).doubts() + findings(module.M)
+    # A refused class runs too, so that each row also tests the warnings at run time.
+    with mock.patch("txraft.testing.memory.require_safe"):
+        cluster, events = InMemory(module.M), []
     typed = cluster._replica.typed
     if snapshot.exists():
         typed.restore(msgspec.msgpack.decode(snapshot.read_bytes()))
