@@ -26,6 +26,7 @@ is anonymous and is never synced, so a restarted server can't find it, let alone
 | `doubts` | warnings about a schema |
 | `blanking` | zeroes unused bytes, to keep deleted data out of snapshots |
 | `importing`, `source_file`, `exporting` | import from and export to an ordinary SQLite file |
+| `column_types`, `conversions` | refuse imported values that don't fit their column's type, and propose an `UPDATE` |
 | `misfits` | warnings about imported values whose meaning changes |
 | `indexes` | finds indexes that have become stale under a different SQLite version |
 | `pages` | the page store, with checksums, and frozen views of it for forked children |

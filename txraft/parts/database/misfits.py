@@ -23,7 +23,6 @@ _OUR_TIME = re.compile(r".{10} \d\d:\d\d:\d\d(\.(?!0{6})\d{6})?(\+00:00)?")
 
 _ROUNDED = "loses digits as a float, so different values can become equal. Declare the column as TEXT"
 _ZEROS = "loses its leading zeros or plus sign as a number. If they matter, declare the column as TEXT"
-_NO_NUMBER = "is not a number, so sums and comparisons misread it. Correct it in the file, or make it NULL"
 _SHORTENED = "may lose digits as a text. Declare the column as REAL"
 _OTHER_UUID = "looks like a UUID, but a UUID parameter is a text with hyphens in lower case, and won't find it"
 _OTHER_TIME = "looks like a time, but a datetime parameter is spelled differently, and won't compare correctly with it"
@@ -42,8 +41,6 @@ class Column:
         is_untyped = not is_integer and ("blob" in kind or not kind or (is_strict and kind == "any"))
         self._converts = not self._is_text and not is_untyped
         self._is_real = self._converts and not is_integer and bool(re.search("real|floa|doub", kind))
-        # DATETIME, JSON, POINT and INTERVAL convert numbers, too, but are meant for texts.
-        self._wants_numbers = bool(re.search(r"(?<!po)int(?!erval)|real|floa|doub|num(?<!enum)|dec|bool|money", kind))
         self._found: dict[str, list[Any]] = {}
         self._judges: dict[type, Callable[[Any], str]] = {str: self._judge_text, bytes: self._judge_blob}
         if self._is_real:
@@ -71,8 +68,6 @@ class Column:
     def _judge_text(self, text: str) -> str:
         if self._converts and (number := _NUMBER.fullmatch(text)):
             return self._judge_number(text.strip(), number.groups())
-        if self._converts and self._wants_numbers:
-            return _NO_NUMBER
         if not 16 <= len(text) <= 45:
             return ""
         if _UUID.fullmatch(text):
@@ -101,6 +96,4 @@ class Column:
         return _ZEROS if is_integer and text[0] in "0+" and len(whole or "") > (2 if text[0] == "0" else 6) else ""
 
     def _judge_blob(self, blob: bytes) -> str:
-        if self._converts and self._wants_numbers:
-            return _NO_NUMBER
         return "" if len(blob) != 16 else _OTHER_UUID if _UUID.fullmatch(blob.hex()) else _HASH
