@@ -369,6 +369,14 @@ def test_the_line_in_the_refusal_accepts_the_edit(migrating, top, line):
     assert edit_refusal(migrating(line, top), is_active=True) == ""
 
 
+def test_a_migration_that_converts_the_rows_is_accepted(migrating):
+    body = """for key, value in old.db.execute("SELECT rowid, value FROM t"):
+            self.db.execute("UPDATE t SET value = ? WHERE rowid = ?", (Edited[shop_v1.Edited(value).name], key))"""
+    log = migrating(body)
+    assert (edit_refusal(log, is_active=True), log.migrate()) == ("", "")
+    assert log.ask(log.replica.running_class.has_it)
+
+
 def test_a_migration_is_not_judged_for_an_appended_member_in_a_restore_or_once_it_has_run(migrating):
     assert edit_refusal(migrating("pass", members="OPEN PAID LOST"), is_active=True) == ""
     log = migrating("pass")
