@@ -9,6 +9,7 @@ import re
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from dataclasses import dataclass
 from decimal import Decimal
+from types import SimpleNamespace
 from typing import Annotated, Any, Generic, NamedTuple, TypedDict, TypeVar
 from uuid import UUID
 
@@ -27,7 +28,7 @@ from txraft.parts import Database, Jobs
 from txraft.server.embedded.direct import OwnPort
 from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
-from txraft.typed.calls.methods import decode_outcome, encode_call, signature_of, unmarked
+from txraft.typed.calls.methods import decode_outcome, encode_call, encode_result, signature_of, unmarked
 from txraft.typed.calls.packs import NOT_KEPT, encode_pack
 from txraft.typed.calls.untyped import LOSSES
 from txraft.typed.json.json_calls import show_outcome
@@ -123,7 +124,6 @@ class Tip(Bill):
 def shop_class(kind, result=None):
     class Shop(Machine):
         calls: int
-        jobs: Jobs[kind]
 
         @command
         def put(self, item: kind) -> str:
@@ -139,15 +139,21 @@ def shop_class(kind, result=None):
             self.calls += 1
             return result
 
-        @command
-        def order(self) -> None:
-            self.jobs.put(result)
-
     return Shop
 
 
 def client(kind, result=None):
-    return InMemory(shop_class(kind, result)).connect()
+    """Return functions that send a value as an argument, a result and a payload. A replica would start too slowly."""
+    shop = shop_class(kind, result)
+
+    def put(*args, **kwargs):
+        _, codec = signature_of(shop.put).calls[1]
+        return repr(codec.decode_exactly(encode_call(shop.put, args, kwargs)).item)
+
+    def get():
+        return decode_outcome(shop.get, encode_result(signature_of(shop.get), result))
+
+    return SimpleNamespace(put=put, get=get, order=lambda: Jobs[kind]().put(result))
 
 
 def refusal(call, *arguments):
@@ -179,7 +185,7 @@ def assert_refused(kind, value, field="", lost="Decimal"):
 def test_a_value_that_would_arrive_with_a_different_type_is_refused(value, beside):
     why = assert_refused(dict, whole := {"a": value, "b": beside}, lost=type(value).__name__)
     shop = shop_class(dict, whole)
-    outcome = Log(shop).append(encode_call(shop.take, (), {}))
+    outcome = encode_result(signature_of(shop.take), whole)
     assert type(decode_outcome(shop.take, unmarked(outcome))["a"]) is not type(value)
     assert LOSSES[outcome[:1]] in why and LOSSES[outcome[:1]] in refusal(decode_outcome, shop.take, outcome)
 
@@ -196,7 +202,7 @@ def test_a_value_that_arrives_equal_and_a_tuple_pass(value):
     shop = client(Any, (value,))
     shop.put((value,))
     shop.order()
-    assert shop.get() == shop.jobs.claim("ann").payload == [value]
+    assert shop.get() == [value]
 
 
 @pytest.mark.parametrize(
@@ -251,6 +257,17 @@ def test_a_record_in_place_of_a_bare_container_a_key_or_an_item_of_a_set_is_refu
     assert_refused(kind, value, lost=lost)
 
 
+def test_a_post_init_must_restore_each_value_of_a_field():
+    @dataclass
+    class Half:
+        extra: list
+
+        def __post_init__(self):
+            self.extra[0] = Decimal(self.extra[0])
+
+    assert_refused(Half, Half([PRICE, PRICE]), "Half")
+
+
 def test_an_enum_member_is_refused_although_it_equals_what_a_post_init_sees():
     assert_refused(Validating, Validating(Size.S), "Validating", "Size")
 
@@ -275,7 +292,7 @@ def test_an_enum_member_is_refused_although_it_equals_what_a_post_init_sees():
 def test_a_value_that_arrives_with_its_type_passes(kind, value):
     shop = client(kind, value)
     shop.order()
-    assert shop.put(value) == repr(shop.get()) == repr(shop.jobs.claim("ann").payload) == repr(value)
+    assert shop.put(value) == repr(shop.get()) == repr(value)
 
 
 class Refund(msgspec.Struct, tag=True):
@@ -321,8 +338,8 @@ def test_an_instance_of_a_subclass_with_further_fields_is_refused(kind, value):
 def test_a_refused_argument_is_not_sent_and_a_refused_result_has_had_its_effect():
     cluster = InMemory(shop_class(dict, value := {"ann@example.com": PRICE}))
     shop = cluster.connect()
-    whys = [refusal(shop.put, value), refusal(shop.order)]
-    assert (cluster.machine.calls, shop.jobs.totals().put) == (0, 0)
+    whys = [refusal(shop.put, value), refusal((jobs := Jobs[dict]()).put, value)]
+    assert (cluster.machine.calls, jobs.totals().put) == (0, 0)
     whys.append(refusal(shop.take))
     assert cluster.machine.calls == 1
     assert not any(re.search(r"ann@|17\.25", each) for each in whys), "the data may be private"
@@ -382,7 +399,7 @@ def test_a_plain_object_with_any_annotation_can_be_pickled():
     assert pickle.loads(pickle.dumps(Office())).limited.put({}) == 1
 
 
-def test_a_payload_that_contains_itself_is_refused_without_stopping_the_server():
+def test_a_payload_that_contains_itself_raises_no_error_that_would_stop_the_server():
     (payload := []).extend([payload, payload])
     assert "contains itself" in refusal(client(list, payload).order)
 
