@@ -1333,7 +1333,13 @@ def payload_type(attributes: dict[str, Any]) -> Any:
 @functools.lru_cache(4096)
 def _check_of(jobs: DeclaredType | None) -> Check | None:
     """Return the check for the payloads of a part. None if they need none, or if their type is unknown."""
-    return payload_check(payload_type(attributes_of(jobs.kind, is_part=True))) if jobs and jobs.kind else None
+    return _check_of_type(jobs.kind) if jobs and jobs.kind else None
+
+
+@functools.cache
+def _check_of_type(jobs: Any) -> Check | None:
+    # An annotation is slow to hash, so `_check_of` also caches the result for each part.
+    return payload_check(payload_type(attributes_of(jobs, is_part=True)))
 
 
 def require_valid_job(queue: str, attempts: int, backoff: timedelta) -> None:
