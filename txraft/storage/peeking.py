@@ -84,6 +84,6 @@ def _peek(files: IFileSystem, paths: Paths, with_log: bool) -> Peeked:
     if any(run.first_index <= last_index <= run.last_index and run.term != last_term for run in runs):
         # The log conflicts with the snapshot, which came from the leader and replaces it.
         return found
-    runs = [run.starting_at(last_index + 1) for run in runs if run.last_index > last_index]
-    has_commands = any(run.kind in (EntryKind.COMMAND, EntryKind.SESSION) for run in runs)
-    return attrs.evolve(found, runs=runs, is_backup=found.is_backup and not has_commands)
+    later = [run.starting_at(last_index + 1) for run in runs if run.last_index > last_index]
+    has_commands = any(run.kind in (EntryKind.COMMAND, EntryKind.SESSION) for run in later)
+    return attrs.evolve(found, runs=later, is_backup=found.is_backup and not has_commands)
