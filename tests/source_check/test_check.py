@@ -24,12 +24,13 @@ class MAIN(Machine):
         SEEN.append(1)
         return len(SEEN)
 """
+PRICES = [1.0]
 STUB = """
 class MAIN:
     count = 0
     def apply(self, first_index, commands, time_ms):
         self.count += len(commands)
-        return commands
+        return [self.count] * len(commands)
     def snapshot(self):
         return []
 """
@@ -57,8 +58,8 @@ def test_one_refusal_lists_all_findings_with_the_rescue_first(refusal):
     assert refusal({"app.py": SHOP}) == [
         "app.py:11: MAIN.count changes SEEN, which isn't part of the state, so a restart forgets the change. If a "
         "cluster runs this code, stop no server before you have saved the data: see "
-        "docs/typed-machine.md#constants-and-other-variables. Then declare it as an attribute of the machine, without "
-        "ClassVar",
+        "docs/typed-machine.md#constants-and-other-variables. Then declare it as an attribute of the machine, instead "
+        "of a ClassVar or a global",
         "app.py:8: MAIN.stamp uses time.time, which differs between servers; use self.now",
         "Correct the code, or add the comment `# deterministic` to a line that is right as it is. See "
         "docs/source-check.md",
@@ -90,6 +91,22 @@ def test_the_class_before_a_migration_is_not_judged(refusal):
 def test_a_migration_is_judged(refusal):
     [found, _] = refusal({"app.py": MIGRATED.format("time.time()"), "old.py": SHOP})
     assert found.startswith("app.py:11: MAIN.from_version_1 uses time.time")
+
+
+def test_each_change_of_a_variable_is_listed_so_that_one_round_of_comments_suffices(refusal):
+    found = refusal({"app.py": SHOP.replace("self.at = time.time()", "SEEN.append(2)")})
+    assert [line.partition(" changes")[0] for line in found[:-1]] == ["app.py:8: MAIN.stamp", "app.py:11: MAIN.count"]
+
+
+def test_a_double_from_a_test_is_not_followed(load, monkeypatch):
+    shop = load({"app.py": SHOP.replace("time.time()", "price()").replace("SEEN.append(1)", "") + "price = float"})
+    monkeypatch.setattr("app.price", lambda: PRICES.pop())
+    InMemory(shop)
+
+
+def test_a_lazy_object_stays_lazy(refusal):
+    lazy = "class Lazy:\n    __class__ = __bool__ = property(lambda self: 1 / 0)\nSETTINGS = Lazy()\n"
+    assert len(refusal({"app.py": SHOP.replace("time.time()", "SETTINGS.fee") + lazy})) == 2
 
 
 def test_the_check_imports_nothing_of_the_users(refusal):

@@ -1,6 +1,7 @@
 """
-The check's precision, on the programs in `programs/`. They were written from the manual alone, and are model-labelled.
+The check's precision, on the programs in `programs/`. They are model-labelled.
 
+`correct.txt` and `faulty.txt` were written from the manual alone, and the tricky ones against the check's heuristics.
 In a faulty program, `# FAULT` marks each line that a refusal may point to.
 """
 
@@ -31,12 +32,12 @@ def own_metrics(monkeypatch):
     monkeypatch.setattr("prometheus_client.REGISTRY.register", lambda collector: None)
 
 
-@pytest.mark.parametrize("files", [*programs("correct.txt")])
+@pytest.mark.parametrize("files", [*programs("correct.txt"), *programs("tricky_correct.txt")])
 def test_a_correct_program_is_accepted(refusal, files):
     assert refusal(files) == []
 
 
-@pytest.mark.parametrize("files", [*programs("faulty.txt")])
+@pytest.mark.parametrize("files", [*programs("faulty.txt"), *programs("tricky_faulty.txt")])
 def test_a_faulty_program_is_refused_at_its_fault(refusal, files):
     faults = {
         f"{pathlib.Path(name).name}:{number}"

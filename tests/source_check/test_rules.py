@@ -189,7 +189,7 @@ CASES = {
         "return CONFIG['fee']", top="CONFIG = {'fee': 1}\nCONFIG['host'] = os.getenv('HOST')"
     ),
     # -- sets
-    "pop": case("return self.tags.pop()  # here", "the order of the set self.tags, .*; use sorted"),
+    "pop": case("return self.tags.pop()  # here", "the order of the set `self.tags`, .*; use sorted"),
     "a first item": case("return list(self.tags)[0]  # here", "order of the set"),
     "a stored list": case("self.names = [each.upper() for each in self.tags]  # here", "order of the set"),
     "a stored text": case("self.names.append(','.join(self.tags))  # here", "order of the set"),
@@ -362,14 +362,14 @@ CASES = {
     ),
     "an ignored constraint": case(
         "pass",
-        "accepts any value: .* use `msgspec.Meta`",
+        "accepts any amount, .* use `msgspec.Meta`",
         "import pydantic",
         "@command\ndef pay(self, amount: pydantic.PositiveInt):  # here\n    pass",
     ),
     # -- plugins
     "a plugin's clock": plugin("self.cents[name] = time.time()  # here", "uses time.time, .*; use time_ms"),
     "a plugin's constant": plugin("return FEE", "make it a key of the plugin", "FEE = os.getenv('FEE')  # here"),
-    "a plugin's set": plugin("return self.tags.pop()  # here", "order of the set self.tags"),
+    "a plugin's set": plugin("return self.tags.pop()  # here", "order of the set"),
     "a plugin's generator": plugin(
         "return self.rng.random()",
         "MAIN.__init__ uses random.Random",

@@ -6,6 +6,7 @@ import abc as abstract
 import ast
 import contextlib
 import enum
+import re
 import types
 from collections import abc
 from collections.abc import Iterator
@@ -18,6 +19,7 @@ from txraft.source_check.ledger import Finding, Write
 from txraft.source_check.names import bind, callee_of, member_of, value_of
 from txraft.source_check.raises import Change, is_housekeeping
 from txraft.source_check.source import (
+    LOGS,
     Function,
     Module,
     Site,
@@ -43,6 +45,7 @@ from txraft.source_check.values import (
     key_of,
     labels_of,
     merge,
+    mix,
     origins,
     recast,
     within,
@@ -54,6 +57,8 @@ if TYPE_CHECKING:
 
 CHANGES = "<changes>"
 """A pseudo-variable whose labels are the `Change`s that may have happened on the way to the current statement."""
+_HAS_ONE = re.compile(r"[=!]= 1\b|(> 1|>= 2):\s+(raise|return)").search
+"""Finds a test that a length is 1."""
 
 Locals = dict[str, Value]
 
@@ -100,6 +105,7 @@ class Frame(abstract.ABC):
 
     :ivar locals: None while the current statement can't be reached.
     :ivar conditions: the labels of the conditions that lead to the current statement.
+    :ivar tests: the labels of those conditions whose blocks contain the statement.
     :ivar receiver: the first argument, which in a method is `self`.
     :ivar is_accepted: whether the current statement has the comment that accepts findings.
     """
@@ -107,7 +113,7 @@ class Frame(abstract.ABC):
     def __init__(self, run: Run, module: Module, title: str, function: Function | None = None) -> None:
         self.run, self.module, self.title, self.function = run, module, title, function
         self.locals: Locals | None = {}
-        self.conditions = NO_LABELS
+        self.conditions = self.tests = NO_LABELS
         self.statement: Any = function.node if function else ast.Pass(lineno=1, end_lineno=1)
         self.is_accepted = self.is_declaration = False
         self.effects = Effects()
@@ -127,7 +133,7 @@ class Frame(abstract.ABC):
     def at(self, statement: Any) -> Iterator[None]:
         """Make this the current statement."""
         before, count = (self.statement, self.is_accepted), self.effects.change_count
-        self.statement, self.is_accepted = statement, self.module.has_comment(statement)
+        self.statement, self.is_accepted = statement, self.module.is_accepted(statement)
         yield
         if self.effects.change_count != count and not hasattr(statement, "body"):
             self._changing.add(statement)
@@ -164,7 +170,7 @@ class Frame(abstract.ABC):
             self._change_state(target, node, store, order)
         elif type(target.place) is Variable and not self.is_accepted and self.run.mode is not Mode.SETUP:
             write = self._kind_of_write(target.place, store)
-            self.run.ledger.writes.setdefault(target.place, {}).setdefault(write, self.site)
+            self.run.ledger.writes.setdefault(target.place, {}).setdefault(write, set()).add(self.site)
             is_new = store.how == "replace" and store.value and target.place not in store.value.all_labels()
             if is_new or store.how == "clear":
                 self.reset(target)
@@ -184,22 +190,23 @@ class Frame(abstract.ABC):
         fields[KEY] = fields.get(KEY, NOTHING).plus(store.key.all_labels() - order)
         if store.value is not None:
             is_added = name in fields and (name is ITEM or store.how != "=")
-            fields[name] = merge([self._assigned(store.value), *([fields[name]] if is_added else [])])
+            fields[name] = mix([self._assigned(store.value), *([fields[name]] if is_added else [])])
         elif name is not ITEM and store.how == "pop":
             fields.pop(name, None)
 
     def reset(self, target: Value) -> None:
         """Note that a variable's earlier value doesn't matter to the rest of this entry."""
-        if type(target.place) is Variable and target.place.key is None and not self.conditions:
-            self.run.overwritten.add(target.place.site)
+        if type(target.place) is Variable and not self.conditions:
+            self.run.overwritten.add(target.place)
 
     def _change_state(self, target: Value, node: Any, store: Store, order: Labels) -> None:
         assert type(target.place) is State and self.locals is not None
         self.effects.matters = True
         self.effects.change_count += 1
+        self.run.has_state |= store.how != "replace" or not isinstance(self.statement, ast.AugAssign)
         labels = order | labels_of([store.key, store.value or NOTHING]) | target.labels
         text = ast.unparse(node) if node else target.place.name
-        is_sorted = origins(labels, Cause.ORDER) and self.has_text(f"{text}.sort(", f"sorted({text}")
+        is_sorted = origins(labels, Cause.ORDER) and self.has_text("sort(", f"sorted({text}")
         self.use((without(labels, Cause.ORDER) if is_sorted else labels) | self.conditions)
         if self.run.mode in (Mode.QUERY, Mode.LEADER) and not self.is_accepted:
             entry, why = self.run.entry
@@ -207,7 +214,7 @@ class Frame(abstract.ABC):
             self.run.ledger.add(Finding(self.site, subject + why.format(text)))
         elif self.run.mode is Mode.COMMAND:
             self.run.ledger.changed.add(target.place)
-            if not is_housekeeping(store, labels, self.conditions):
+            if not is_housekeeping(store, labels, self.tests):
                 self.locals[CHANGES] = self.locals.get(CHANGES, NOTHING).plus([Change(self.statement, text)])
 
     def _kind_of_write(self, variable: Variable, store: Store) -> Write:
@@ -224,8 +231,9 @@ class Frame(abstract.ABC):
 
     def execute_sql(self, database: Value, labels: Labels) -> None:
         """Run a statement, which may change the state if a command runs it."""
-        self.effects.matters = True
-        self.use(labels | self.conditions)
+        self.effects.matters = self.run.has_state = True
+        # The order of the rows, or of the values for `IN`, rarely matters.
+        self.use(without(labels, Cause.ORDER) | self.conditions)
         if self.run.mode is Mode.COMMAND and type(database.place) is State:
             self.run.ledger.changed.add(database.place)
 
@@ -237,7 +245,7 @@ class Frame(abstract.ABC):
             self.call(bind(Value(callees=(setter,)), owner), Call(None, [value], {}), is_repeated=True)
             return
         target = lookups.attribute(self, owner, name, is_read=False)
-        is_shared = owner.place is not None or isinstance(owner.live, Module) or issubclass(type(owner.live), type)
+        is_shared = owner.place is not None or type(owner.live) is Module or issubclass(type(owner.live), type)
         if is_shared and target.place is not None:
             self._replace(target._replace(labels=owner.labels), node, value, value_node)
         if owner.fields is not None and type(target.place) is not State:
@@ -254,12 +262,14 @@ class Frame(abstract.ABC):
         return value.mapped(lambda labels: map(self._as_constant, labels)) if self.is_declaration else value
 
     def _as_constant(self, label: Any) -> Any:
-        is_computed = type(label) is Origin and label.cause not in (Cause.CONSTANT, Cause.ORDER, Cause.PICK, Cause.EACH)
-        return Origin(Cause.CONSTANT, label.name, self.site) if is_computed else label
+        is_new = (
+            type(label) is Origin and not label.is_constant and label.cause not in (Cause.ORDER, Cause.PICK, Cause.EACH)
+        )
+        return Origin(label.cause, label.name, self.site, is_constant=True) if is_new else label
 
     def has_text(self, *texts: str) -> bool:
         """Return whether the current function's source contains one of these texts."""
-        return self.function is not None and any(map(self.function.has_comment, texts))
+        return self.function is not None and any(each in self.function.text for each in texts)
 
     # -- containers
 
@@ -274,7 +284,9 @@ class Frame(abstract.ABC):
     def _checked(self, value: Value) -> Value:
         if value.name in ("os.environ", "os.environb", "sys.argv"):
             return Value(self.origin(Cause.ENVIRONMENT, value.name))
-        return value
+        if self.run.reads is not None and value.place and not LOGS(ast.unparse(self.statement)):
+            self.run.reads.update(each for each in value.labels if type(each) in (State, Variable))
+        return value._replace(labels=value.labels - {value.place}) if value.place in self.run.overwritten else value
 
     def item(self, owner: Value, key: object = None) -> Value:
         """Return the item of a container for a constant key, or any of its items."""
@@ -282,7 +294,7 @@ class Frame(abstract.ABC):
         known = [fields[key]] if key in fields else [it for at, it in fields.items() if at not in (SHAPE, KEY)]
         if key is not None and key not in fields:
             known = [fields[ITEM]] if ITEM in fields else []
-        found, kind = merge(known), item_kind(owner, key)
+        found, kind = mix(known), item_kind(owner, key)
         if real := [value_of(self.run.project, each) for each in items_in(owner.live, key)]:
             sample = merge(real)
             found = found._replace(kind=found.kind or sample.kind, live=sample.live, callees=sample.callees)
@@ -294,20 +306,24 @@ class Frame(abstract.ABC):
 
     def order_of(self, values: Value, node: Any) -> Labels:
         """Return the label of a set's order if iterating over a value follows that order."""
-        if not values.is_a(abc.Set) or values.is_a(abc.KeysView, abc.ItemsView):
+        if not values.is_a(set, frozenset) and values.type not in (abc.Set, abc.MutableSet):
             return origins(values.own_labels, Cause.ORDER)
         # The order of integers only depends on the set's history, which a snapshot doesn't save.
         if node is None or (self.item(values).is_a(int) and type(values.place) is not State):
             return NO_LABELS
         text = ast.unparse(node)
-        has_one = self.has_text(*(f"len({text}) {test}" for test in ("== 1", "!= 1", "> 1")))
+        has_one = self.function and f"len({text})" in self.function.text and _HAS_ONE(self.function.text)
         return NO_LABELS if has_one else self.origin(Cause.ORDER, text)
 
     def pick(self, values: Value, node: Any) -> Value:
         """Return the element of a container at some position."""
         order, loop = self.order_of(values, node), self.loops[-1].node if self.loops else None
         # A loop that empties a container takes each element.
-        if order and isinstance(loop, ast.While) and ast.dump(loop.test) == ast.dump(node):
+        if order and isinstance(loop, ast.While) and ast.unparse(loop.test) in _not_empty(ast.unparse(node)):
             self.run.items |= recast(order, Cause.EACH)
             return self.element(values).plus(recast(order, Cause.EACH))
         return self.element(values).plus(recast(order, Cause.PICK))
+
+
+def _not_empty(name: str) -> tuple[str, ...]:
+    return name, f"len({name})", f"len({name}) > 0", f"len({name}) != 0"

@@ -16,8 +16,8 @@ from typing import Any
 from txraft.source_check import library, lookups
 from txraft.source_check.frame import CHANGES, Effects, Frame, Locals, Loop, Mode
 from txraft.source_check.ledger import Finding, Ledger
-from txraft.source_check.names import value_of
-from txraft.source_check.raises import is_accident
+from txraft.source_check.names import is_empty, value_of
+from txraft.source_check.raises import is_accident, is_refusal
 from txraft.source_check.source import (
     KEEPS_CHANGES,
     Function,
@@ -25,6 +25,7 @@ from txraft.source_check.source import (
     Project,
     Site,
     has_operator,
+    names_bound_by,
     names_in,
     statements_in,
 )
@@ -36,6 +37,7 @@ from txraft.source_check.values import (
     NONE,
     NOTHING,
     SHAPE,
+    UNKNOWN,
     Call,
     Callee,
     Cause,
@@ -49,6 +51,7 @@ from txraft.source_check.values import (
     key_of,
     labels_of,
     merge,
+    mix,
     origins,
     recast,
     within,
@@ -60,6 +63,8 @@ _MAX_RUNS = 24
 """How often a function is interpreted with different arguments. Further calls count as harmless."""
 _MAX_CALLS = 20
 """The limit on nested calls, which keeps the interpreter within Python's recursion limit."""
+_MAX_ITEMS = 100
+"""How many items of a literal table are interpreted."""
 _COMPREHENSIONS = {ast.ListComp: list, ast.SetComp: set, ast.GeneratorExp: abc.Iterator, ast.DictComp: dict}
 _DISPLAYS = {ast.List: list, ast.Tuple: tuple, ast.Set: set}
 
@@ -73,7 +78,9 @@ class Run:
     :ivar overwritten: the variables that the current entry has reset, so that their earlier values don't matter.
     :ivar items: the labels of the current items of the running loops over sets.
     :ivar seed: the labels of the seed, if the current entry has called `random.seed`.
-    :ivar cleared: the cached functions whose cache is cleared somewhere.
+    :ivar reads: if not None, collects the attributes and variables that are read, other than for logging.
+    :ivar has_state: whether anything has changed the state, other than by counting.
+    :ivar follows_any_method: whether `getattr` with an unknown name may return any method.
     :ivar has_rollback: whether an exception undoes the changes before it.
     """
 
@@ -81,11 +88,11 @@ class Run:
         self.project, self.ledger = project, ledger
         self.mode, self.entry = Mode.SETUP, ("", "")
         self.variables: dict[Site, tuple[Variable, Value]] = {}
-        self.overwritten: set[Site] = set()
+        self.overwritten: set[object] = set()
         self.items = NO_LABELS
         self.seed: Labels | None = None
-        self.has_rollback = False
-        self.cleared: set[Site] = set()
+        self.reads: set[object] | None = None
+        self.has_state = self.follows_any_method = self.has_rollback = False
         self._results: dict[object, tuple[Value, Effects]] = {}
         self._counts: Counter[object] = Counter()
         self._active: set[object] = set()
@@ -112,7 +119,11 @@ class Run:
     def result_of(self, callee: Callee, call: Call, is_repeated: bool) -> tuple[Value, Effects]:
         """Interpret a call, unless an earlier one had equal arguments. For `is_repeated`, see `Frame.call`."""
         function, given = callee.function, [*call.arguments, *call.keywords.values()]
-        task = function.node, id(function.live), self.mode, self.has_rollback
+        task = function.node, id(function.live), self.mode, self.has_rollback, self.reads is None
+        if self._counts[task] >= _MAX_RUNS // 3:
+            # Constants, such as the texts for a log, mustn't use up the limit.
+            given = [each._replace(live=UNKNOWN) if each.kind in (str, int) else each for each in given]
+            call = call.with_values(given)
         key = task, *(each.signature() for each in given), *call.keywords, call.is_partial
         is_repeated |= function.outer is not None
         if is_repeated or key not in self._results:
@@ -120,10 +131,8 @@ class Run:
             if self._counts[task] > _MAX_RUNS * (10 if is_repeated else 1) or not self.begin(task):
                 return NOTHING, Effects()
             frame = Interpreter(self, function.module, function.title, function)
-            self._results[key] = (result := frame.interpret(call)), frame.effects
+            self._results[key] = frame.interpret(call), frame.effects
             self.end(task)
-            if callee.is_cached and self.mode in (Mode.COMMAND, Mode.QUERY) and not function.has_comment():
-                self.ledger.caches[function.site] = result.all_labels() - labels_of(given)
         return self._results[key]
 
     def declare(self, module: Module, statements: Sequence[ast.stmt], name: str, title: str) -> Value:
@@ -143,7 +152,9 @@ class Run:
                 title = f"{base.__name__}.{field.name}"
                 if field.factory is None:
                     labels = self.declare(module, statements, field.name, title).all_labels()
-                    return Value(labels, type(field.default), truth=None if labels or field.default else False)
+                    return Value(
+                        labels, type(field.default), truth=None if labels or not is_empty(field.default) else False
+                    )
                 frame = Interpreter(self, module, title)
                 frame.effects = caller.effects
                 with frame.at(statements[0]):
@@ -239,7 +250,7 @@ class Interpreter(Frame):
             case ast.Name(name) if name in self._outer_names:
                 self._assign_outer(name, target, value, source)
             case ast.Name(name):
-                self.locals[name] = self._assigned(value)._replace(truth=None)
+                self.locals[name] = self._assigned(value)
             case ast.Attribute(inner, name):
                 self.set_attribute(self.evaluate(inner), name, value, target, source)
             case ast.Subscript(inner, index):
@@ -275,15 +286,19 @@ class Interpreter(Frame):
 
     def _raise(self, node: ast.Raise, error: Value) -> None:
         assert self.locals is not None
-        self.effects.matters = True
-        self.use(without(error.all_labels(), Cause.ORDER, Cause.PICK) | self.conditions)
-        self._raises.append(node)
-        self._judge(node, self.locals)
+        if is_refusal(node):
+            # A caller's condition decides about an exception only if this function always raises it.
+            self.effects.matters |= not self.conditions and node in getattr(
+                self.function and self.function.node, "body", ()
+            )
+            self.use(without(error.all_labels(), Cause.ORDER, Cause.PICK) | self.conditions)
+            self._raises.append(node)
+            self._judge(node, self.locals)
         self.locals = None
 
     def _judge(self, node: ast.Raise, variables: Locals | None) -> None:
         """Record a finding if an exception leaves one of the changes in `variables` by accident."""
-        if self.function is None or self.run.has_rollback or node.exc is None:
+        if self.function is None or self.run.has_rollback:
             return
         for change in sorted((variables or {}).get(CHANGES, NOTHING).labels, key=lambda each: each.statement.lineno):
             if is_accident(self.function.node, change, node, self._changing):
@@ -308,7 +323,7 @@ class Interpreter(Frame):
                 self._match(self.accepted(self.evaluate(subject)), cases)
             case ast.For() | ast.While():
                 self._loop(node)
-            case ast.Try():
+            case ast.Try() | ast.TryStar():
                 self._try(node)
             case ast.With(items, body):
                 self._with(items, body)
@@ -318,11 +333,14 @@ class Interpreter(Frame):
 
     def _test(self, node: ast.expr) -> Value:
         found = self.accepted(self.evaluate(node))
-        return Value(without(found.own_labels, Cause.ORDER, Cause.EACH), truth=found.truth)
+        # Whether a search has found anything doesn't depend on which item it has picked.
+        picks = [Cause.PICK] if isinstance(node, ast.Name | ast.Call) else []
+        return Value(without(found.own_labels, Cause.ORDER, Cause.EACH, *picks), truth=found.truth)
 
     def _note_undecided(self, node: ast.If, labels: Labels) -> None:
         """Find the calls that don't depend on a condition, as when `if TRACING` only adds a timer around a call."""
-        if self.function and (differing := frozenset(each for each in labels if type(each) is Origin)):
+        differing = frozenset(each for each in labels if type(each) is Origin or each in self.run.ledger.writes)
+        if self.function and differing:
             body: Any = self.function.node.body
             later = [each for each in statements_in(body) if getattr(each, "lineno", 0) > (node.end_lineno or 0)]
             other = node.orelse or (later if isinstance(node.body[-1], ast.Return) else [])
@@ -340,6 +358,7 @@ class Interpreter(Frame):
         :param is_search: whether the condition has `==`, so that it probably holds for only one item of a loop.
         """
         start, conditions, ends, lasting = self.locals or {}, self.conditions, [], NO_LABELS
+        tests, self.tests = self.tests, self.tests | labels
         for body in ways:
             self.locals, self.conditions = dict(start), conditions | labels
             if not is_search:
@@ -351,7 +370,7 @@ class Interpreter(Frame):
             elif not isinstance(body[-1], ast.Raise):
                 # The remaining statements run only if this block doesn't.
                 lasting |= self.conditions - self._irrelevant_to(body[-1])
-        self.locals, self.conditions = _merged(ends), conditions | lasting
+        self.locals, self.conditions, self.tests = _merged(ends), conditions | lasting, tests
 
     def _pick_if_last(self, body: Sequence[ast.stmt]) -> None:
         """Label the current item of a loop over a set as picked, if this block ends the loop."""
@@ -364,19 +383,32 @@ class Interpreter(Frame):
         assert self.locals is not None
         labels = without(subject.own_labels, Cause.ORDER, Cause.EACH)
         for case in cases:
-            for node in ast.walk(case.pattern):
-                if name := getattr(node, "name", None) or getattr(node, "rest", None):
-                    self.locals[name] = Value(subject.all_labels())
+            self._capture(case.pattern, subject)
             labels |= self._test(case.guard).labels if case.guard else NO_LABELS
         self._branch(labels, [*(case.body for case in cases), []])
 
+    def _capture(self, pattern: ast.AST, subject: Value) -> None:
+        """Bind the names in a pattern. Those of earlier cases are overwritten."""
+        assert self.locals is not None
+        if name := getattr(pattern, "name", None) or getattr(pattern, "rest", None):
+            self.locals[name] = subject if isinstance(pattern, ast.MatchAs) else Value(subject.labels)
+        names = dict(zip(getattr(pattern, "kwd_patterns", ()), getattr(pattern, "kwd_attrs", ()), strict=True))
+        for inner in (each for each in ast.iter_child_nodes(pattern) if isinstance(each, ast.pattern)):
+            self._capture(inner, self.attribute(subject, names[inner]) if inner in names else Value(subject.labels))
+
     def _loop(self, node: ast.For | ast.While) -> None:
-        conditions, items, start = self.conditions, self.run.items, dict(self.locals or {})
+        assert self.locals is not None
+        # The body runs only once here, so forget the constants that hold only in the first round.
+        for name in {it for each in statements_in(node.body) for it in names_bound_by(each)} & self.locals.keys():
+            if self.locals[name].kind in (bool, int, str, types.NoneType):
+                self.locals[name] = self.locals[name]._replace(live=UNKNOWN, truth=None)
+        conditions, tests, items, start = self.conditions, self.tests, self.run.items, dict(self.locals)
         raise_count, return_count = len(self._raises), len(self._returned)
         if isinstance(node, ast.For):
             self._iterate(node.target, node.iter)
         else:
             self.conditions |= self._test(node.test).labels
+        self.tests |= self.conditions - conditions
         self.loops.append(loop := Loop(node, self.run.items - items))
         self._pick_if_last(node.body)
         self.block(node.body)
@@ -385,7 +417,7 @@ class Interpreter(Frame):
         # A later round may raise an exception after this round's changes.
         for raising in self._raises[raise_count:]:
             self._judge(raising, repeated)
-        self.run.items = items
+        self.tests, self.run.items = tests, items
         if len(self._returned) == return_count:
             self.conditions = conditions
         self.locals = _merged([start, repeated])
@@ -401,7 +433,7 @@ class Interpreter(Frame):
         self._assign(target, self.element(values).plus(recast(order, Cause.EACH)))
         return order
 
-    def _try(self, node: ast.Try) -> None:
+    def _try(self, node: ast.Try | ast.TryStar) -> None:
         start, accidents, raise_count = dict(self.locals or {}), self.effects.accidents, len(self._raises)
         earlier, self.effects.accidents = start.get(CHANGES, NOTHING), []
         # An exception that this function catches only fails the work in the `try`, such as one command of a batch.
@@ -543,7 +575,7 @@ class Interpreter(Frame):
                 values = [*map(self.evaluate, (left, *others))]
                 if isinstance(operators[-1], ast.In | ast.NotIn) and values[-1].is_a(abc.Mapping):
                     values[-1] = key_of(values[-1])
-                return Value(without(labels_of(values), Cause.ORDER))
+                return Value(without(labels_of(values), Cause.ORDER), truth=_compared(values, operators))
             case ast.IfExp(test, body, orelse):
                 found = self._test(test)
                 self.conditions |= found.labels
@@ -562,31 +594,31 @@ class Interpreter(Frame):
             if found.truth is not (not stops_at) or node is nodes[-1]:
                 values.append(found)
             if found.truth is stops_at:
-                break
+                return merge(values)._replace(truth=stops_at)
         return merge(values)
 
     def _dict(self, node: ast.Dict) -> Value:
         fields = {SHAPE: Value(self.run.items)}
-        for key_node, value_node in zip(node.keys, node.values, strict=True):
+        for key_node, value_node in zip(node.keys, node.values[:_MAX_ITEMS], strict=False):
             key, value = self.evaluate(key_node), self.evaluate(value_node)
             if key_node is None:
                 fields.update(library.call_function(self, "builtins.dict", Call(None, [value], {})).fields or {})
                 continue
             name = ITEM if key.constant is None else key.constant
-            fields[name] = merge([fields[name], value]) if name is ITEM and name in fields else value
+            fields[name] = mix([fields[name], value]) if name is ITEM and name in fields else value
             fields[KEY] = fields.get(KEY, NOTHING).plus(key.all_labels())
         return Value(kind=dict, fields=fields)
 
     def _sequence(self, node: ast.List | ast.Tuple | ast.Set) -> Value:
         fields: dict[Any, Value] = {SHAPE: Value(self.run.items)}
         has_positions = isinstance(node, ast.Tuple) and not any(isinstance(it, ast.Starred) for it in node.elts)
-        for at, each in enumerate(node.elts):
+        for at, each in enumerate(node.elts[:_MAX_ITEMS]):
             value = self.evaluate(each.value if isinstance(each, ast.Starred) else each)
             if isinstance(each, ast.Starred):
                 order = NO_LABELS if isinstance(node, ast.Set) else self.order_of(value, each.value)
                 value, fields[SHAPE] = self.element(value), fields[SHAPE].plus(order)
             key = at if has_positions else ITEM
-            fields[key] = merge([fields[key], value]) if key in fields else value
+            fields[key] = mix([fields[key], value]) if key in fields else value
         return Value(kind=_DISPLAYS[type(node)], fields=fields)
 
     def _comprehension(self, node: Any) -> Value:
@@ -640,6 +672,9 @@ class Interpreter(Frame):
 
     def call(self, callee: Value, call: Call, is_repeated: bool = False) -> Value:
         """See `Frame`."""
+        # A dispatcher that also serves commands has handlers that a query never reaches.
+        if len(callee.callees) > 1 and self.run.mode is Mode.QUERY:
+            return NOTHING
         if callee.callees:
             return merge(self._call_function(each, call, is_repeated) for each in callee.callees).plus(callee.labels)
         if issubclass(type(callee.live), type) and not callee.name:
@@ -655,9 +690,11 @@ class Interpreter(Frame):
         # Without the labels of the state, far more calls have equal arguments, and can share a result.
         carried = frozenset(label for each in given for label in each.labels if type(label) is State)
         plain = [each._replace(labels=each.labels - carried) for each in given] if carried else given
-        count = len(given) - len(call.keywords)
-        call = Call(None, plain[:count], dict(zip(call.keywords, plain[count:], strict=True)), call.is_partial)
-        result, effects = self.run.result_of(callee, call, is_repeated)
+        result, effects = self.run.result_of(callee, call.with_values(plain), is_repeated)
+        # An argument from the state, such as a revision, is part of a cache's key, and may keep it up to date.
+        is_keyed = any(type(label) is State for each in call.arguments for label in each.labels)
+        if callee.is_cached and not is_keyed and self.run.mode in (Mode.COMMAND, Mode.QUERY):
+            self.run.ledger.caches[callee.function] = result.all_labels() - labels_of(plain)
         if effects.matters:
             self.use(self.conditions)
         self.effects.matters |= effects.matters
@@ -675,7 +712,7 @@ class Interpreter(Frame):
             self.locals = self._parameters(node.args, call)
         self.receiver = call.first
         self.block([ast.copy_location(ast.Return(node.body), node)] if isinstance(node, ast.Lambda) else node.body)
-        is_intended = self.effects.accidents and self.function.has_comment(KEEPS_CHANGES)
+        is_intended = self.effects.accidents and KEEPS_CHANGES in self.function.text
         self.effects.accidents = [] if is_intended else [*dict.fromkeys(self.effects.accidents)]
         if self._yielded:
             return merge(self._yielded)
@@ -694,7 +731,7 @@ class Interpreter(Frame):
             default = defaults.get(name)
             if name not in given and default is not None and not call.is_partial:
                 found[name] = self._default(name, default)
-            elif isinstance(default, ast.Constant) and not default.value:
+            elif isinstance(default, ast.Name) or (isinstance(default, ast.Constant) and not default.value):
                 found[name] = lookups.as_passed(given.get(name, NOTHING))
             else:
                 found[name] = given.get(name, NOTHING)
@@ -740,3 +777,13 @@ def _call_in(statement: ast.AST) -> str:
 
 def _is_same(one: ast.expr | None, other: ast.expr | None) -> bool:
     return type(one) is type(other) and (one and ast.dump(one)) == (other and ast.dump(other))
+
+
+def _compared(values: list[Value], operators: list[ast.cmpop]) -> bool | None:
+    """Return the result of comparing two literals, or of comparing an argument with the marker for "omitted"."""
+    left, right = values[:2]
+    if len(operators) > 1 or not isinstance(operators[0], ast.Eq | ast.NotEq | ast.Is | ast.IsNot):
+        return None
+    if all(each.constant is not None and each.place is None for each in values):
+        return (left.constant == right.constant) == isinstance(operators[0], ast.Eq | ast.Is)
+    return isinstance(operators[0], ast.IsNot | ast.NotEq) if left.truth and right.kind is object else None

@@ -6,8 +6,11 @@ import enum
 from collections.abc import Iterator, Mapping
 from typing import NamedTuple
 
-from txraft.source_check.source import ALLOWED, Site
+from txraft.source_check.source import ALLOWED, Function, Site
 from txraft.source_check.values import TIME, Cause, Labels, Origin, State, Variable
+
+_PLAIN = object.__getstate__
+_RESCUE = "docs/typed-machine.md#constants-and-other-variables"
 
 
 class Finding(NamedTuple):
@@ -45,17 +48,17 @@ class Ledger:
     :ivar advice: the remedy for each cause, which differs between typed classes and plugins.
     :ivar changed: the parts of the state that commands change.
     :ivar used: the variables on which the state or a result depends.
-    :ivar writes: how each variable is changed, with the first site that does so.
+    :ivar writes: how each variable is changed, and where.
     :ivar caches: the labels of each cached function's result.
-    :ivar saved: the labels of a plugin's snapshot. None means that every attribute is state.
+    :ivar saved: what a plugin's `snapshot` reads. None means that every attribute is state.
     """
 
     def __init__(self, advice: Mapping[Cause | str, str]) -> None:
         self.advice = advice
         self.changed: set[State] = set()
         self.used: set[Variable] = set()
-        self.writes: dict[Variable, dict[Write, Site]] = {}
-        self.caches: dict[Site, Labels] = {}
+        self.writes: dict[Variable, dict[Write, set[Site]]] = {}
+        self.caches: dict[Function, Labels] = {}
         self.saved: Labels | None = None
         self._found: dict[tuple[str, int], Finding] = {}
 
@@ -72,7 +75,9 @@ class Ledger:
         self.used.update(each for each in labels if type(each) is Variable)
         found = (each for each in labels if user and type(each) is Origin and each.cause is not Cause.EACH)
         for origin in sorted(found, key=lambda each: (each.site, each.name)):
-            self.add(Finding(origin.site, f"{_fault(origin, str(user))}; {self.advice[origin.cause]}"))
+            is_setting = origin.is_constant and origin.cause is Cause.ENVIRONMENT
+            advice = self.advice["setting" if is_setting else origin.cause]
+            self.add(Finding(origin.site, f"{_fault(origin, str(user))}; {advice}"))
 
     def is_state(self, attribute: State) -> bool:
         """Return False for an attribute that a plugin's snapshot leaves out, such as a statistic."""
@@ -80,7 +85,7 @@ class Ledger:
             return True
         names = {each.name for each in self.saved if type(each) is State and each.owner is attribute.owner}
         # A snapshot that names no attribute of an object saves all of it, as with `pickle.dumps(self.orders)`.
-        return not names or not names.isdisjoint(("", "__dict__"))
+        return "__dict__" in names or not (names or getattr(attribute.owner, "__getstate__", _PLAIN) is not _PLAIN)
 
     def findings(self) -> list[Finding]:
         """Return all findings. Those come first for which the operator must save the data."""
@@ -92,24 +97,27 @@ class Ledger:
         saved = [each for each in self.saved or () if type(each) is Variable]
         memos = {variable.site for variable, writes in self.writes.items() if Write.MEMO in writes}
         for variable, writes in self.writes.items():
-            site = writes.get(Write.OTHER) or (None if variable.site in memos else writes.get(Write.REMOVAL))
-            if site and any(map(variable.overlaps, self.used)) and not any(map(variable.overlaps, saved)):
+            sites = writes.get(Write.OTHER, set()) | (
+                set() if variable.site in memos else writes.get(Write.REMOVAL, set())
+            )
+            if any(map(variable.overlaps, self.used)) and not any(map(variable.overlaps, saved)):
                 text = f"changes {variable.site.title}, which isn't part of the state, so a restart forgets the change"
-                yield Finding(site, f"{text}; {self.advice['variable']}", self.advice["rescue"])
+                yield from (Finding(site, f"{text}; {self.advice['variable']}", _RESCUE) for site in sites)
 
     def _stale_caches(self) -> Iterator[Finding]:
-        for site, labels in self.caches.items():
-            if names := sorted("the time" if each is TIME else each.name for each in labels & {*self.changed, TIME}):
+        for function, labels in self.caches.items():
+            names = sorted("the time" if each is TIME else each.name for each in labels & {*self.changed, TIME})
+            if names and ALLOWED not in function.text:
                 yield Finding(
-                    site,
+                    function.site,
                     f"is cached, but depends on {names[0]}, which changes. A restart forgets the cache, so results "
                     "differ between servers; remove the cache",
                 )
 
 
 def _fault(origin: Origin, user: str) -> str:
-    if origin.cause is Cause.CONSTANT:
+    if origin.is_constant:
         return f"comes from {origin.name} at import time, so it can differ between servers, but {user} uses it"
     if origin.cause in (Cause.ORDER, Cause.PICK):
-        return f"depends on the order of the set {origin.name}, which differs between servers"
+        return f"depends on the order of the set `{origin.name}`, which differs between servers"
     return f"uses {origin.name}, which differs between servers"

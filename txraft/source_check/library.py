@@ -3,8 +3,10 @@
 from __future__ import annotations
 
 import ast
+import numbers
 import random
 import re
+import uuid
 from collections import abc, deque
 from typing import TYPE_CHECKING, Any
 
@@ -18,10 +20,12 @@ from txraft.source_check.values import (
     NOTHING,
     REMOVING,
     SHAPE,
+    UNKNOWN,
     Call,
     Callee,
     Cause,
     Labels,
+    State,
     Store,
     Value,
     Variable,
@@ -46,7 +50,7 @@ _CAUSES = {
     r"|getpass\.getuser|decouple\.config",
     Cause.HASH: r"builtins\.hash",
 }
-_CAUSE_OF = re.compile("|".join(f"(?P<{cause.name}>{pattern})" for cause, pattern in _CAUSES.items())).fullmatch
+cause_of = re.compile("|".join(f"(?P<{cause.name}>{pattern})" for cause, pattern in _CAUSES.items())).fullmatch
 _WITH_FEW_ARGUMENTS = {
     **dict.fromkeys(("time.localtime", "time.gmtime", "time.ctime", "time.asctime"), (0, Cause.CLOCK)),
     "time.strftime": (1, Cause.CLOCK),
@@ -57,7 +61,7 @@ _WITH_FEW_ARGUMENTS = {
 _SEQUENCES = {"builtins.list": list, "builtins.tuple": tuple, "collections.deque": deque} | dict.fromkeys(
     ("builtins.iter", "builtins.reversed", "itertools.chain", "itertools.cycle"), abc.Iterator
 )
-_CALLERS = "builtins.", "functools.", "itertools.", "heapq."
+_CALLERS = "builtins.", "functools.", "itertools.", "heapq.", "re."
 """The modules whose functions immediately call a function that they get."""
 _CHANGE_ARGUMENT = re.compile(r"heapq\.heap(push|pop|ify|replace|pushpop)|bisect\.insort\w*|random\.shuffle").fullmatch
 
@@ -71,7 +75,14 @@ def call_function(frame: Frame, name: str, call: Call) -> Value:
     labels = without(call.labels, Cause.ORDER) | _differences(frame, name, call)
     if name == "functools.partial":
         bound = (Callee(it.function, (*it.bound, *call.arguments[1:]), it.is_cached) for it in call.first.callees)
-        return NOTHING if call.keywords else Value(callees=(*bound,))
+        return Value(
+            callees=() if call.keywords else (*bound,), name=call.first.name if cause_of(call.first.name) else ""
+        )
+    if name == "functools.reduce":
+        call = call._replace(arguments=[call.first, container(list, merge(call.arguments[2:])), *call.arguments[1:2]])
+    # Like the content of a file, its location isn't checked.
+    if name in ("builtins.open", "io.open") or name.endswith(".connect"):
+        return Value(fields={})
     results = _callbacks(frame, call) if name.startswith(_CALLERS) else []
     if _CHANGE_ARGUMENT(name):
         frame.change(
@@ -87,7 +98,10 @@ def call_function(frame: Frame, name: str, call: Call) -> Value:
     if name in ("json.dumps", "builtins.str", "builtins.repr"):
         labels |= call.labels
     kind = {"builtins.range": range, "builtins.int": int, "builtins.str": str}.get(name)
-    return found or Value(labels | labels_of(results) | frame.run.items, kind, fields={})
+    # A keyword often becomes an attribute, as with `SimpleNamespace`, and doesn't affect the other attributes.
+    named = {key: Value(without(each.all_labels(), Cause.ORDER)) for key, each in call.keywords.items()}
+    labels -= labels_of(named.values()) - labels_of(call.arguments)
+    return found or Value(labels | labels_of(results) | frame.run.items, kind, fields=named)
 
 
 def _differences(frame: Frame, name: str, call: Call) -> Labels:
@@ -95,7 +109,7 @@ def _differences(frame: Frame, name: str, call: Call) -> Labels:
     count, cause = _WITH_FEW_ARGUMENTS.get(name, (-1, None))
     if cause and len(call.arguments) + len(call.keywords) <= count and not call.is_partial:
         return frame.origin(cause, name)
-    if not (match := _CAUSE_OF(name)) or (name == "builtins.hash" and not _has_text(call.first)):
+    if not (match := cause_of(name)) or (name == "builtins.hash" and not _has_text(call.first)):
         return NO_LABELS
     if name.startswith("random.") and frame.run.seed is not None:
         return frame.run.seed
@@ -106,7 +120,7 @@ def _has_text(value: Value) -> bool:
     """Return whether a value may contain a string, whose hash differs between processes."""
     if value.is_a(tuple) and value.fields:
         return any(_has_text(each) for key, each in value.fields.items() if key != SHAPE)
-    return not value.is_a(int, float)
+    return not value.is_a(numbers.Number, uuid.UUID)
 
 
 def _callbacks(frame: Frame, call: Call) -> list[Value]:
@@ -122,9 +136,11 @@ def _reflect(frame: Frame, name: str, call: Call) -> Value | None:
     match name.removeprefix("builtins."), call.source(1):
         case "getattr", ast.Constant(str(attribute)):
             return merge([frame.attribute(first, attribute), *call.arguments[2:]])
-        case "getattr", ast.JoinedStr([ast.Constant(str(prefix)), *_]) | ast.BinOp(ast.Constant(str(prefix))):
+        case "getattr", _ if (prefix := _prefix_of(call.source(1))) or frame.run.follows_any_method:
             names = {each for base in getattr(first.type, "__mro__", ()) for each in vars(base)}
-            found = (frame.attribute(first, each) for each in sorted(names) if each.startswith(prefix.split("%")[0]))
+            found = (
+                frame.attribute(first, each) for each in sorted(names) if each.startswith(prefix) and "__" not in each
+            )
             return Value(call.arguments[1].labels, callees=merge(found).callees)
         case "setattr" | "object.__setattr__", attribute if len(call.arguments) == 3:
             frame.set_attribute(first, str(getattr(attribute, "value", "?")), call.arguments[2], call.source(0))
@@ -133,11 +149,24 @@ def _reflect(frame: Frame, name: str, call: Call) -> Value | None:
             return frame.attribute(first, "__dict__")
         case "type", _ if len(call.arguments) == 1:
             return frame.attribute(first, "__class__")
+        case "isinstance", _ if first.truth and first.live is UNKNOWN:
+            # An argument was passed instead of a default such as None.
+            return Value(truth=True)
+        case "getattr", _:
+            return Value(first.labels | labels_of(call.arguments[1:]))
         case "isinstance" | "callable" | "hasattr" | "id", _:
             return NOTHING
-        case "typing.cast", _:
-            return call.arguments[-1]
+        case "typing.cast" | "builtins.mappingproxy" | "mappingproxy" | "types.MappingProxyType", _:
+            return merge(call.arguments[-1:])
     return None
+
+
+def _prefix_of(name: ast.expr) -> str:
+    """Return the constant start of a computed name, such as `f"do_{verb}"`."""
+    match name:
+        case ast.JoinedStr([ast.Constant(str(prefix)), *_]) | ast.BinOp(ast.Constant(str(prefix))):
+            return prefix.partition("%")[0]
+    return ""
 
 
 def _collect(frame: Frame, name: str, call: Call, results: list[Value]) -> Value | None:
@@ -160,7 +189,7 @@ def _collect(frame: Frame, name: str, call: Call, results: list[Value]) -> Value
         kind = {"set": set, "frozenset": frozenset, "sorted": list}[short]
         return container(kind, merge(items), shape | labels_of(results))
     if short in ("zip", "enumerate"):
-        row = [Value(kind=int), *items[:1]] if short == "enumerate" else items
+        row = [Value(labels_of(call.arguments[1:]), int), *items[:1]] if short == "enumerate" else items
         if order:
             # Which item gets which number depends on the order. It is harmless to use only one of the two.
             row[0] = row[0].plus(recast(order, Cause.PICK))
@@ -178,7 +207,11 @@ def _select(frame: Frame, name: str, call: Call, results: list[Value]) -> Value 
             return Value(without(first.own_labels, Cause.ORDER), int)
         case "builtins.min" | "builtins.max":
             found = call.arguments if len(call.arguments) > 1 else [frame.element(first)]
-            if len(call.arguments) == 1 and call.node and any(_is_count(each.value) for each in call.node.keywords):
+            if (
+                len(call.arguments) == 1
+                and call.node
+                and any(_is_count(each.value, results) for each in call.node.keywords)
+            ):
                 found = [frame.pick(first, source)]
             return merge([*found, call.keywords.get("default", found[0])]).plus(labels_of(results))
         case "builtins.next":
@@ -195,12 +228,14 @@ def _select(frame: Frame, name: str, call: Call, results: list[Value]) -> Value 
     return None
 
 
-def _is_count(key: ast.expr) -> bool:
-    """Return whether a `key` function counts something, so that ties are certain, and the first of them wins."""
+def _is_count(key: ast.expr, results: list[Value]) -> bool:
+    """Return whether a `key` function counts something, so that ties are likely, and the first of them wins."""
     match key:
-        case ast.Name("len") | ast.Attribute(_, "count") | ast.Lambda(_, ast.Call(ast.Attribute(_, "get"), [_, _])):
+        case ast.Attribute(_, "count"):
             return True
-    return isinstance(key, ast.Lambda) and isinstance(key.body, ast.Call) and _is_count(key.body.func)
+        case ast.Lambda(_, ast.Call(ast.Name("len")) | ast.Call(ast.Attribute(_, "get"), [_, _])):
+            return any(type(each) is State for each in labels_of(results))
+    return False
 
 
 def _copy(frame: Frame, value: Value) -> Value:
@@ -226,8 +261,13 @@ def call_method(frame: Frame, receiver: Value, name: str, call: Call) -> Value:
     is_unknown = receiver.type is None and (is_statement or name in ("pop", "popitem", "popleft", "setdefault"))
     if name in _CHANGING and (receiver.is_a(*MUTABLE) or is_unknown):
         return _change(frame, receiver, name, call, source)
-    if name == "cache_clear":
-        frame.run.cleared.update(each.function.site for each in receiver.callees)
+    if type(receiver.place) is State and name.startswith("execute"):
+        frame.execute_sql(receiver, call.labels)
+    elif type(receiver.place) is State and is_statement:
+        # The method of a library's object, such as a protobuf message, can only be there to change it.
+        frame.use(without(call.labels, Cause.ORDER))
+    if name in ("open", "read_bytes", "read_text"):
+        return Value(fields={})
     return _read(frame, receiver, name, call)
 
 
@@ -237,13 +277,12 @@ def _call_part(frame: Frame, part: Value, method: Any, call: Call, source: ast.e
         # `put` numbers the jobs in the order of the calls.
         frame.change(part, source, Store("append" if method.__name__ == "put" else "add", Value(call.labels)))
     elif getattr(method, "__name__", "") in ("execute", "executemany"):
-        # The order of the rows for `executemany` rarely matters.
-        frame.execute_sql(part, call.labels if method.__name__ == "execute" else without(call.labels, Cause.ORDER))
+        frame.execute_sql(part, call.labels)
     return Value(part.labels | without(call.labels, Cause.ORDER), fields={})
 
 
 def _use_generator(frame: Frame, generator: Value, name: str, call: Call, source: ast.expr) -> Value:
-    if name == "seed" and call.arguments and generator.fields is not None:
+    if name in ("seed", "setstate") and call.arguments and generator.fields is not None:
         generator.fields[SHAPE] = Value(call.labels)
         frame.reset(generator)
     elif name == "shuffle":
@@ -252,7 +291,7 @@ def _use_generator(frame: Frame, generator: Value, name: str, call: Call, source
 
 
 def _draw(frame: Frame, generator: Value, call: Call, source: ast.expr, drawn: Value) -> Value:
-    is_seeded = not origins(generator.own_labels, Cause.CONSTANT)
+    is_seeded = not origins(generator.own_labels, Cause.RANDOM)
     if type(generator.place) is Variable and generator.is_a(random.Random) and is_seeded:
         frame.change(generator, source, Store("next"))
     return Value(drawn.labels | generator.own_labels | without(call.labels, Cause.ORDER), fields={})
@@ -278,7 +317,11 @@ def _change(frame: Frame, receiver: Value, name: str, call: Call, source: ast.ex
         frame.extend(receiver, source, merge([*call.arguments, *call.keywords.values()]), call.source(0), name)
     else:
         last = len(call.arguments) - 1
-        frame.change(receiver, source, Store(name, merge(call.arguments[last:]), call.source(max(last, 0))))
+        frame.change(
+            receiver,
+            source,
+            Store(name, merge([*call.arguments[last:], *call.keywords.values()]), call.source(max(last, 0))),
+        )
     return NOTHING
 
 
@@ -290,7 +333,8 @@ def _read(frame: Frame, receiver: Value, name: str, call: Call) -> Value:
             case "get":
                 key = call.first.constant
                 found = merge([frame.item(receiver, key), *call.arguments[1:]]).plus(call.first.labels)
-                return found._replace(truth=None)
+                is_passed = receiver.place is None and key in (receiver.fields or ()) and not found.may_be_none
+                return found._replace(truth=True if is_passed else None)
             case "keys":
                 return container(abc.KeysView, key_of(receiver), shape)
             case "values":
@@ -301,7 +345,9 @@ def _read(frame: Frame, receiver: Value, name: str, call: Call) -> Value:
     if name == "copy" and receiver.is_a(*MUTABLE):
         return _copy(frame, receiver)
     if name in _SET_OPERATIONS:
-        return container(set, frame.element(receiver), shape | without(call.labels, Cause.ORDER))
+        # These operations are commutative, so it doesn't matter which of several sets is the receiver.
+        shape = without(shape | call.labels, Cause.ORDER, Cause.PICK)
+        return container(set, frame.element(receiver).mapped(lambda labels: without(labels, Cause.PICK)), shape)
     labels = receiver.all_labels() | without(call.labels, Cause.ORDER) | frame.run.items
     if name == "join":
         return Value(labels | frame.order_of(call.first, call.source(0)), str)

@@ -5,6 +5,7 @@ from __future__ import annotations
 import ast
 import enum
 import importlib.util
+import re
 import sys
 import types
 from typing import TYPE_CHECKING, Any
@@ -13,10 +14,12 @@ from txraft.source_check.names import (
     attributes_of,
     bind,
     callee_of,
+    is_empty,
     is_field,
     is_wrapper,
     member_of,
     module_value,
+    parameters_of,
     slotted_cache,
     value_of,
 )
@@ -49,13 +52,13 @@ def global_name(frame: Frame, module: Module, name: str) -> Value:
     """Return the value of a module's variable, or of a built-in."""
     live = module.space.get(name, UNKNOWN)
     value = NOTHING if live is UNKNOWN else value_of(frame.run.project, live)
-    is_code = value.name or value.callees or isinstance(value.live, Module) or issubclass(type(live), type)
+    is_code = value.name or value.callees or type(value.live) is Module or issubclass(type(live), type)
     if is_code and not _is_method_of_data(live):
         return value
     if not (statements := module.bindings(module.tree, name)):
         for node in module.bindings(module.tree, "*"):
             source = _imported_module(frame, module, node).live
-            if isinstance(source, Module) and source is not module and name in source.space:
+            if type(source) is Module and source is not module and name in source.space:
                 return global_name(frame, source, name)
         return Value(name=f"builtins.{name}") if live is UNKNOWN else value
     for node in reversed([*statements_in(statements)]):
@@ -97,7 +100,7 @@ def _variable(frame: Frame, module: Module, scope: Any, name: str, title: str, v
         # The declaration may refer to the variable itself.
         frame.run.variables[site] = Variable(site), value
         declared = frame.run.declare(module, statements, name, title)
-        is_accepted = any(map(module.has_comment, statements_in(statements)))
+        is_accepted = module.accepts(scope, name)
         if value.live is not UNKNOWN:
             # An annotation says more than the class of an empty container.
             kind = declared.kind if value.type in (None, declared.type) else value.kind
@@ -109,11 +112,11 @@ def _variable(frame: Frame, module: Module, scope: Any, name: str, title: str, v
 def read_variable(frame: Frame, site: Site) -> Value:
     """Return the value of a variable in `Run.variables`, labelled with that variable."""
     variable, value = frame.run.variables[site]
-    if value.callees or value.name or isinstance(value.live, Module):
+    if value.callees or value.name or type(value.live) is Module:
         return value
     if variable.is_accepted:
         return Value(kind=value.kind)
-    return value._replace(place=variable, truth=None).plus(() if site in frame.run.overwritten else [variable])
+    return value._replace(place=variable, truth=None).plus([variable])
 
 
 def hidden_variable(frame: Frame, site: Site, value: Value, is_accepted: bool) -> Value:
@@ -130,7 +133,7 @@ def closure_variable(frame: Frame, function: types.FunctionType, name: str) -> V
         live = (function.__closure__ or ())[function.__code__.co_freevars.index(name)].cell_contents
     except ValueError:
         return NOTHING
-    is_accepted = any(ALLOWED in line and line.lstrip().startswith(name) for line in frame.module.lines)
+    is_accepted = any(ALLOWED in line and name in re.findall(r"\w+", line) for line in frame.module.lines)
     site = Site(frame.module.file, function.__code__.co_firstlineno, name)
     return hidden_variable(frame, site, value_of(frame.run.project, live), is_accepted)
 
@@ -152,7 +155,7 @@ def attribute(frame: Frame, owner: Value, name: str, after: type | None = None, 
     :param after: the class whose `super()` is meant.
     :param is_read: False if the attribute is only being assigned, so that no property is called.
     """
-    if isinstance(owner.live, Module):
+    if type(owner.live) is Module:
         module = owner.live
         is_own = name in module.space or module.bindings(module.tree, name) or module.bindings(module.tree, "*")
         found = global_name(frame, module, name) if is_own else NOTHING
@@ -176,7 +179,7 @@ def _of_library(owner: Value, name: str) -> Value:
 def _of_class(frame: Frame, kind: type, name: str, after: type | None) -> Value:
     base, member = member_of(kind, name, after)
     if issubclass(kind, enum.Enum) and name in kind.__members__:
-        return Value(kind=kind)
+        return Value(kind=kind, live=kind.__members__[name], truth=True)
     if is_wrapper(member):
         found = value_of(frame.run.project, member)
         return bind(found, Value(live=kind)) if type(member) is classmethod else found
@@ -196,6 +199,8 @@ def _of_instance(frame: Frame, owner: Value, name: str, after: type | None, is_r
         return _method(frame, owner, member, callee)
     label = State(kind, name)
     is_in_state = type(owner.place) is State and frame.run.ledger.is_state(label)
+    # A record's private attribute that isn't a field holds something derived, such as a compiled pattern.
+    is_in_state &= not (name.startswith("_") and name != "__dict__" and is_record(kind) and not is_field(kind, name))
     if is_inherited and base and not (is_wrapper(member) or is_field(kind, name)):
         return class_variable(frame, base, name, member).plus([label] if is_in_state else ())
     found = known or NOTHING
@@ -235,17 +240,18 @@ def construct(frame: Frame, kind: type, call: Call, instance: Value | None = Non
         instance.fields.update(call.keywords)
         return instance.plus(without(labels_of(call.arguments), Cause.ORDER))
     fields = fields_of(kind)
-    names = [each.name for each in fields if each.is_passed] if fields else getattr(kind, "_fields", ())
-    given = dict(zip(names, call.arguments, strict=False)) | call.keywords
+    given = dict(zip(parameters_of(kind), call.arguments, strict=False)) | call.keywords
     instance.fields.update(given | (dict(enumerate(given.values())) if issubclass(kind, tuple) else {}))
     for field in fields:
-        value = given.get(field.name) or given.get(field.name.lstrip("_"))
+        value = given.get(field.of_attrs.alias if field.of_attrs else field.name)
         if value is None and call.is_partial and field.is_passed:
             value = Value(call.labels)
         if value is None:
             instance.fields[field.name] = frame.run.default_of(frame, kind, field, instance)
         else:
-            instance.fields[field.name] = as_passed(value) if field.default in (None, "", 0) else value
+            # A converter such as `sorted` may remove the order.
+            value = value.mapped(lambda labels: without(labels, Cause.ORDER)) if field.converter else value
+            instance.fields[field.name] = as_passed(value) if is_empty(field.default) else value
     if finisher := callee_of(frame.run.project, member_of(kind, post_init_name(kind))[1]):
         frame.call(bind(Value(callees=(finisher,)), instance), Call(None, [], {}, True), is_repeated=True)
     return instance

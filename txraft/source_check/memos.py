@@ -12,17 +12,22 @@ from txraft.source_check.values import NOTHING, TIME, State, Store, Variable
 if TYPE_CHECKING:
     from txraft.source_check.frame import Frame
 
+_CACHE = re.compile("cache|memo|lru", re.IGNORECASE).search
+
 
 def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
     """Return whether a statement fills a missing entry of a variable with a value that only depends on its key."""
-    # A constant such as `True` or `[]` marks a fact, instead of saving work.
-    if frame.function is None or not names_in(store.node):
+    if frame.function is None:
         return False
+    # A constant such as `True` or `[]` marks a fact, unless a function without inputs is filling a table on first use.
+    if not names_in(store.node):
+        has_inputs = any(isinstance(each, ast.arg) and each.arg != "cls" for each in ast.walk(frame.function.node.args))
+        return not has_inputs and any(type(each) is Variable for each in frame.conditions)
     labels, function = (store.value or NOTHING).all_labels() - frame.conditions, frame.function.node
     if {each for each in labels if type(each) is State or each is TIME} - store.key.all_labels():
         return False
     # The setter of a cache class can't know where the value comes from.
-    if frame.receiver.place == variable.whole and store.key_node and isinstance(store.node, ast.Name):
+    if frame.receiver.place == variable.whole and store.key_node and _CACHE(f"{frame.title} {variable.site.title}"):
         return True
     reads = any(type(each) is Variable and each.overlaps(variable) for each in labels)
     reads |= variable.site.title.rpartition(".")[2] in re.findall(r"\w+", ast.unparse(store.node))

@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
+import inspect
 import itertools
 import os
 import random
@@ -13,6 +14,7 @@ import types
 import typing
 from typing import Any
 
+from txraft.source_check.library import cause_of
 from txraft.source_check.source import Project
 from txraft.source_check.values import UNKNOWN, Callee, Value, hints_of
 from txraft.typed.values.records import is_record
@@ -38,6 +40,8 @@ def value_of(project: Project, live: Any) -> Value:
         return bind(inner, value_of(project, live.__self__))
     if is_wrapper(live) and (callee := callee_of(project, live)):
         return Value(live=live, callees=(callee,))
+    if kind is functools.partial and type(live.func) in _ROUTINES and cause_of(_name_of(live.func)):
+        return Value(name=_name_of(live.func))
     if kind in _ROUTINES or live is os.environ or live is sys.argv:
         return Value(live=live, name=_name_of(live))
     return Value(kind=None if live is None else kind, live=live)
@@ -130,3 +134,14 @@ def _is_annotated(kind: Any, name: str) -> bool:
     hint = hints_of(kind).get(name, typing.ClassVar)
     constants = (typing.ClassVar,) if is_record(kind) else (typing.ClassVar, typing.Final)
     return hint not in constants and typing.get_origin(hint) not in constants and "ClassVar" not in str(hint)[:20]
+
+
+@functools.lru_cache(4096)
+def parameters_of(kind: type) -> list[str]:
+    """Return the names of the constructor's parameters for a record or a named tuple."""
+    return [*inspect.signature(kind).parameters]
+
+
+def is_empty(default: object) -> bool:
+    """Return whether a default is None, or a false number or string, and so probably means "omitted"."""
+    return default is None or (type(default) in (bool, int, float, str) and not default)

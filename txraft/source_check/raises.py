@@ -3,11 +3,15 @@
 from __future__ import annotations
 
 import ast
+import functools
 from collections.abc import Collection, Iterator
 from typing import Any, NamedTuple
 
-from txraft.source_check.source import Definition, has_operator, names_bound_by, names_in, statements_in
-from txraft.source_check.values import APPENDING, MUTABLE, REMOVING, TIME, Labels, Store
+from txraft.source_check.source import BLOCKS, Definition, has_operator, names_bound_by, names_in, statements_in
+from txraft.source_check.values import APPENDING, MUTABLE, TIME, Labels, Store
+
+Blocks = list[tuple[Any, list[Any]]]
+"""The blocks around a statement, from the function's body inwards, each with the statement that owns it."""
 
 
 class Change(NamedTuple):
@@ -17,15 +21,21 @@ class Change(NamedTuple):
     target: str
 
 
-def is_housekeeping(store: Store, labels: Labels, conditions: Labels) -> bool:
+def is_housekeeping(store: Store, labels: Labels, tests: Labels) -> bool:
     """
     Return whether a change is right even if the command then fails, such as expiring old items or refilling a bucket.
 
     :param labels: those of the target, the key and the stored value.
+    :param tests: those of the enclosing conditions.
     """
     is_record = store.value is not None and store.value.fields and not store.value.is_a(*MUTABLE)
     is_timed = TIME in labels and store.how not in APPENDING and not is_record
-    return is_timed or (store.how in REMOVING and TIME in conditions) or store.how in ("setdefault", "sort")
+    return is_timed or TIME in tests or store.how in ("setdefault", "sort")
+
+
+def is_refusal(node: ast.Raise) -> bool:
+    """Return False for a `raise` that only passes an exception on, or that reports a bug, as `assert` does."""
+    return node.exc is not None and not names_in(node.exc) & {"AssertionError", "NotImplementedError"}
 
 
 def is_accident(function: Definition, change: Change, raising: ast.Raise, changing: Collection[ast.AST]) -> bool:
@@ -34,46 +44,55 @@ def is_accident(function: Definition, change: Change, raising: ast.Raise, changi
 
     :param changing: the function's statements that change the state, including through calls.
     """
-    before, after = [*_blocks_around(function, change.statement)], [*_blocks_around(function, raising)]
+    before, after = (_blocks_in(function)[each] for each in (change.statement, raising))
+    shared = [block for (_, block), (_, other) in zip(before, after, strict=False) if block is other]
     # A change in a block that is bound to raise is deliberate, such as counting a wrong password.
-    if any(isinstance(block[-1], ast.Raise) and raising in statements_in(block) for _, block in before):
+    if any(isinstance(block[-1], ast.Raise) for block in shared):
         return False
     # If the block of the `raise` changes the state too, it undoes the earlier change.
     if any(each in changing for each in statements_in(after[-1][1])):
         return False
-    guards = [owner for owner, _ in after if isinstance(owner, ast.If) and owner not in dict(before)]
+    guards = [owner for owner, _ in after[len(shared) :] if isinstance(owner, ast.If)]
     return not (_creates_missing_key(change, before) or any(_rules_out(each, change, before) for each in guards))
 
 
-def _blocks_around(owner: Any, statement: ast.AST) -> Iterator[tuple[Any, list[Any]]]:
-    """Yield each block that contains a statement, with the block's owner, from the outermost to the innermost."""
-    for name in ("body", "orelse", "finalbody", "handlers", "cases"):
-        block: Any = getattr(owner, name, ())
-        for node in block if isinstance(block, list) else ():
-            if statement in statements_in([node]):
-                yield owner, block
-                yield from () if node is statement else _blocks_around(node, statement)
+@functools.lru_cache(16)
+def _blocks_in(function: Definition) -> dict[ast.AST, Blocks]:
+    found: dict[Any, Blocks] = {function: []}
+    for owner in (function, *statements_in(function.body if isinstance(function.body, list) else [])):
+        for block in (getattr(owner, name, ()) for name in BLOCKS):
+            for node in block if isinstance(block, list) else ():
+                found[node] = [*found[owner], (owner, block)]
+    return found
 
 
-def _creates_missing_key(change: Change, blocks: list[tuple[Any, list[Any]]]) -> bool:
+def _creates_missing_key(change: Change, blocks: Blocks) -> bool:
     owner, block = blocks[-1]
     if not isinstance(change.statement, ast.Assign):
         return False
+    if change.target in (text := ast.unparse(change.statement.value)):
+        return text.startswith(f"{change.target}.get(") and isinstance(change.statement.value, ast.Call)
     if not isinstance(owner, ast.If):
         return isinstance(owner, ast.ExceptHandler)
     return has_operator(owner.test, *((ast.NotIn, ast.Is, ast.Not) if block is owner.body else (ast.In, ast.IsNot)))
 
 
-def _rules_out(guard: ast.If, change: Change, blocks: list[tuple[Any, list[Any]]]) -> bool:
+def _rules_out(guard: ast.If, change: Change, blocks: Blocks) -> bool:
     """Return whether the condition of a `raise` probably means that the change didn't happen, or had no effect."""
-    tested = names_in(guard.test) - {"self", "len"}
+    tested, text = names_in(guard.test) - {"self", "len"}, ast.unparse(guard.test)
     conditions = [owner.test for owner, _ in blocks if isinstance(owner, ast.If)]
     if guard is change.statement or tested & names_in(*conditions):
         return True
-    if f"len({change.target})" in ast.unparse(guard.test) and has_operator(guard.test, ast.Eq):
+    # A condition that is the same in each round of a loop fails in the first, before any change.
+    if guard.lineno < change.statement.lineno and not tested and change.target not in text:
+        return True
+    # A filter whose result is then counted has removed nothing, or only what has expired.
+    length, value = f"len({change.target})", getattr(change.statement, "value", None)
+    is_filter = isinstance(value, ast.ListComp | ast.DictComp | ast.SetComp) and value.generators[0].ifs
+    if (is_filter and length in ast.unparse(blocks[0][0])) or (length in text and has_operator(guard.test, ast.Eq)):
         return True
     # Such as `if not found` after a search, or `if job is None` after `pop(name, None)`.
-    nearby = [change.statement, *(node for _, block in blocks[1:] for node in statements_in(block))]
+    nearby = [change.statement, *(statements_in(blocks[1][1]) if blocks[1:] else ())]
     signs = {name for node in nearby for name in names_bound_by(node)}
     signs |= names_in(*(owner.iter for owner, _ in blocks if isinstance(owner, ast.For)))
     return any(isinstance(each, ast.Name) and each.id in signs for each in _tested_for_absence(guard))
@@ -84,5 +103,9 @@ def _tested_for_absence(guard: ast.If) -> Iterator[ast.expr]:
         match node:
             case ast.Name() if node is guard.test and guard.orelse:
                 yield node
-            case ast.UnaryOp(ast.Not(), tested) | ast.Compare(tested, [ast.Is() | ast.Eq()]):
+            case (
+                ast.UnaryOp(ast.Not(), tested)
+                | ast.Compare(tested, [ast.Is() | ast.Eq()])
+                | ast.Compare(tested, [ast.Lt() | ast.LtE()], [ast.Constant(0 | 1)])
+            ):
                 yield tested.args[0] if isinstance(tested, ast.Call) and tested.args else tested

@@ -7,6 +7,7 @@ import functools
 import importlib.util
 import linecache
 import os.path
+import re
 import types
 from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec
@@ -21,8 +22,12 @@ ALLOWED = "# deterministic"
 """The comment with which a user accepts a finding in a statement or a declaration."""
 KEEPS_CHANGES = "# keeps changes"
 """The comment with which a user says that a method's exceptions are meant to leave its changes."""
+LOGS = re.compile(r"(print|[\w.]*\.(debug|info|warn|warning|error|msg))\(").match
+"""Matches a statement that only logs."""
 
 Definition = ast.FunctionDef | ast.AsyncFunctionDef | ast.Lambda
+BLOCKS = "body", "handlers", "orelse", "finalbody", "cases"
+"""The fields of a statement that contain further statements."""
 _SCOPES = ast.FunctionDef, ast.AsyncFunctionDef, ast.ClassDef
 
 
@@ -83,11 +88,17 @@ class Module:
                         found.setdefault(bound, []).append(top)
         return self._bindings[scope].get(name, [])
 
-    def has_comment(self, node: Any, comment: str = ALLOWED) -> bool:
-        """Return whether any line of a statement has a comment. Of a compound statement, only the header counts."""
+    def accepts(self, scope: ast.Module | ast.ClassDef, name: str) -> bool:
+        """Return whether a variable's declaration, or a `global` statement for it, has the comment `ALLOWED`."""
+        names = (re.findall(r"\w+", line.partition("#")[0]) for line in self.lines if ALLOWED in line)
+        is_global = scope is self.tree and any(each[:1] == ["global"] and name in each for each in names)
+        return is_global or any(map(self.is_accepted, statements_in(self.bindings(scope, name))))
+
+    def is_accepted(self, node: Any) -> bool:
+        """Return whether any line of a statement has the comment `ALLOWED`. Of a compound one, the header counts."""
         body = getattr(node, "body", None) or [each.pattern for each in getattr(node, "cases", ())]
         last = max(node.lineno, first_line(body[0]) - 1) if body and isinstance(body, list) else node.end_lineno
-        return any(comment in line for line in self.lines[first_line(node) - 1 : last])
+        return any(ALLOWED in line for line in self.lines[first_line(node) - 1 : last])
 
 
 class Function(NamedTuple):
@@ -108,9 +119,14 @@ class Function(NamedTuple):
     def site(self) -> Site:
         return Site(self.module.file, self.node.lineno, self.title)
 
-    def has_comment(self, comment: str = ALLOWED) -> bool:
-        """Return whether a comment is anywhere in the function."""
-        return any(comment in line for line in self.module.lines[first_line(self.node) - 1 : self.node.end_lineno])
+    @property
+    def text(self) -> str:
+        """The function's source, including its decorators, and the comments after its last statement."""
+        lines, last = self.module.lines, self.node.end_lineno or 0
+        indent = " " * (self.node.col_offset + 1)
+        while last < len(lines) and lines[last].startswith(indent) and lines[last].lstrip().startswith("#"):
+            last += 1
+        return "\n".join(lines[first_line(self.node) - 1 : last])
 
 
 class Project:
@@ -130,15 +146,13 @@ class Project:
     def _read(self, name: str, space: dict[str, Any]) -> Module | None:
         spec = space.get("__spec__") if space else locate(name)
         file = (spec.origin if spec else space.get("__file__")) or ""
+        # A test may have patched a double into the machine's modules.
+        if name != self._root.name and os.path.basename(file).startswith(("test_", "conftest.")):
+            return None
         if not file.endswith(".py") or not (is_users(spec, self._root) if spec else is_users_path(file)):
             return None
-        # Prefer the source as it was imported, since a deployment may have replaced the file.
-        if space is globals_of(name) and (record := import_record_of(name)):
-            text = importlib.util.decode_source(record.data)
-        else:
-            linecache.checkcache(file)
-            text = "".join(linecache.getlines(file, space or None))
-        return Module(name, spec.parent or "" if spec else "", file, text, space) if text else None
+        module = read_module(name, space, spec)
+        return module if module.tree.body else None
 
     def function(self, live: types.FunctionType) -> Function | None:
         """Return a function with its source, or None if it isn't the user's or has no source."""
@@ -148,6 +162,19 @@ class Project:
             return None
         node, title = module.definition_of(live.__code__), live.__code__.co_qualname.rpartition("<locals>.")[2]
         return Function(node, module, title, live) if node else None
+
+
+def read_module(name: str, space: dict[str, Any] | None = None, spec: ModuleSpec | None = None) -> Module:
+    """Parse a module, whose globals are `space`. `spec` locates one that isn't imported. A missing file is empty."""
+    space = globals_of(name) if space is None else space
+    file = (spec.origin if spec else space.get("__file__")) or name
+    # Prefer the source as it was imported, since a deployment may have replaced the file.
+    if space is globals_of(name) and (record := import_record_of(name)):
+        text = importlib.util.decode_source(record.data)
+    else:
+        linecache.checkcache(file)
+        text = "".join(linecache.getlines(file, space or None))
+    return Module(name, spec.parent or "" if spec else "", file, text, space)
 
 
 def first_line(node: Any) -> int:
@@ -160,7 +187,7 @@ def statements_in(body: Sequence[Any]) -> Iterator[Any]:
     for node in body:
         yield node
         if not isinstance(node, _SCOPES) and (hasattr(node, "body") or hasattr(node, "cases")):
-            for block in ("body", "handlers", "orelse", "finalbody", "cases"):
+            for block in BLOCKS:
                 yield from statements_in(getattr(node, block, ()))
 
 

@@ -27,8 +27,6 @@ class Cause(enum.Enum):
     SECRET = enum.auto()
     ENVIRONMENT = enum.auto()
     HASH = enum.auto()
-    CONSTANT = enum.auto()
-    """It was computed at import time, from one of the causes above."""
     ORDER = enum.auto()
     """It is a sequence with the right items, in the order of a set."""
     PICK = enum.auto()
@@ -39,16 +37,22 @@ class Cause(enum.Enum):
 
 @attrs.frozen(cache_hash=True)
 class Origin:
-    """The label of a value that differs between servers. `name` is the function or the set that it comes from."""
+    """
+    The label of a value that differs between servers.
+
+    :ivar name: the function or the set that the value comes from.
+    :ivar is_constant: whether the value was computed at import time. Then `site` is the constant's declaration.
+    """
 
     cause: Cause
     name: str
     site: Site
+    is_constant: bool = False
 
 
 @attrs.frozen(cache_hash=True)
 class State:
-    """An attribute of the machine, or of an object in its state. The empty name means the whole machine."""
+    """An attribute of the machine, or of an object in its state. The machine itself has the empty name."""
 
     owner: type | None
     name: str
@@ -76,7 +80,7 @@ class Variable:
 
 
 TIME = "the cluster's time"
-"""The label of a value that depends on `self.now`, `self.elapsed` or `time_ms`."""
+"""The label of a value that depends on `self.now` or `self.elapsed`, or on a plugin's `time_ms` or index."""
 
 Labels = frozenset[Any]
 NO_LABELS: Labels = frozenset()
@@ -123,9 +127,9 @@ class Value(NamedTuple):
         return (found := self.type) is not None and issubclass(found, classes)
 
     @property
-    def constant(self) -> str | int | None:
-        """The value, if it is a known string or integer."""
-        return self.live if type(self.live) in (str, int) else None
+    def constant(self) -> object:
+        """The value, if it is a known string, integer or member of an enum. Otherwise None."""
+        return self.live if type(self.live) in (str, int) or issubclass(type(self.live), enum.Enum) else None
 
     @property
     def may_be_none(self) -> bool:
@@ -159,7 +163,7 @@ class Value(NamedTuple):
             fields = (*((key, each.signature(depth - 1)) for key, each in fields.items()),)
         else:
             fields = None
-        live = None if type(self.live) in _SCALARS else id(self.live)
+        live = self.live if type(self.live) in _SCALARS else id(self.live)
         callees = (*(each.function.node for each in self.callees),)
         return self.labels, repr(self.kind), live, self.place, fields, callees, self.name, self.truth
 
@@ -195,8 +199,12 @@ class Call(NamedTuple):
 
     @property
     def labels(self) -> Labels:
-        values = [*self.arguments, *self.keywords.values()]
-        return labels_of(values) | {each.place for each in values if type(each.place) is State and not each.place.name}
+        return labels_of([*self.arguments, *self.keywords.values()])
+
+    def with_values(self, values: list[Value]) -> Call:
+        """Return a call with other arguments: any positional ones, followed by one for each keyword."""
+        count = len(values) - len(self.keywords)
+        return Call(None, values[:count], dict(zip(self.keywords, values[count:], strict=True)), self.is_partial)
 
     def source(self, position: int) -> Any:
         """Return the expression of a positional argument, or else the call's."""
@@ -239,6 +247,13 @@ def recast(labels: Labels, cause: Cause) -> Labels:
 def merge(values: Iterable[Value], depth: int = 3) -> Value:
     """Return a value that may be any of these."""
     return functools.reduce(functools.partial(_merge, depth=depth), [*values] or [NOTHING])
+
+
+def mix(items: Iterable[Value]) -> Value:
+    """Like `merge`, for the items of one container. Changing the result only changes the state if all are in it."""
+    merged = merge(items := [*items])
+    is_mixed = merged.place and any(each.place is None and each.fields is not None for each in items)
+    return merged._replace(place=None) if is_mixed else merged
 
 
 def _merge(one: Value, other: Value, depth: int) -> Value:

@@ -28,11 +28,10 @@ _ADVICE: dict[Cause | str, str] = {
     Cause.SECRET: "use self.random, or let the caller make the secret",
     Cause.ENVIRONMENT: "let the caller pass the value",
     Cause.HASH: "use zlib.crc32, for example",
-    Cause.CONSTANT: "make it an attribute of the machine, and add a command that sets it",
+    "setting": "make it an attribute of the machine, and add a command that sets it",
     Cause.ORDER: "use sorted",
     Cause.PICK: "use sorted or min",
-    "variable": "declare it as an attribute of the machine, without ClassVar",
-    "rescue": "docs/typed-machine.md#constants-and-other-variables",
+    "variable": "declare it as an attribute of the machine, instead of a ClassVar or a global",
 }
 _QUERY = "is a @query, but changes {} only on the server that answers it; use @command"
 _ON_LEADER = "is @on_leader, but changes {} on the leader alone; make the change in its command"

@@ -8,7 +8,6 @@ from __future__ import annotations
 import ast
 import datetime
 import inspect
-import linecache
 import os.path
 from collections.abc import Iterator
 from types import FunctionType
@@ -17,15 +16,13 @@ from typing import Any, NamedTuple
 from msgspec import NODEFAULT
 
 from txraft.source_check.ledger import Finding
-from txraft.source_check.source import ALLOWED, Project, Site
+from txraft.source_check.source import Project, Site, names_bound_by, names_in, read_module, statements_in
 from txraft.typed.calls.methods import fits, is_command, signature_of
 from txraft.typed.lint.type_warnings import ignored_limits
 from txraft.typed.model.machine import shadowed_timers, untyped_parts, why_untyped
 from txraft.typed.model.parts import WRAPS, Part, layout_of, original, types_in, why_shadowed
 from txraft.typed.values.encoding import classes_in, type_info
 from txraft.typed.values.records import RECORD, family_of, field_types, is_attrs, is_dataclass, record_of
-from txraft.user_code.fingerprint import parse
-from txraft.user_code.loaded import globals_of
 from txraft.util.decorators import layers_of, undecorated
 
 _MARKS = {
@@ -58,18 +55,31 @@ def declaration_findings(project: Project, part: Part) -> Iterator[Finding]:
     """Yield the declarations in one part that silently have no effect."""
     found: list[tuple[object, str]] = [(written, why) for written, mark, why in _lost_marks(part) if mark in _SILENT]
     module = project.module(part.machine.__module__)
-    if module and (node := module.classes.get(part.machine.__qualname__)) and not module.has_comment(node):
+    if module and (node := module.classes.get(part.machine.__qualname__)) and not module.is_accepted(node):
         site = Site(module.file, node.lineno, node.name)
         yield from (Finding(site, f"has two timers, but {why}") for why in shadowed_timers(part.machine))
     for method in filter(is_command, part.methods.values()):
-        # A decorator such as pydantic's `validate_call` may enforce the constraints.
-        if len(layers_of(original(method))) == 1:
-            limits = (why for kind in signature_of(method).types for why in ignored_limits(kind))
-            found += [(original(method), f"accepts any value: {why}") for why in limits]
+        about = signature_of(method)
+        for name, kind in zip(about.names, about.types, strict=True):
+            if any(ignored_limits(kind)) and not _may_check(project, original(method), name):
+                why = f"accepts any {name}, because the servers ignore pydantic's constraints; use `msgspec.Meta`"
+                found.append((original(method), f"{why}, such as `Annotated[int, msgspec.Meta(gt=0)]`"))
     for member, why in found:
         function = (written := undecorated(member)) and project.function(written)
-        if function and not function.module.has_comment(function.node):
+        if function and not function.module.is_accepted(function.node):
             yield Finding(function.site, why)
+
+
+def _may_check(project: Project, method: Any, name: str) -> bool:
+    """Return whether a command tests a parameter, passes it to a validator, or has a decorator that might test it."""
+    function = project.function(method) if len(layers_of(method)) == 1 else None
+    for node in ast.walk(function.node) if function else ():
+        match node:
+            case ast.If(tested) | ast.Assert(tested) | ast.Expr(ast.Call(ast.Name()) as tested) if name in names_in(
+                tested
+            ):
+                return True
+    return function is None
 
 
 def _members_of(kind: type) -> dict[str, Any]:
@@ -151,44 +161,17 @@ class Declaration(NamedTuple):
 
 def declaration_of(owner: type | str, name: str) -> Declaration | None:
     """Find the declaration of a variable in a class, or in the module named `owner`. Return None if it is imported."""
-    module, path = (owner, []) if isinstance(owner, str) else (owner.__module__, owner.__qualname__.split("."))
-    file = globals_of(module).get("__file__") or module
-    lines = linecache.getlines(file, globals_of(module))
-    scope: Any = parse("".join(lines))
-    for step in path:
-        scope = next((node for node in ast.walk(scope) if getattr(node, "name", "") == step), scope)
-    found: list[Any] = [node for node in _nodes_in(scope) if name in _names_bound_by(node)]
-    if not found and isinstance(scope, ast.ClassDef):
-        # A command has added the attribute, so its class is the next best place.
-        found = [scope]
+    module = read_module(owner if isinstance(owner, str) else owner.__module__)
+    scope: Any = module.tree if isinstance(owner, str) else module.classes.get(owner.__qualname__, module.tree)
+    found = [node for node in statements_in(module.bindings(scope, name)) if name in names_bound_by(node)]
     if found and isinstance(found[0], ast.ImportFrom):
         return None
-    texts = (lines[node.lineno - 1 : node.lineno if hasattr(node, "body") else node.end_lineno] for node in found)
-    place = os.path.basename(file) + (f":{found[0].lineno}" if found else "")
-    is_function = any(isinstance(node, ast.FunctionDef) and not node.decorator_list for node in found[:1])
-    is_allowed = any(ALLOWED in "".join(each) for each in texts)
-    return Declaration(f"{place}: {'.'.join([*path[-1:], name])}", is_allowed, is_function)
-
-
-def _nodes_in(scope: ast.AST) -> Iterator[ast.AST]:
-    """Yield the nodes of a module or class. Of its functions and classes, yield only the `global` statements."""
-    for node in ast.iter_child_nodes(scope):
-        yield node
-        is_scope = isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef | ast.ClassDef)
-        yield from (each for each in ast.walk(node) if isinstance(each, ast.Global)) if is_scope else _nodes_in(node)
-
-
-def _names_bound_by(node: ast.AST) -> list[str]:
-    match node:
-        case ast.FunctionDef(name):
-            return [name]
-        case ast.Global(names):
-            return names
-        case ast.ImportFrom(names=aliases):
-            return [each.asname or each.name for each in aliases]
-        case ast.Assign() | ast.AnnAssign():
-            return [it.id for it in ast.walk(node) if isinstance(it, ast.Name) and isinstance(it.ctx, ast.Store)]
-    return []
+    # If a command has added the attribute, its class is the next best place.
+    first = found[0] if found else scope
+    place = os.path.basename(module.file) + (f":{first.lineno}" if hasattr(first, "lineno") else "")
+    is_allowed = module.accepts(scope, name) or (isinstance(first, ast.ClassDef) and module.is_accepted(first))
+    title = name if isinstance(owner, str) else f"{owner.__name__}.{name}"
+    return Declaration(f"{place}: {title}", is_allowed, isinstance(first, ast.FunctionDef) and not first.decorator_list)
 
 
 # -- defaults
