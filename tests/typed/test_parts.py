@@ -361,7 +361,7 @@ def test_the_source_of_parts_is_checked_except_for_helpers_and_the_leaders_metho
     assert findings(Shop) == TypedPlugin(Shop).doubts() == []
     [clock], [change] = findings(owner(a=owner(b=Clocked))), findings(Peeking)
     assert "Clocked.stamp uses datetime.datetime.now" in clock
-    assert "Peeking.peek is a @query, but changes self.notes" in change
+    assert "Queue.put is called by Peeking.peek, which is a @query, but changes self.items" in change
 
 
 # -- timers

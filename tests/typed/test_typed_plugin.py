@@ -481,7 +481,7 @@ def test_one_refusal_lists_each_finding() -> None:
         "Ticket.key uses uuid.uuid4",
         "Ticket.made uses datetime.datetime.now",
         "Ticket.__post_init__ uses os.environ",
-        "Desk.open depends on the order of the set self.names",
+        "Desk.open depends on the order of the set `self.names`",
         "Desk.open uses time.monotonic",
     ]
 

@@ -274,7 +274,7 @@ STARS = {
     "declared again": ("calls.append(1)", "if True: calls = []", SILENCED, ["bank.py:3: calls"]),
     "defined again": ("calls.n = 1", "def calls(): ...", SILENCED, ["bank.py:3: calls holds data that"]),
     "in a cycle": ("calls.append(1)", "", "from other import *\nfrom bank import *", ["other.py:1: calls"]),
-    "not from there": ("calls.append(1)", "for calls in [[]]: pass", "", ["bank.py: calls"]),
+    "not from there": ("calls.append(1)", "for calls in [[]]: pass", "", ["bank.py:3: calls"]),
     "through two modules": ("calls.append(1)", "", "from shop.parts import *", []),
     "relative": ("calls.append(1)", "", "from shop.all import *", []),
     "renamed on the way": ("more.append(1)", "", "from shop.parts import calls as more", []),
