@@ -41,7 +41,7 @@ RULES = {
     "net.tcp": "net.addresses net.lookups",
     "node": "__version__ core errors formats.sentences interfaces machine_extras reason_codes seams sessions util",
     "deploy": "core errors formats.sentences interfaces machine_extras node reason_codes seams sessions user_code util",
-    "deploy.switch.result_codec": "typed.values.records user_code.fingerprint user_code.ownership",
+    "deploy.switch.result_codec": "user_code.fingerprint user_code.ownership typed.values.records util.fields",
     "node.child_output": "",
     "node.forking": "errors node.child_output util.breakpoints util.system",
     "monitoring": "__version__ core deploy formats.sentences machine_extras reason_codes seams node util",
@@ -64,7 +64,7 @@ RULES = {
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.database.sums": "errors machine_extras parts.database",
-    "parts.database.values": "errors parts.database.revision_rules typed.values",
+    "parts.database.values": "errors parts.database.revision_rules typed.values util.fields",
     "parts.jobs": "Machine command helper query client.Remote errors parts typed.calls.narrowing "
     "typed.calls.round_trip typed.calls.untyped typed.model.hooks typed.model.machine typed.model.parts "
     "typed.model.revisions typed.values.encoding typed.values.records",

@@ -60,7 +60,6 @@ UNDOCUMENTED = {
     "flags:_value2member_map_": "finds a known combination of flags without the user's `_missing_`",
     "hashed:_attrs_cached_hash": "a cached hash is no part of a value",
     "attr._make:_CountingAttr": "the class of `attrs.field()`, for advice in an error",
-    "os:_Environ": "the class of `os.environ`, whose use in a command gives a warning",
     "twisted.application.internet:StreamServerEndpointService._raiseSynchronously": (
         "a plugin's port in use ends the start; txraft only sets it, so without it the error is merely logged"
     ),
@@ -153,8 +152,8 @@ def test_the_source_uses_exactly_the_listed_names():
     listed = {each for name in DOCUMENTED | UNDOCUMENTED for each in re.findall(r"\b_\w+", name)}
     unlisted = {name: places for name, places in used.items() if name not in listed | NO_USES | OWN}
     assert not unlisted, f"{unlisted}: use a public name, or add a row; a name of txraft itself belongs in OWN"
-    # Only this file names the two modules, and the class is in a pattern.
-    assert listed - used.keys() == {"_bootstrap", "_make", "_Environ"}
+    # Only this file names the two modules.
+    assert listed - used.keys() == {"_bootstrap", "_make"}
 
 
 @pytest.mark.parametrize(

@@ -57,7 +57,7 @@ from txraft.source_check.values import (
     within,
     without,
 )
-from txraft.typed.values.records import Field
+from txraft.util.fields import Field
 
 _MAX_RUNS = 24
 """How often a function is interpreted with different arguments. Further calls count as harmless."""

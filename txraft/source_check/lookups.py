@@ -40,7 +40,7 @@ from txraft.source_check.values import (
     within,
     without,
 )
-from txraft.typed.values.records import fields_of, is_record, post_init_name
+from txraft.util.fields import fields_of, is_record, post_init_name
 
 if TYPE_CHECKING:
     from txraft.source_check.frame import Frame

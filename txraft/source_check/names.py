@@ -14,11 +14,13 @@ import types
 import typing
 from typing import Any
 
+import attrs
+
 from txraft.source_check.library import cause_of
 from txraft.source_check.source import Project
 from txraft.source_check.values import UNKNOWN, Callee, Value, hints_of
-from txraft.typed.values.records import is_record
 from txraft.util.decorators import layers_of
+from txraft.util.fields import is_record
 
 _CACHES = re.compile(r"cached_?(property|method)|lru_cache|reify|^cachetools\.", re.IGNORECASE)
 """Matches the full class names of caching decorators, including those of Django, Werkzeug and Pyramid."""
@@ -69,6 +71,13 @@ def callee_of(project: Project, member: Any, is_entry: bool = False) -> Callee |
             return None
         if kind is types.FunctionType and (function := project.function(layer)):
             return Callee(function, (), is_cached)
+        # The closure of a dataclass's generated `__init__` holds the default factories, which it doesn't wrap.
+        if (
+            kind is types.FunctionType
+            and layer.__code__.co_filename.startswith("<")
+            and "__wrapped__" not in attributes
+        ):
+            return None
         is_cached |= bool(_CACHES.search(f"{kind.__module__}.{kind.__name__}")) or "cache_clear" in attributes
     return None
 
@@ -90,7 +99,7 @@ def _name_of(live: Any) -> str:
         return "os.getenv"
     if issubclass(type(owner), type):
         return f"{_name_of(owner)}.{live.__name__}"
-    module = str(getattr(live, "__module__", ""))
+    module = "attrs" if live is attrs.evolve else str(getattr(live, "__module__", ""))
     return f"{'os' if module in ('posix', 'nt') else module.removeprefix('_')}.{getattr(live, '__qualname__', '')}"
 
 

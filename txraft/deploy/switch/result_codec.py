@@ -39,9 +39,10 @@ from google.protobuf import descriptor_pool, message_factory
 from google.protobuf.message import Message
 from twisted.python.failure import Failure
 
-from txraft.typed.values.records import Field, Record, fields_of, post_init_of
+from txraft.typed.values.records import Record
 from txraft.user_code.fingerprint import Code
 from txraft.user_code.ownership import is_stdlib
+from txraft.util.fields import Field, fields_of, post_init_of
 
 MAX_BYTES = 16 << 20
 MAX_DEPTH = 64

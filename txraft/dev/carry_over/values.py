@@ -24,18 +24,9 @@ from txraft.typed.snapshots.conversion import choices_in, item_types, member_of
 from txraft.typed.snapshots.image import shown
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import (
-    ENUM,
-    RECORD,
-    ROW,
-    Classes,
-    Incomplete,
-    family_of,
-    field_types,
-    fields_of,
-    record_of,
-)
+from txraft.typed.values.records import ENUM, RECORD, ROW, Classes, Incomplete, family_of, field_types, record_of
 from txraft.typed.values.types import Description, describe, reads
+from txraft.util.fields import fields_of
 
 _COLLECTIONS: dict[type, Any] = {
     kinds.ListType: list,

@@ -18,8 +18,8 @@ from txraft.errors import DatabaseError, InvalidStatement
 from txraft.parts.database.revision_rules import Rules
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import fields_of
 from txraft.typed.values.stand_ins import Source, convert, has_attrs
+from txraft.util.fields import fields_of
 
 _NATIVE = frozenset([type(None), bool, int, float, str, bytes])
 _STATEMENT_ERRORS = (KeyError, TypeError, OverflowError, ValueError, DatabaseError)

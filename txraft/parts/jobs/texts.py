@@ -6,7 +6,7 @@ import reprlib
 from typing import Any
 
 from txraft.typed.values.encoding import Codec
-from txraft.typed.values.records import fields_of, is_attrs, is_dataclass
+from txraft.util.fields import fields_of, is_attrs, is_dataclass
 
 MAX_SHOWN = 500
 """The maximum number of characters shown of a payload."""

@@ -23,9 +23,9 @@ import msgspec
 from txraft.typed.calls.methods import Method, Parameter, decode_call, signature_of, tags_of, unwrap, wrap
 from txraft.typed.values.encoding import LONG, Codec, classes_in, inner_values, is_deep, sorted_items
 from txraft.typed.values.meanings import Meanings, meanings_of, moves
-from txraft.typed.values.records import fields_of, is_record, names_of
 from txraft.typed.values.stand_ins import opened
 from txraft.typed.values.types import Description, describe, reads
+from txraft.util.fields import fields_of, is_record, names_of
 
 METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
 """The codec for the active version's methods, which maps each name to `(is_command, parameters)`."""

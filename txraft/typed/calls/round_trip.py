@@ -23,8 +23,8 @@ from msgspec import inspect
 
 from txraft.typed.values.encoding import PLAIN, Codec, classes_in, exact, parts_of, sorted_items
 from txraft.typed.values.generics import arguments_of
-from txraft.typed.values.records import is_record, names_of, post_init_name, post_init_of
 from txraft.typed.values.stand_ins import Source, has_attrs
+from txraft.util.fields import is_record, names_of, post_init_name, post_init_of
 from txraft.util.real_time import dt
 from txraft.util.signals import result_or
 

@@ -27,8 +27,9 @@ from msgspec import inspect
 from txraft.typed.calls.round_trip import lost_fields, require_equal
 from txraft.typed.values.encoding import PLAIN, Codec, nodes_in, sorted_items, type_info
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import ROW, family_of, is_record, names_of, post_init_of
+from txraft.typed.values.records import ROW, family_of
 from txraft.typed.values.stand_ins import Source
+from txraft.util.fields import is_record, names_of, post_init_of
 from txraft.util.real_time import dt
 from txraft.util.signals import result_or
 

@@ -6,7 +6,8 @@ import functools
 from typing import Any
 
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import field_types, fields_of, post_init_of
+from txraft.typed.values.records import field_types
+from txraft.util.fields import fields_of, post_init_of
 
 
 @functools.cache

@@ -20,7 +20,7 @@ import msgspec
 
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_values import is_scalar, to_json
-from txraft.typed.values.records import fields_of
+from txraft.util.fields import fields_of
 
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
 _SHORT = 10**18

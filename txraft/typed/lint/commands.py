@@ -18,9 +18,9 @@ from txraft.typed.lint.declarations import declaration_findings
 from txraft.typed.model.machine import has_store
 from txraft.typed.model.parts import Part, hooks_in, layout_of
 from txraft.typed.values.generics import class_of
-from txraft.typed.values.records import fields_of, is_record
 from txraft.typed.versions.migration import lineage_of
 from txraft.util.decorators import undecorated
+from txraft.util.fields import fields_of, is_record
 
 _ADVICE: dict[Cause | str, str] = {
     Cause.CLOCK: "use self.now",
@@ -119,5 +119,5 @@ def differing_default(kind: type, name: str) -> str:
         return ""
     others = {each.name: Value() for each in fields_of(kind) if each.is_passed and each.name != name}
     record = lookups.construct(Interpreter(run, module, kind.__name__), kind, Call(None, [], others))
-    found = [each for each in (record.fields or {})[name].all_labels() if type(each) is Origin]
+    found = [each for each in (record.fields or {}).get(name, Value()).all_labels() if type(each) is Origin]
     return min((each.name for each in found if each.cause is not Cause.EACH), default="")

@@ -22,16 +22,11 @@ from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.random_calls import invent_value
 from txraft.typed.snapshots.digest import Fields, digest_of
 from txraft.typed.values.encoding import classes_in, parts_of, type_info
-from txraft.typed.values.records import (
-    RECORD,
-    Classes,
-    family_of,
-    post_init_name,
-    record_of,
-)
+from txraft.typed.values.records import RECORD, Classes, family_of, record_of
 from txraft.typed.versions.advice import Misfit, Need
 from txraft.typed.versions.migration import Migration, lineage_of
 from txraft.typed.versions.schemas import Schema
+from txraft.util.fields import post_init_name
 
 TRIALS = 8
 """A default is computed this many times, to see whether it stays the same."""
@@ -110,8 +105,10 @@ def why_varying(kind: type, name: str) -> str:
     # Trial runs can't detect a date or a process id, which is the same in each run, so check the source too.
     from txraft.typed.lint.commands import differing_default
 
-    if used := differing_default(kind, name):
-        return f"its value comes from {used}"
+    # As at a start, a failure of the source check is no reason for a refusal.
+    with contextlib.suppress(Exception):
+        if used := differing_default(kind, name):
+            return f"its value comes from {used}"
     about = record_of(kind)
     if name in about.derived and any(_varies(_completed(kind, name, seed)) for seed in range(TRIALS)):
         return "its default is another value each time"

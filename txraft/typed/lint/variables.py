@@ -35,9 +35,9 @@ from txraft.source_check.source import ALLOWED
 from txraft.typed.lint.declarations import declaration_of
 from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.values.encoding import classes_in, is_exact_subclass
-from txraft.typed.values.records import fields_of
 from txraft.user_code.fingerprint import code_of, parse
 from txraft.user_code.loaded import globals_of
+from txraft.util.fields import fields_of
 
 MAX_VALUES = 2000
 """The default limit on the values in one variable's summary. Each container may use half of what is left."""

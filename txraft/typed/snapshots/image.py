@@ -61,9 +61,9 @@ from txraft.typed.values.records import (
     Record,
     complete_all,
     family_of,
-    is_attrs,
     record_of,
 )
+from txraft.util.fields import is_attrs
 from txraft.util.real_time import dt, real_class
 
 CHUNK_BYTES = 1 << 20

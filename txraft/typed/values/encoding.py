@@ -27,9 +27,9 @@ from typing import Annotated, Any, Literal, Union
 import msgspec
 from msgspec import inspect
 
-from txraft.typed.values.records import fields_of, is_attrs, is_record, names_of, post_init_name, post_init_of
 from txraft.typed.values.stand_ins import Source, convert, decoder, describe_original, has_attrs, opened, stand_in
 from txraft.typed.values.substitutes import substitute_for
+from txraft.util.fields import fields_of, is_attrs, is_record, names_of, post_init_name, post_init_of
 from txraft.util.real_time import dt, is_fake, real_class
 
 JSON = b"\xc1"

@@ -27,22 +27,8 @@ import msgspec
 from msgspec import UNSET
 
 from txraft.typed.values.generics import class_of, substitute
-from txraft.typed.values.records import (
-    RECORD,
-    ROW,
-    Field,
-    Record,
-    family_of,
-    field_types,
-    fields_of,
-    is_attrs,
-    is_record,
-    names_of,
-    post_init_name,
-    post_init_of,
-    record_of,
-    remember,
-)
+from txraft.typed.values.records import RECORD, ROW, Record, family_of, field_types, record_of, remember
+from txraft.util.fields import Field, fields_of, is_attrs, is_record, names_of, post_init_name, post_init_of
 from txraft.util.real_time import is_fake, real_class
 
 ORIGINAL = "__txraft_original__"

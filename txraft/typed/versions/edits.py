@@ -25,7 +25,7 @@ from txraft.typed.model.parts import layout_of, state_of
 from txraft.typed.snapshots.image import image_of
 from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.meanings import Meanings, meaning_of, moves, paired
-from txraft.typed.values.records import ENUM, RECORD, family_of, fields_of
+from txraft.typed.values.records import ENUM, RECORD, family_of
 from txraft.typed.versions.advice import UnfitClass
 from txraft.typed.versions.assignments import LIMITS, SET_LIMITS
 from txraft.typed.versions.hidden_classes import aligned, hidden_classes
@@ -35,6 +35,7 @@ from txraft.typed.versions.references import refers_to
 from txraft.typed.versions.run_migration import carried_by
 from txraft.typed.versions.schemas import Schema
 from txraft.typed.versions.stored_values import LINK, MAX_PROBLEMS, record_for, recorded_in
+from txraft.util.fields import fields_of
 
 _ON_SETTINGS = "docs/deploy.md#change-an-initial-value"
 _CONTAINERS = dict, list, tuple, set, frozenset, deque

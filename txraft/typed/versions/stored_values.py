@@ -25,12 +25,13 @@ import msgspec
 from msgspec.msgpack import decode, encode
 
 from txraft.typed.values.meanings import Meanings, holders, meaning_of, moves, paired
-from txraft.typed.values.records import RECORD, family_of, names_of
+from txraft.typed.values.records import RECORD, family_of
 from txraft.typed.versions.advice import UnfitClass
 from txraft.typed.versions.hidden_classes import aligned, hidden_classes
 from txraft.typed.versions.literals import literals_of
 from txraft.typed.versions.migration import Lineage, reference_to, title_of, version_of
 from txraft.typed.versions.schemas import Schema
+from txraft.util.fields import names_of
 
 MEANINGS, UNMIGRATED = "txraft-meanings", "txraft-unmigrated"
 """Keys in the root's `Schema.constants`, for a `Recorded` and a version. Either is omitted if it would be empty."""
