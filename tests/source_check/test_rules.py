@@ -60,6 +60,7 @@ class Note:
     def __post_init__(self):
         if self.at is None:
             self.at = time.time(){}"""
+ORDER = "@dataclass\nclass Order:\n    id: float = field(default_factory=draw)"
 FALLBACK = "def stamp(now=None):\n    return now or datetime.now(){}"
 TRACED = """
 def traced(method):
@@ -133,6 +134,12 @@ CASES = {
         "return Order()",
         "Order.id uses uuid",
         "@attrs.define\nclass Order:\n    id: uuid.UUID = attrs.Factory(uuid.uuid4)  # here",
+    ),
+    "a factory of the user's": case(
+        "return Order()", "draw uses random", "def draw():\n    return random.random()  # here\n" + ORDER
+    ),
+    "a factory that isn't needed": case(
+        "return Order(amount)", top="def draw():\n    return random.random()\n" + ORDER
     ),
     "a post-init": case("return Note()", "Note.__post_init__ uses time.time", STAMPED.format("  # here")),
     "a post-init with its value": case("return Note(at=amount)", top=STAMPED.format("")),

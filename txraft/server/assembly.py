@@ -124,9 +124,8 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
 
     machine = build_machine(plan) if machine is None else machine
     read_code(plan, machine)
-    skipped = require_safe(machine, functools.partial(_is_active, plan, machine))
+    skipped = _check_code(plan, machine)
     with _located_errors(config):
-        skipped += check_new_version(plan)
         plain.check(_rpc_key(config), config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
         secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
@@ -230,11 +229,18 @@ def read_code(plan: Plan, machine: IStateMachine) -> None:
             complete_codes(plan.plugin, machine, plan.config)
 
 
-def _is_active(plan: Plan, machine: IStateMachine) -> bool:
-    """Call `check_config.is_active`, which is imported only if the source check has refused the code."""
-    from txraft.server.check_config import is_active
+def _check_code(plan: Plan, machine: IStateMachine) -> list[str]:
+    """Check the user's source, and a new version of a class. Return the warnings, or raise `CannotStart`."""
 
-    return is_active(plan, machine)
+    def is_active() -> bool:
+        # Imported only after a refusal.
+        from txraft.server import check_config
+
+        return check_config.is_active(plan, machine)
+
+    unchecked = require_safe(machine, is_active)
+    with _located_errors(plan.config):
+        return [*unchecked, *check_new_version(plan)]
 
 
 def check_new_version(plan: Plan) -> list[str]:

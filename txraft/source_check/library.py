@@ -222,7 +222,7 @@ def _select(frame: Frame, name: str, call: Call, results: list[Value]) -> Value 
             return merge([frame.element(first) if is_search else frame.pick(first, source), *call.arguments[1:]])
         case "itertools.islice":
             return container(abc.Iterator, frame.pick(first, source), call.labels - first.all_labels())
-        case "copy.deepcopy" | "copy.copy" | "dataclasses.replace" | "attr._make.evolve":
+        case "copy.deepcopy" | "copy.copy" | "dataclasses.replace" | "attrs.evolve":
             labels = without(first.all_labels(), Cause.ORDER)
             return Value(labels, first.kind, fields=dict(call.keywords))
     return None
