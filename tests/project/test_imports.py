@@ -51,7 +51,8 @@ RULES = {
     "client": "errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.exports util.green "
     "util.real_time util.signals",
-    "typed": "core.levels errors source_check util.fields user_code interfaces machine_extras util.development util.duplicates "
+    "typed": "core.levels errors source_check util.fields user_code interfaces machine_extras util.development "
+    "util.duplicates "
     "util.decorators util.durations util.real_time util.replay util.signals util.tracebacks",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
@@ -67,7 +68,7 @@ RULES = {
     "parts.database.values": "errors parts.database.revision_rules typed.values util.fields",
     "parts.jobs": "Machine command helper query client.Remote errors parts typed.calls.narrowing "
     "typed.calls.round_trip typed.calls.untyped typed.model.hooks typed.model.machine typed.model.parts "
-    "typed.model.revisions typed.values.encoding typed.values.records",
+    "typed.model.revisions typed.values.encoding typed.values.records util.fields",
     "kv": "errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",
     "kv.store": "errors interfaces machine_extras sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed user_code.libraries util",
@@ -93,7 +94,8 @@ RULES = {
     "server": "admin client config config_values core.quorum deploy errors frontend interfaces "
     "machine_extras net node reason_codes storage typed user_code.ownership util",
     "server.process.user_logging": "server.process.log_streams user_code.libraries user_code.ownership util",
-    "server.check_config": "config.keys config.plugins core.log deploy.source_archive.collecting errors user_code interfaces deploy.rules deploy.texts server.plan "
+    "server.check_config": "config.keys config.plugins core.log deploy.source_archive.collecting errors user_code "
+    "interfaces deploy.rules deploy.texts server.plan "
     "config_values machine_extras server.check_class sessions storage",
     "server.secret_values": "config_values errors user_code.redaction",
     "server.check_class": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed "
@@ -107,11 +109,14 @@ RULES = {
     "server.tap": "__version__ config config_values errors net.open_files server storage.writer util",
     "server.assembly": "source_check.check admin api config config_values deploy errors user_code frontend interfaces "
     "machine_extras monitoring net node reason_codes server storage util.development util.exiting",
-    "dev": "source_check.check admin.cli admin.client admin.private_files config deploy.source_archive errors interfaces net.client_tls "
+    "dev": "source_check.check admin.cli admin.client admin.private_files config deploy.source_archive errors "
+    "interfaces net.client_tls "
     "reason_codes server storage.stopped typed user_code util",
     "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",
-    "testing.memory": "source_check.check client core.levels errors node.settings parts sessions.results typed machine_extras",
-    "testing": "source_check config.plugins config_values core deploy errors formats interfaces machine_extras net node "
+    "testing.memory": "source_check.check client core.levels errors node.settings parts sessions.results typed "
+    "machine_extras",
+    "testing": "source_check config.plugins config_values core deploy errors formats interfaces machine_extras net "
+    "node "
     "seams storage typed user_code.launching util.exports util.working_directory",
 }
 MAY_IMPORT = {
