@@ -25,6 +25,7 @@ from txraft.util.fields import is_record
 _CACHES = re.compile(r"cached_?(property|method)|lru_cache|reify|^cachetools\.", re.IGNORECASE)
 """Matches the full class names of caching decorators, including those of Django, Werkzeug and Pyramid."""
 _ROUTINES = types.FunctionType, types.BuiltinFunctionType, types.MethodType
+_OF_C = types.MethodDescriptorType, types.WrapperDescriptorType, types.MemberDescriptorType
 _CLIENT_SIDE = "txraft_helper", "txraft_proposes"
 
 
@@ -58,11 +59,13 @@ def module_value(project: Project, name: str) -> Value:
 def is_wrapper(live: Any) -> bool:
     """Return whether an object is a Python function, or what a decorator has made of one."""
     kind = type(live)
-    return kind is types.FunctionType or "__wrapped__" in attributes_of(live) or hasattr(kind, "__get__")
+    return hasattr(kind, "__get__") or "__wrapped__" in attributes_of(live)
 
 
 def callee_of(project: Project, member: Any, is_entry: bool = False) -> Callee | None:
     """Return the outermost of the user's functions in a decorated function or a property. Libraries are skipped."""
+    if type(member) in _OF_C:
+        return None
     is_cached = False
     # Most members are the user's plain functions, which need no search.
     for layer in itertools.chain([member], (each for it in [member] for each in layers_of(it)[1:])):
