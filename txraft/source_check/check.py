@@ -63,8 +63,8 @@ def _advice(findings: Sequence[Finding], is_active: Callable[[], bool]) -> str:
     # A deployment starts from a snapshot, so it would lose the state of a stub, which has its own rescue.
     if not any(each.is_stub for each in findings) and is_active():
         return (
-            f"This is the cluster's active code, and replaying the log needs it unchanged. So add the comment "
-            f"{comments} to each line above, which is no deployment, start the server, and only then deploy the "
-            f"correction. See {_DOCS}"
+            "This is the cluster's active code. If the servers are running, deploy the correction. If they are down, "
+            f"the replay needs this code: add the comment {comments} to each line above, which is no deployment, start "
+            f"the server, and only then deploy the correction. See {_DOCS}"
         )
     return f"Correct the code, or add the comment {comments} to a line that is right as it is. See {_DOCS}"
