@@ -332,7 +332,7 @@ def test_an_instance_of_a_subclass_with_further_fields_is_refused(kind, value):
     shop = client(kind, value)
     assert "in the argument item, Dog would arrive as Pet, without breed" in refusal(shop.put, value)
     assert "in the payload, Dog would arrive as Pet, without breed" in refusal(shop.order)
-    assert "a subclass would lose its further fields" in refusal(shop.get)
+    assert "in its result, an instance of a subclass would lose its further fields, because" in refusal(shop.get)
 
 
 def test_a_refused_argument_is_not_sent_and_a_refused_result_has_had_its_effect():

@@ -190,6 +190,7 @@ class Application:
             raise BadArgument(str(error), error.argument) from None
 
     async def _result(self, method: MethodInfo, outcome: bytes) -> str:
+        from txraft.typed.calls.methods import has_failed
         from txraft.typed.json.json_calls import MethodRaised, WrongResult, result_as_json
         from txraft.typed.json.json_values import readable
 
@@ -200,7 +201,7 @@ class Application:
             return data
 
         try:
-            is_small = len(outcome) <= INLINE_BYTES or outcome[:1] in (b"!", b"?")
+            is_small = len(outcome) <= INLINE_BYTES or has_failed(outcome)
             data = convert() if self._forker is None or is_small else await self._child.run(self._forker.run, convert)
             return (data or b"").decode()
         except MethodRaised as error:

@@ -38,7 +38,16 @@ import msgspec
 from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
 from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, require_unchanged
 from txraft.typed.calls.untyped import LOSSES, Check, Lost, argument_check, result_check
-from txraft.typed.values.encoding import LONG, MAX_DEPTH, Codec, encode_plain, is_deep, plain_scalar, why_unencodable
+from txraft.typed.values.encoding import (
+    LONG,
+    MAX_DEPTH,
+    PLAIN,
+    Codec,
+    encode_plain,
+    is_deep,
+    plain_scalar,
+    why_unencodable,
+)
 from txraft.typed.values.refusals import why_refused
 from txraft.typed.values.stand_ins import Source, opened
 from txraft.typed.values.types import Description, describe
@@ -46,9 +55,6 @@ from txraft.util.decorators import functions_of, title_of, undecorated
 from txraft.util.signals import raise_if_from_handler, result_or
 
 Method = Callable[..., Any]
-
-PLAIN = frozenset({type(None), bool, int, float, str, bytes})
-"""The types of exception arguments and attributes that are preserved when the exception is sent to the caller."""
 
 AS_JSON = "__json__"
 """In an encoded exception, the attribute that holds further attributes as the text of a JSON object."""
@@ -278,8 +284,8 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
         raise UpgradePending(content.decode())
     if kind in LOSSES:
         raise TypeError(
-            f"{_name(method)} has run, but its result has a value whose type the annotation doesn't name, and "
-            f"{LOSSES[kind]}; annotate that type, or convert the value in the method"
+            f"{_name(method)} has run, but in its result, {LOSSES[kind]}, because the annotation doesn't name its "
+            "type; annotate that type, or convert the value in the method"
         )
     try:
         return signature_of(method).result.decode_exactly(content)

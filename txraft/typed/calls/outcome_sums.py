@@ -57,7 +57,7 @@ class OutcomeSums:
                 # The lower half of an Adler-32 is the sum of the bytes.
                 sums = (adler32(answer) & 0x3FFF) << 16 | adler32(answer.translate(_SHUFFLE)) & 0xFFFF
                 self.results += _LARGE % ((index + 1) << 30 | sums)
-            elif kind in (b"!", b"?"):
+            elif has_failed(answer):
                 self._add_error(index, "", answer)
             elif kind in LOSSES:
                 self.add_entries(index, [unmarked(answer)])

@@ -137,7 +137,7 @@ def changes(sent: Any, arrived: Any, blame: str = "") -> Iterator[str]:
     kind, other = sent.__class__, arrived.__class__
     if is_record(kind) and is_record(other):
         own, kept = names_of(kind).values(), names_of(other).values()
-        if not {*own} <= {*kept}:
+        if kind is not other and further_fields(kind, other):
             yield lost_fields(kind, other)
         runs_twice = post_init_of(other) and isinstance(sent, other)
         # Non-field attributes may contain reference cycles, so only those with scalar values are compared.
@@ -161,9 +161,15 @@ _RUNS_TWICE = (
 )
 
 
+def further_fields(kind: type, declared: type) -> list[str]:
+    """Return the fields that an instance of the record class `kind` loses if it is decoded as `declared`."""
+    kept = names_of(declared).values()
+    return [name for name in names_of(kind).values() if name not in kept]
+
+
 def lost_fields(kind: type, declared: type) -> str:
     """Return the message for an instance of the record class `kind` in a place whose annotation is `declared`."""
-    names = [name for name in names_of(kind).values() if name not in names_of(declared).values()]
+    names = further_fields(kind, declared)
     return (
         f"{kind.__name__} would arrive as {declared.__name__}, without {', '.join(names)}; convert it yourself, or "
         f"annotate {kind.__name__}. For several classes, use a union of `msgspec.Struct` with `tag=True`"

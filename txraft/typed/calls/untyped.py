@@ -24,12 +24,12 @@ from uuid import UUID
 import msgspec
 from msgspec import inspect
 
-from txraft.typed.calls.round_trip import lost_fields, require_equal
+from txraft.typed.calls.round_trip import further_fields, lost_fields, require_equal
 from txraft.typed.values.encoding import PLAIN, Codec, nodes_in, sorted_items, type_info
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.records import ROW, family_of
 from txraft.typed.values.stand_ins import Source
-from txraft.util.fields import is_record, names_of, post_init_of
+from txraft.util.fields import is_record, post_init_of
 from txraft.util.real_time import dt
 from txraft.util.signals import result_or
 
@@ -105,7 +105,7 @@ def _is_record(node: Any) -> bool:
 def _has_wider(kind: Any) -> bool:
     """Return whether a record class has a subclass with further fields."""
     subclasses: list[Any] = type.__subclasses__(kind)
-    return any(len(names_of(each)) > len(names_of(kind)) or _has_wider(each) for each in subclasses)
+    return any(further_fields(each, kind) or _has_wider(each) for each in subclasses)
 
 
 def _is_ambiguous(node: Any) -> bool:
@@ -218,7 +218,7 @@ class _Compiler:
                         _raise_unless_restored(lost, node, value, name, item, check)
 
         def check_other(value: Any) -> None:
-            if _is_record(node) and isinstance(value, owner) and len(names_of(value.__class__)) > len(node.fields):
+            if _is_record(node) and isinstance(value, owner) and further_fields(value.__class__, owner):
                 raise Lost(b"f", type(value), owner)
             items = _field_values(node, value)
             for name, check in fields:

@@ -17,8 +17,9 @@ from uuid import UUID
 
 import msgspec
 
-from txraft.typed.calls.methods import PLAIN, STOPPING
+from txraft.typed.calls.methods import STOPPING
 from txraft.typed.json.json_values import children_of, dumps
+from txraft.typed.values.encoding import PLAIN
 from txraft.typed.values.records import RECORD, family_of
 
 MAX_BYTES = 4096
