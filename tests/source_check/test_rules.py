@@ -260,6 +260,7 @@ CASES = {
     ),
     "a reseeded generator": case("RNG.seed(amount)\nreturn RNG.random()", top="RNG = random.Random()"),
     "a statistic beside a setting": case("INFO['calls'] += 1\nreturn INFO['fee']", top="INFO = {'calls': 0, 'fee': 5}"),
+    "a scratch stack": case("STACK.append(name)\nreturn STACK.pop()", top="STACK = []"),
     "a scratch variable": case(
         "global USER\nUSER = name\nreturn greet()", top="USER = None\ndef greet():\n    return USER"
     ),

@@ -694,7 +694,7 @@ class Interpreter(Frame):
         # An argument from the state, such as a revision, is part of a cache's key, and may keep it up to date.
         is_keyed = any(type(label) is State for each in call.arguments for label in each.labels)
         if callee.is_cached and not is_keyed and self.run.mode in (Mode.COMMAND, Mode.QUERY):
-            self.run.ledger.caches[callee.function] = result.all_labels() - labels_of(plain)
+            self.run.ledger.caches.setdefault(callee.function, set()).update(result.all_labels() - labels_of(plain))
         if effects.matters:
             self.use(self.conditions)
         self.effects.matters |= effects.matters

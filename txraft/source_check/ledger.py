@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import enum
 from collections.abc import Iterator, Mapping
-from typing import NamedTuple
+from typing import Any, NamedTuple
 
 from txraft.source_check.source import ALLOWED, Function, Site
 from txraft.source_check.values import TIME, Cause, Labels, Origin, State, Variable
@@ -58,7 +58,7 @@ class Ledger:
         self.changed: set[State] = set()
         self.used: set[Variable] = set()
         self.writes: dict[Variable, dict[Write, set[Site]]] = {}
-        self.caches: dict[Function, Labels] = {}
+        self.caches: dict[Function, set[Any]] = {}
         self.saved: Labels | None = None
         self._found: dict[tuple[str, int], Finding] = {}
 
@@ -105,8 +105,9 @@ class Ledger:
                 yield from (Finding(site, f"{text}; {self.advice['variable']}", _RESCUE) for site in sites)
 
     def _stale_caches(self) -> Iterator[Finding]:
+        changed = {*self.changed, *(State(each.owner, "__dict__") for each in self.changed), TIME}
         for function, labels in self.caches.items():
-            names = sorted("the time" if each is TIME else each.name for each in labels & {*self.changed, TIME})
+            names = sorted("the time" if each is TIME else each.name for each in labels & changed)
             if names and ALLOWED not in function.text:
                 yield Finding(
                     function.site,

@@ -19,6 +19,9 @@ def is_memo(frame: Frame, variable: Variable, store: Store) -> bool:
     """Return whether a statement fills a missing entry of a variable with a value that only depends on its key."""
     if frame.function is None:
         return False
+    # A stack that the same function pops again is scratch space.
+    if store.how == "append" and frame.has_text(f"{variable.site.title.rpartition('.')[2]}.pop()"):
+        return True
     # A constant such as `True` or `[]` marks a fact, unless a function without inputs is filling a table on first use.
     if not names_in(store.node):
         has_inputs = any(isinstance(each, ast.arg) and each.arg != "cls" for each in ast.walk(frame.function.node.args))

@@ -16,6 +16,7 @@ from typing import Any, NamedTuple
 from msgspec import NODEFAULT
 
 from txraft.source_check.ledger import Finding
+from txraft.source_check.names import member_of
 from txraft.source_check.source import Project, Site, names_bound_by, names_in, read_module, statements_in
 from txraft.typed.calls.methods import fits, is_command, signature_of
 from txraft.typed.lint.type_warnings import ignored_limits
@@ -54,7 +55,9 @@ def declaration_warnings(machine: Any) -> list[str]:
 
 def declaration_findings(project: Project, part: Part) -> Iterator[Finding]:
     """Yield the declarations in one part that silently have no effect."""
-    found: list[tuple[object, str]] = [(written, why) for written, mark, why in _lost_marks(part) if mark in _SILENT]
+    found: list[tuple[object, str]] = [
+        (member_of(part.machine, key)[1], why) for key, mark, why in _lost_marks(part) if mark in _SILENT
+    ]
     module = project.module(part.machine.__module__)
     if module and (node := module.classes.get(part.machine.__qualname__)) and not module.is_accepted(node):
         site = Site(module.file, node.lineno, node.name)
@@ -106,12 +109,11 @@ def _wrong_names(part: Part) -> Iterator[str]:
 
 
 def _hidden_methods(part: Part) -> Iterator[str]:
-    lost = ((written, why) for written, mark, why in _lost_marks(part) if mark not in _SILENT)
-    return (f"{part.machine.__name__}.{written.__name__} {why}" for written, why in lost)
+    return (f"{part.machine.__name__}.{key} {why}" for key, mark, why in _lost_marks(part) if mark not in _SILENT)
 
 
-def _lost_marks(part: Part) -> Iterator[tuple[FunctionType, str, str]]:
-    """Yield each method whose txraft decorator has no effect, with that decorator's mark and an explanation."""
+def _lost_marks(part: Part) -> Iterator[tuple[str, str, str]]:
+    """Yield the name of each method whose txraft decorator has no effect, with that decorator's mark and the reason."""
     for key, member in _members_of(part.machine).items():
         outer, written = getattr(part.machine, key, None), undecorated(member)
         if written is None:
@@ -123,7 +125,7 @@ def _lost_marks(part: Part) -> Iterator[tuple[FunctionType, str, str]]:
                 is_seen = hasattr(outer, mark) and (inspect.isfunction(outer) or mark not in _ONLY_OF_FUNCTIONS)
                 if not is_seen and (value := inspect.getattr_static(layer, mark, None)) is not None:
                     why = f"has @{decorator or value} without effect, because {wrapper} hides it"
-                    yield written, mark, f"{why}; only use decorators that return a function with @functools.wraps"
+                    yield key, mark, f"{why}; only use decorators that return a function with @functools.wraps"
 
 
 # -- annotations
