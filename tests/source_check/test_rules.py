@@ -155,6 +155,18 @@ CASES = {
     "a generator without a seed": case("return random.Random().random()  # here", r"uses random.Random\(\)"),
     "a generator with a seed": case("return random.Random(0).random() + random.Random(name).random()"),
     "a seeded module": case("random.seed(amount)\nreturn random.random()"),
+    "a setter": case(
+        "self.stamp = 1",
+        "MAIN.stamp uses time.time",
+        members="@property\ndef stamp(self): ...\n@stamp.setter\ndef stamp(self, _):\n    self.n = time.time()  # here",
+    ),
+    "setattr": case("setattr(self, 'n', time.time())  # here", "uses time.time"),
+    "a partial clock": case("now = functools.partial(time.time)\nreturn now()  # here", "uses time.time"),
+    "a generator's shuffle": case("random.Random().shuffle(self.names)  # here", "uses random.Random"),
+    "an assertion": case("assert time.time() < amount  # here", "uses time.time"),
+    "a closure": case(
+        "at = 0\ndef mark():\n    nonlocal at\n    at = time.time()  # here\nmark()\nreturn at", "uses time"
+    ),
     "a secret": case("return secrets.token_hex()  # here", "let the caller make the secret"),
     "a hash": case("return hash(name)  # here", "use zlib.crc32"),
     "a hash of a number": case("return hash((amount, 1))"),
@@ -190,6 +202,11 @@ CASES = {
     "a parameter's default": case(
         "return stamp()", "default for now comes from", "def stamp(now=time.time()):  # here\n    return now"
     ),
+    "pydantic's settings": case(
+        "return SETTINGS.fee",
+        "SETTINGS comes from the environment",
+        "class BaseSettings:\n    def __init__(self):\n        self.fee = 1\nSETTINGS = BaseSettings()  # here",
+    ),
     "a constant for logs": case("if DEBUG:\n    print(name)\nself.n += 1", top="DEBUG = os.getenv('DEBUG')"),
     "a constant of a script": case("return FEE", top="FEE = 1\nif __name__ == '__main__':\n    FEE = os.getenv('FEE')"),
     "another entry of the settings": case(
@@ -209,6 +226,7 @@ CASES = {
         "for each in self.tags:  # here\n    if each not in self.cents:\n        return each", "order of"
     ),
     "a numbering": case("for at, each in enumerate(self.tags):  # here\n    self.cents[each] = at", "order of"),
+    "the first items": case("return list(itertools.islice(self.tags, 2))  # here", "order of"),
     "a random choice": case("return self.random.choice(list(self.tags))  # here", "order of"),
     "a returned list": case("return list(self.tags)"),
     "a list for each item": case(
@@ -251,6 +269,7 @@ CASES = {
         "if name not in IDS:\n    IDS[name] = len(IDS)  # here\nreturn IDS[name]", "changes IDS", "IDS = {}"
     ),
     "a variable of first values": case("return FIRST.setdefault(name, amount)  # here", "changes FIRST", "FIRST = {}"),
+    "a counter's method": case("return draw()  # here", "changes draw", "draw = itertools.count().__next__"),
     "a pool": case("return POOL.pop()  # here", "changes POOL", "POOL = [1, 2]"),
     "a module's generator": case("return RNG.random()  # here", "changes RNG", "RNG = random.Random(1)"),
     "a mutable default": case(

@@ -198,7 +198,8 @@ def _of_instance(frame: Frame, owner: Value, name: str, after: type | None, is_r
     if is_inherited and is_wrapper(member) and (callee := callee_of(frame.run.project, member)):
         return _method(frame, owner, member, callee)
     label = State(kind, name)
-    is_in_state = type(owner.place) is State and frame.run.ledger.is_state(label)
+    is_users = kind is not None and frame.run.project.module(kind.__module__) is not None
+    is_in_state = type(owner.place) is State and (not is_users or frame.run.ledger.is_state(label))
     # A record's private attribute that isn't a field holds something derived, such as a compiled pattern.
     is_in_state &= not (name.startswith("_") and name != "__dict__" and is_record(kind) and not is_field(kind, name))
     if is_inherited and base and not (is_wrapper(member) or is_field(kind, name)):
