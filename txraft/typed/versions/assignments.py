@@ -34,7 +34,6 @@ class _Place(NamedTuple):
 
     title: str = ""
     own: str = ""
-    is_query: bool = False
 
 
 class Assignments:
@@ -43,6 +42,7 @@ class Assignments:
 
     :param skipped: the statements that only initialize a new machine.
     :param title: the class that contains `trees`, if they are methods.
+    :ivar shares_self: whether a method uses `self` or one of its parts as a value, such as a call's argument.
     """
 
     def __init__(
@@ -59,7 +59,7 @@ class Assignments:
         # Each change is (path, name, is_assignment). The path None stands for a variable in a machine's method, which
         # can only be a machine if some method uses a machine as a value.
         self._changes: set[tuple[str | None, str, bool]] = set()
-        self._has_aliases = False
+        self._has_aliases = self.shares_self = False
         for node, parent, place in _walk(trees, skipped, _Place(title)):
             self._visit(node, parent, place)
 
@@ -75,6 +75,8 @@ class Assignments:
     def _visit(self, node: ast.AST, parent: ast.AST, place: _Place) -> None:
         if self._is_machine(node, place) and not isinstance(parent, ast.Attribute):
             self._has_aliases = True
+            is_read = isinstance(getattr(node, "ctx", None), ast.Load)
+            self.shares_self |= is_read and any(_is_self(each, place) for each in ast.walk(node))
         for receiver, name, is_assignment in _changes_by(node, parent, place):
             if name.startswith("__") and not name.endswith("__"):
                 self._add(receiver, f"_{place.title.lstrip('_')}{name}", is_assignment, place)
@@ -105,7 +107,7 @@ def _walk(trees: Iterable[ast.AST], skipped: Container[ast.AST], top: _Place) ->
         elif isinstance(parent, ast.FunctionDef) and place.title and not place.own:
             decorators = {ast.unparse(each).rpartition(".")[2] for each in parent.decorator_list}
             names = [] if "staticmethod" in decorators else [*parent.args.posonlyargs, *parent.args.args]
-            place = _Place(place.title, names[0].arg if names else "self", "query" in decorators)
+            place = _Place(place.title, names[0].arg if names else "self")
         for node in ast.iter_child_nodes(parent):
             if node not in skipped:
                 yield node, parent, place
@@ -127,7 +129,7 @@ def _changes_by(node: ast.AST, parent: ast.AST, place: _Place) -> Iterator[tuple
         case ast.Attribute(receiver, name, ast.Store() | ast.Del()):
             yield receiver, _ANY if name == "__dict__" else name, True
         case ast.Attribute(receiver, "__dict__") | ast.Call(ast.Name("vars"), [receiver]):
-            yield receiver, _ANY, not _is_only_read(node, parent, place)
+            yield receiver, _ANY, not _is_only_read(node, parent)
         case ast.Call(ast.Name("setattr" | "getattr" as function), [receiver, key, *_]):
             yield receiver, str(key.value) if isinstance(key, ast.Constant) else _ANY, function == "setattr"
         case ast.Call(ast.Attribute(receiver, "__init__" | "__setattr__"), arguments):
@@ -136,11 +138,11 @@ def _changes_by(node: ast.AST, parent: ast.AST, place: _Place) -> Iterator[tuple
             yield arguments[0] if is_unbound else receiver, _ANY, True
         case ast.Attribute(receiver, name) if name == SET_LIMITS:
             yield from ((receiver, each, True) for each in LIMITS)
-        case ast.Attribute(receiver, name) if not _is_only_read(node, parent, place):
+        case ast.Attribute(receiver, name) if not _is_only_read(node, parent):
             yield receiver, name, False
 
 
-def _is_only_read(node: ast.AST, parent: ast.AST, place: _Place) -> bool:
+def _is_only_read(node: ast.AST, parent: ast.AST) -> bool:
     """Return whether `parent` evidently leaves the container `node` unchanged, and passes it to no other code."""
     match parent:
         case ast.Subscript(ctx=context):
@@ -149,8 +151,6 @@ def _is_only_read(node: ast.AST, parent: ast.AST, place: _Place) -> bool:
             return method in _READING_METHODS
         case ast.Call(ast.Name(function)):
             return function in _READING_FUNCTIONS
-        case ast.Return():
-            return place.is_query
         case ast.IfExp(test):
             return node is test
     readers = ast.BinOp, ast.Compare, ast.For, ast.FormattedValue, ast.If, ast.Starred, ast.UnaryOp, ast.comprehension

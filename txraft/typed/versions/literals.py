@@ -3,6 +3,7 @@ Finds a machine's *settings*: the attributes whose initial value is a literal, a
 
 A cluster keeps the value that an attribute had when it was added. So an edit of a setting, such as `fee: int = 5` or
 `Jobs(max_jobs=2)`, would have no effect. Any other initial value may differ between starts, and isn't compared.
+That includes a named constant, because any module can fill it from the environment.
 
 Migrations don't count as code here, because each runs only once, and the fingerprint ignores them.
 """
@@ -12,16 +13,15 @@ from __future__ import annotations
 import ast
 import builtins
 import contextlib
-import enum
 import functools
 import inspect
 import sys
 import zlib
 from collections.abc import Iterator, Sequence
 from decimal import Decimal
-from types import ModuleType
 from typing import Any
 
+from txraft.source_check.source import names_bound_by, statements_in
 from txraft.typed.model.machine import BUILTIN_PARTS, extends_builtin_part, is_machine, make
 from txraft.typed.model.parts import Part, layout_of, state_of
 from txraft.typed.model.stores import fingerprinted
@@ -32,11 +32,12 @@ from txraft.user_code.fingerprint import Code, prune, tree_of
 from txraft.user_code.loaded import globals_of
 from txraft.util.real_time import dt, real_class
 
-_CONSTRUCTORS = Decimal, dt.timedelta, dt.date, frozenset, set, dict
+_TIMES = dt.timedelta, dt.date, dt.time, dt.datetime
+_CONSTRUCTORS = *_TIMES, Decimal, frozenset, set, dict
 _OPERATIONS = ast.BinOp, ast.BoolOp, ast.Compare, ast.Dict, ast.IfExp, ast.List, ast.Set, ast.Tuple, ast.UnaryOp
 
 Scopes = Sequence[Any]
-"""The syntax nodes in which a name is looked up: a function or a class, if any, and then the module."""
+"""The syntax nodes around an expression: a function or a class, if any, and then the module."""
 
 
 @functools.cache
@@ -65,7 +66,9 @@ def changed_by(migration: Migration, names: Sequence[str]) -> list[str]:
     trees = filter(None, (tree_of(each.data) for each in (code.files if code else ())))
     methods = [it for tree in trees for it in prune(tree) if getattr(it, "name", "") == migration.method.__name__]
     assignments = Assignments(migration.new, methods, title=migration.new.__name__)
-    return [name for name in names if not methods or _may_change(assignments, name, state[name])]
+    # A module that only the migration imports isn't among the files, so its functions may assign anything.
+    is_unknown = not methods or assignments.shares_self
+    return [name for name in names if is_unknown or _may_change(assignments, name, state[name])]
 
 
 def _may_change(assignments: Assignments, name: str, value: object) -> bool:
@@ -80,14 +83,12 @@ def _text_of(value: Any, is_item: bool = False) -> str:
     A container's items must be immutable, so that reading an item can't lead to a change.
     """
     kind = real_class(type(value))
-    if isinstance(value, enum.Enum):
-        return _text_of(value.value, True)
     if kind in (bool, int, float, Decimal):
         with contextlib.suppress(OverflowError, ValueError):
             return "{:x}/{:x}".format(*value.as_integer_ratio())
     if value is None or kind in (str, bytes):
         return ascii(value)
-    if kind in (dt.timedelta, dt.date, float, Decimal):
+    if kind in (*_TIMES, float, Decimal):
         return str(value)
     if kind not in ((tuple, frozenset) if is_item else (tuple, frozenset, list, set, dict)):
         return ""
@@ -105,7 +106,6 @@ class _Source:
         self._data.setdefault(class_of(machine).__module__, code.files[0].data)
         self._trees: dict[str, ast.Module] = {}
         self._modules: dict[ast.AST, str] = {}
-        self._visiting: set[ast.AST] = set()
 
     def trees_with(self, words: set[str]) -> list[ast.Module]:
         """Return the syntax trees of the modules that define a machine class or contain one of these words."""
@@ -123,7 +123,7 @@ class _Source:
         """Return the definition of a class and its module. The result is empty unless the source has exactly one."""
         found: list[Any] = [tree := self._tree(kind.__module__)]
         for name in kind.__qualname__.replace(".<locals>", "").split("."):
-            found = [each for scope in found for each in _bindings(scope, name)]
+            found = [it for scope in found for it in statements_in(scope.body) if getattr(it, "name", "") == name]
         return (found[0], tree) if len(found) == 1 and isinstance(found[0], ast.ClassDef) else ()
 
     # -- attributes
@@ -149,8 +149,11 @@ class _Source:
         """Return whether the class that gives an attribute its value, if there is one, gives it a literal."""
         for base in _users_bases(part):
             scopes, written = self._scopes_of(base), name.replace(f"_{base.__name__.lstrip('_')}__", "__")
-            if _bindings(scopes[0], written):
-                return self._is_constant(written, scopes)
+            match _bindings(scopes[0], written):
+                case [ast.Assign([ast.Name()], value) | ast.AnnAssign(ast.Name(), _, ast.expr() as value)]:
+                    return self._is_literal(value, scopes)
+                case [_, *_]:
+                    return False
         return True
 
     def initializations(self) -> Iterator[ast.stmt]:
@@ -177,10 +180,10 @@ class _Source:
                 return True
             case ast.Starred(value):
                 return self._is_literal(value, scopes)
-            case ast.Name(name):
-                return self._is_constant(name, scopes)
-            case ast.Attribute(value, name):
-                return self._is_member(self._resolve(value, scopes), name)
+            case ast.Name() | ast.Attribute() if self._resolve(node, scopes) is dt.UTC:
+                return True
+            case ast.Name(name) if isinstance(scopes[0], ast.FunctionDef):
+                return self._is_literal_parameter(name, scopes[0], scopes[1:])
             case ast.Call(function):
                 called = self._resolve(function, scopes)
                 is_known = isinstance(called, type) and (real_class(called) in _CONSTRUCTORS or is_machine(called))
@@ -191,43 +194,13 @@ class _Source:
     def _has_literals(self, call: ast.Call, scopes: Scopes) -> bool:
         return all(self._is_literal(each, scopes) for each in (*call.args, *(it.value for it in call.keywords)))
 
-    def _is_member(self, owner: object, name: str) -> bool:
-        if isinstance(owner, enum.EnumType):
-            return name in owner.__members__
-        if isinstance(owner, ModuleType):
-            return self._is_constant(name, (self._tree(owner.__name__),))
-        return isinstance(owner, type) and bool(scopes := self._scopes_of(owner)) and self._is_constant(name, scopes)
-
-    def _is_constant(self, name: str, scopes: Scopes) -> bool:
-        """Return whether a name is bound exactly once, to a literal. A parameter's default must be a literal."""
-        scope, *outer = scopes
-        # In `fee: int = fee`, the second name is that of the outer scope.
-        match [each for each in _bindings(scope, name) if each not in self._visiting]:
-            case [] if outer:
-                return self._is_constant(name, outer)
-            case [] | [ast.ImportFrom()] as imports:
-                aliases = {each.asname: each.name for it in imports for each in it.names}
-                return not outer and self._is_imported_constant(name, aliases.get(name, name), self._modules[scope])
-            case [ast.arguments(posonlyargs=first, args=second, defaults=defaults) as it]:
-                names = [each.arg for each in (*first, *second, *it.kwonlyargs)]
-                default = dict(zip(names[::-1], [*defaults, *it.kw_defaults][::-1], strict=False)).get(name)
-                return default is None or self._is_literal(default, outer)
-            case [ast.Assign([ast.Name()], value) | ast.AnnAssign(ast.Name(), _, ast.expr() as value) as statement]:
-                self._visiting.add(statement)
-                is_literal = self._is_literal(value, scopes)
-                self._visiting.remove(statement)
-                return is_literal
-        return False
-
-    def _is_imported_constant(self, name: str, original: str, module: str) -> bool:
-        value = globals_of(module).get(name, ...)
-        origins = [self._tree(each) for each in self._data if globals_of(each).get(original, self) is value]
-        return any(
-            self._is_constant(original, (tree,))
-            for tree in origins
-            for each in _bindings(tree, original)
-            if not isinstance(each, ast.ImportFrom) and each not in self._visiting
-        )
+    def _is_literal_parameter(self, name: str, method: ast.FunctionDef, outer: Scopes) -> bool:
+        """Return whether a name is a parameter that the method doesn't rebind, and whose default is a literal."""
+        it = method.args
+        names = [each.arg for each in (*it.posonlyargs, *it.args, *it.kwonlyargs)]
+        default = dict(zip(names[::-1], [*it.defaults, *it.kw_defaults][::-1], strict=False)).get(name)
+        is_parameter = any(isinstance(each, ast.arg) and each.arg == name for each in ast.walk(it))
+        return is_parameter and not _bindings(method, name) and (default is None or self._is_literal(default, outer))
 
     def _resolve(self, node: ast.AST, scopes: Scopes) -> object:
         """Return the module or class that a dotted name such as `dt.timedelta` or `Jobs[str]` stands for, or None."""
@@ -252,19 +225,6 @@ def _builtin_names(part: Part) -> set[str]:
 
 
 def _bindings(scope: Any, name: str) -> list[Any]:
-    """Return the statements of a module, class or function that bind a name, and its parameters if they do."""
-    nodes = getattr(scope, "args", None), *getattr(scope, "body", ())
-    return [each for each in nodes if isinstance(each, ast.AST) and name in _bound_by(each)]
-
-
-def _bound_by(node: ast.AST) -> set[str]:
-    match node:
-        case ast.ClassDef(name) | ast.FunctionDef(name) | ast.AsyncFunctionDef(name):
-            return {name}
-        case ast.AnnAssign(value=None) | ast.BinOp() | ast.Call() | ast.Dict():
-            return set()
-        case ast.Name(name, ast.Store()) | ast.arg(name):
-            return {name}
-        case ast.alias(name, other):
-            return {other or name}
-    return {name for each in ast.iter_child_nodes(node) for name in _bound_by(each)}
+    """Return the top-level statements of a class or function that give a name a value, or change its object."""
+    body = (each for each in scope.body if not isinstance(each, ast.AnnAssign) or each.value)
+    return [each for each in body if any(name in names_bound_by(it) for it in statements_in([each]))]
