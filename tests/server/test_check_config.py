@@ -11,7 +11,7 @@ from tests.support.projects import bank, in_asyncio
 from txraft import load_backup
 from txraft.admin.cli.raftctl import main
 from txraft.config.embedded import as_overrides
-from txraft.errors import ConfigError, WrongVersion
+from txraft.errors import ConfigError
 from txraft.server.check_config import check_fit
 from txraft.server.new_version import check_new_version
 from txraft.server.plan import make_plan
@@ -166,12 +166,12 @@ class Shop(Machine):
 
 
 @in_asyncio
-async def test_a_renamed_field_is_refused_by_whatever_has_the_state(project):
+async def test_a_renamed_field_is_refused_in_a_deployment_but_not_in_a_backup(project):
     assert await serve_once(project, project.load("shop:Shop", {"shop.py": NOTES})) == ""
     text = "`Note.body` is new instead of `text`, and would have its default in each stored record"
+    text += " (if the fields are unrelated, remove one and add the other in two releases)"
     assert warnings_about(project, {"shop.py": NOTES.replace("text", "body")}) == [text]
-    with pytest.raises(WrongVersion, match=text):
-        load_backup(project.load("shop:Shop"), max(project.data_dir.glob("snapshots/*")))
+    assert load_backup(project.load("shop:Shop"), max(project.data_dir.glob("snapshots/*"))).notes[0].body == ""
     assert text in await serve_once(project, project.load("shop:Shop"))
 
 

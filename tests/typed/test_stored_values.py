@@ -339,6 +339,9 @@ ORDER = "@dataclass\nclass Order:\n    status: Edited = Edited.OPEN"
         ("users.Edited, models.Enum", "import users", True),
         ("Order().status", ORDER, True),
         ("helper()", "def helper():\n    return shop_v1.Shop.version", True),
+        ("{}.store()", "", True),
+        ("self.version.store(), Shop.version", "", True),
+        ("self.db.store()", "", True),
         ("Edited.PAID", "", False),
         ("[models.Edited[it] for it in ()]", "", False),
         ("models_v1.Edited", "import models_v1", False),
@@ -346,6 +349,8 @@ ORDER = "@dataclass\nclass Order:\n    status: Edited = Edited.OPEN"
         ("MAPPING[1]", "MAPPING = {1: Edited.OPEN}", False),
         ("models.shared()", "", False),
         ("self.store()", "", False),
+        ("[old.has_it() for _ in ()]", "", False),
+        ("Shop.store(self)", "", False),
         ("helper(1)", "import functools\n@functools.cache\ndef helper(n):\n    return helper(n - 1) or Edited", False),
         ("Fixer().run()", "class Fixer:\n    def run(self):\n        return Edited", False),
         ("import models as m; m.Edited", "", False),
@@ -364,9 +369,16 @@ def test_the_line_in_the_refusal_accepts_the_edit(migrating, top, line):
         "stored values could change their meaning: the value of `Edited.OPEN` now belongs to `Edited.DRAFT`; the value "
         "of `Edited.PAID` now belongs to `Edited.OPEN`, and Shop.convert doesn't refer to that enum. Keep the old "
         "values, or convert the stored ones in that method. If none needs converting, accept the edit with this line "
-        f"in the method: `{line}`; see docs/deploy.md#change-an-enum-or-a-named-tuple"
+        f"in the method: `{line}`; see docs/migrations.md#enums"
     )
     assert edit_refusal(migrating(line, top), is_active=True) == ""
+
+
+def test_a_migration_may_refer_to_the_enum_through_a_method_of_a_part(migrating):
+    part = "class Fixer(Machine):\n    def fix(self):\n        return Edited"
+    for body, is_refused in [("self.fixer.fix()", False), ("self.fixer, [].fix()", True)]:
+        log = migrating(f"{body}\n    fixer: Fixer = Fixer()", part)
+        assert bool(edit_refusal(log, is_active=True)) == is_refused
 
 
 def test_a_migration_that_converts_the_rows_is_accepted(migrating):
@@ -405,11 +417,22 @@ DATACLASS = "@dataclasses.dataclass\nclass Note:"
 def test_a_renamed_field_is_refused_only_if_the_state_holds_such_a_record(release, head, value, is_refused):
     log = stored_by(release(NOTE.format(head=head, field="text", value=value)))
     log = restored(release(NOTE.format(head=head, field="body", value=value)), log)
-    text = "`Note.body` is new instead of `text`, and would have its default in each stored record, such as those in "
-    for is_restore in (False, True):
-        found = edit_refusal(log, is_restore=is_restore)
-        assert found.startswith(f"{text}Shop.kept.") if is_refused else not found
+    text = "`Note.body` is new instead of `text`, and would have its default in each stored record (if the fields are "
+    found = edit_refusal(log)
+    assert found.startswith(text) and "in two releases). Shop.kept holds" in found if is_refused else not found
     assert (edit_refusal(log, is_active=True), [*log.replica.class_warnings()]) == ("", [])
+
+
+def test_a_restore_is_refused_only_for_a_new_field_without_a_default(release):
+    def with_fields(fields):
+        return release(f"import dataclasses\n{DATACLASS}\n    {fields}\ndef shared():\n    return Note()")
+
+    backup = stored_by(with_fields("legacy: int = 0"))
+    log = restored(with_fields("body: str = ''"), backup)
+    assert edit_refusal(log, is_restore=True) == ""
+    assert log.replica.machine.kept["it"].body == ""
+    found = edit_refusal(restored(with_fields("body: str"), backup), is_restore=True)
+    assert "`Note.body` is new, and would have no value" in found and "two releases" not in found
 
 
 def test_a_renamed_field_of_a_record_with_a_namesake_is_refused(release):

@@ -74,16 +74,16 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
             "see docs/migrations.md#the-copy"
         )
     warnings = [script_warning] if script_warning else []
-    warnings += _warnings_on_values(machine, schemas, is_active) if schemas else ()
+    warnings += _warnings_on_values(machine, schemas, is_active, data.is_backup) if schemas else ()
     notes = [*(f"warning: {each}" for each in warnings), *_notes_on_version(machine, version)]
     return Fit(code, wrong_copy, notes)
 
 
-def _warnings_on_values(machine: Any, schemas: Mapping[str, Schema], is_active: bool) -> Iterator[str]:
+def _warnings_on_values(machine: Any, schemas: Mapping[str, Schema], is_active: bool, is_backup: bool) -> Iterator[str]:
     """Warn about edited classes whose instances may be stored where no annotation names them."""
     yield from warnings_on_stored_values(lineage_of(machine), schemas)
     # Only a server has the state, which decides whether this edit is refused.
-    if not is_active and (found := [*lost_fields(lineage_of(machine).class_for(schemas), schemas).values()]):
+    if not is_active and (found := [*lost_fields(lineage_of(machine).class_for(schemas), schemas, is_backup).values()]):
         yield f"{'; '.join(found[:MAX_PROBLEMS])}. If the state holds such a record, a server will exit; see {LINK}"
 
 

@@ -92,6 +92,6 @@ def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStat
         require_no_stripped_migration(replica.running_class, replica.active.schema.version)
         require_no_late_migration(lineage_of(machine), replica.active.schemas)
         require_same_meaning(lineage_of(machine), replica.active.schemas)
-        require_same_fields(lineage_of(machine), replica.active.schemas, replica.state())
+        require_same_fields(lineage_of(machine), replica.active.schemas, replica.state(), is_restore=True)
     replica.switching.run_all()
     return replica

@@ -2,8 +2,8 @@
 Refuses a deployment whose edit would silently lose data or have no effect, although the declarations fit the data.
 
 These rules judge only code that is about to be deployed: a class that isn't the active code, and a migration that
-hasn't run yet. A replay never depends on them. A restore is only refused if it would lose a field, because a backup may
-predate any number of valid deployments.
+hasn't run yet. A replay never depends on them. A restore is only refused if a field would have no value, because a
+backup may predate any number of valid deployments.
 """
 
 from __future__ import annotations
@@ -38,6 +38,7 @@ from txraft.typed.versions.stored_values import LINK, MAX_PROBLEMS, record_for, 
 from txraft.util.fields import fields_of
 
 _ON_SETTINGS = "docs/deploy.md#change-an-initial-value"
+_IF_UNRELATED = " (if the fields are unrelated, remove one and add the other in two releases)"
 _CONTAINERS = dict, list, tuple, set, frozenset, deque
 
 
@@ -110,7 +111,7 @@ def _require_enums_converted(migration: Migration) -> None:
                 "needs converting, accept the edit with this line in the method: "
                 f"`{_mention(migration, news[new_key])}`",
                 "the old values, or a migration that converts them",
-                LINK,
+                "docs/migrations.md#enums",
             )
 
 
@@ -134,11 +135,15 @@ def _require_literals_assigned(migration: Migration) -> None:
 # -- records
 
 
-def lost_fields(machine: Any, active: Mapping[str, Schema]) -> dict[type, str]:
-    """Return the record classes with a new field that the active code's records can't fill, each with the reason."""
+def lost_fields(machine: Any, active: Mapping[str, Schema], is_restore: bool) -> dict[type, str]:
+    """
+    Return the record classes with a new field that the active code's records can't fill, each with the reason.
+
+    :param is_restore: whether `active` is a backup's. Separate releases may then have removed and added the fields.
+    """
     new, found = record_for(machine).all_records, {}
     for key, old in aligned(recorded_in(active[""]).all_records, new).items():
-        lost = [name for name in old if name not in new.get(key, old)]
+        lost = [name for name in old if name not in new.get(key, old) and not is_restore]
         # A struct with an undefined annotation has no readable fields, and can't be stored either.
         with contextlib.suppress(NameError, AttributeError):
             for field in fields_of(kind := hidden_classes(machine)[key]) if key in new else ():
@@ -146,17 +151,20 @@ def lost_fields(machine: Any, active: Mapping[str, Schema]) -> dict[type, str]:
                     instead = f" instead of `{lost[0]}`" if lost else ""
                     value = "its default" if field.has_default else "no value"
                     found[kind] = f"`{key}.{field.name}` is new{instead}, and would have {value} in each stored record"
+                    found[kind] += _IF_UNRELATED if lost and field.has_default else ""
     return found
 
 
-def require_same_fields(lineage: Lineage, active: Mapping[str, Schema], state: Mapping[str, object]) -> None:
+def require_same_fields(
+    lineage: Lineage, active: Mapping[str, Schema], state: Mapping[str, object], is_restore: bool
+) -> None:
     """
     Reject a class whose records don't fit those in the `state`. Only after such an edit is the state searched.
 
     :param active: the schemas at the end of a log.
     :raises UnfitClass: a stored record would lose a field's value, or have no value for a field.
     """
-    edited = lost_fields(machine := lineage.class_for(active), active)
+    edited = lost_fields(machine := lineage.class_for(active), active, is_restore)
     # An instance of a subclass may hold anything in its own fields.
     bases = {base for kind in hidden_classes(machine).values() for base in kind.__mro__[1:]}
     types = image_of(machine).types
@@ -164,7 +172,7 @@ def require_same_fields(lineage: Lineage, active: Mapping[str, Schema], state: M
         may_hold = has_untyped([types[name]]) or bases.intersection(classes_in([types[name]]))
         for kind in (each for each in _classes_within(value) if each in edited) if may_hold else ():
             raise UnfitClass(
-                f"{edited[kind]}, such as those in {machine.__name__}.{name}. Undo this edit, or write a migration "
+                f"{edited[kind]}. {machine.__name__}.{name} holds such records. Undo this edit, or write a migration "
                 "that converts them: get the old class with",
                 "a migration",
                 LINK,

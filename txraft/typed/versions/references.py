@@ -6,7 +6,7 @@ import dis
 import enum
 import inspect
 import sys
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterable, Iterator, Sequence
 from types import CodeType, FunctionType, ModuleType
 from typing import Any
 
@@ -19,8 +19,7 @@ _CALLED = "__init__", "__post_init__", "__attrs_post_init__", "__call__"
 
 def refers_to(migration: Migration, kinds: Sequence[type]) -> bool:
     """Return whether a migration's method, or any of the user's functions that it reaches, names one of the `kinds`."""
-    sides = migration.old, migration.new
-    search = _Search([part.machine for side in sides for part in layout_of(side).parts.values()])
+    search = _Search(migration)
     wanted = {(kind.__module__, kind.__qualname__) for kind in kinds}
     # A module that only a function imports may not be loaded, and then there is only the name.
     unloaded = {kind.__name__ for kind in kinds if kind.__module__ not in sys.modules}
@@ -28,19 +27,26 @@ def refers_to(migration: Migration, kinds: Sequence[type]) -> bool:
     return any((it.__module__, it.__qualname__) in wanted for it in found) or bool(unloaded & search.names)
 
 
+class _Machines(list[Any]):
+    """The machine classes of which a value in the bytecode may be an instance."""
+
+
 class _Search:
     """
     Follows the names in bytecode to the objects that they stand for.
 
-    An attribute of an unknown object, such as `self`, is looked up in all `owners`: the machine classes, the classes
-    that the code uses, and what it imports locally.
+    An attribute of `self`, `old` or one of their parts is looked up in the machine classes. An attribute of an unknown
+    object is looked up in all *owners*: the other classes that the code uses, and what it imports locally.
 
     :ivar names: the attributes and imported names that the visited functions use.
     """
 
-    def __init__(self, owners: list[Any]) -> None:
+    def __init__(self, migration: Migration) -> None:
         self.names: set[str] = set()
-        self._owners = owners
+        self._parts = [part for side in (migration.old, migration.new) for part in layout_of(side).parts.values()]
+        self._machines = _Machines(part.machine for part in self._parts)
+        self._variables = {"self", "old", *inspect.signature(migration.method).parameters}
+        self._owners: list[Any] = []
         self._unresolved = set[str]()
         self._seen: dict[int, Any] = {}
 
@@ -53,14 +59,8 @@ class _Search:
                 self._seen[id(value)] = value
                 waiting += self._inside(value)
             if not waiting:
-                waiting = [each for each in self._members() if id(each) not in self._seen]
+                waiting = [each for each in _members(self._owners, self._unresolved) if id(each) not in self._seen]
         return [each for each in self._seen.values() if issubclass(type(each), type)]
-
-    def _members(self) -> Iterator[object]:
-        for owner in self._owners:
-            members = (inspect.getattr_static(owner, name, None) for name in self._unresolved)
-            # To read `order.status` isn't to refer to the default of that field.
-            yield from (it for it in members if isinstance(owner, ModuleType) or not issubclass(type(it), enum.Enum))
 
     def _inside(self, value: Any) -> Iterator[object]:
         kind = type(value)
@@ -69,7 +69,7 @@ class _Search:
         elif not issubclass(kind, type):
             yield from (kind, *functions_of(value))
         elif _is_users(value.__module__):
-            self._owners.append(value)
+            self._owners += [] if value in self._machines else [value]
             yield from (inspect.getattr_static(value, name, None) for name in _CALLED)
         # A generated function, such as a dataclass's `__init__`, has no file.
         if kind is FunctionType and _is_users(value.__module__) and not value.__code__.co_filename.startswith("<"):
@@ -81,12 +81,19 @@ class _Search:
         last: object = None
         for each in dis.get_instructions(code):
             operation, name, receiver, last = each.opname, each.argval, last, None
-            if operation in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"):
+            is_attribute = operation in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR")
+            # Since Python 3.13, one instruction may load two variables.
+            if "LOAD_FAST" in operation or (operation == "LOAD_DEREF" and name in self._variables):
+                last = self._machines if (name if isinstance(name, str) else name[-1]) in self._variables else None
+            elif operation in ("LOAD_GLOBAL", "LOAD_NAME", "LOAD_DEREF"):
                 yield (last := space.get(name))
-            elif operation in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR") and isinstance(receiver, ModuleType):
+            elif is_attribute and isinstance(receiver, ModuleType):
                 self.names.add(name)
                 yield (last := inspect.getattr_static(receiver, name, None))
-            elif operation in ("LOAD_ATTR", "LOAD_METHOD", "LOAD_SUPER_ATTR", "IMPORT_FROM"):
+            elif is_attribute and issubclass(type(receiver), _Machines | type):
+                yield from _members(receiver if isinstance(receiver, _Machines) else [receiver], [name])
+                last = _Machines(it.machine for it in self._parts if it.path.rpartition(".")[2] == name) or None
+            elif is_attribute or operation == "IMPORT_FROM":
                 self.names.add(name)
                 self._unresolved.add(name)
             elif operation == "IMPORT_NAME":
@@ -98,6 +105,13 @@ class _Search:
         for inner in code.co_consts:
             if isinstance(inner, CodeType):
                 yield from self._used_by(inner, space)
+
+
+def _members(owners: Iterable[object], names: Collection[str]) -> Iterator[object]:
+    for owner in owners:
+        members = (inspect.getattr_static(owner, name, None) for name in names)
+        # To read `order.status` isn't to refer to the default of that field.
+        yield from (it for it in members if isinstance(owner, ModuleType) or not issubclass(type(it), enum.Enum))
 
 
 def _is_users(module: object) -> bool:
