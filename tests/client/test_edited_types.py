@@ -347,6 +347,26 @@ def test_a_result_is_refused_only_if_each_side_has_a_field_of_its_own(load, decl
     assert renumbered(old, new) == [], "a server of 0.14 must begin a migration with the same marks"
 
 
+@pytest.mark.parametrize(
+    ("old", "new", "is_refused"),
+    [
+        (("code: str", "extra: Extra"), ("rate: int", "extra: Extra"), True),
+        (("id: int; code: str", "extra: Extra"), ("id: int; rate: int", "extra: Extra; tip: int"), True),
+        (("code: str", "extra: Extra"), ("rate: int", "pass", "tax: Extra"), False),
+        (("id: int; code: str", "extra: Extra"), ("id: int; rate: int", "pass", "tax: Extra"), False),
+    ],
+    ids=["in place", "beside a new field", "elsewhere", "elsewhere with a common field"],
+)
+def test_a_new_record_class_is_compared_with_a_removed_one_only_if_it_takes_its_place(load, old, new, is_refused):
+    def with_extra(name, fields, in_inner, in_line=""):
+        classes = f"Extra: {fields}", f"Inner: {in_inner}", f"Line: inner: Inner; {in_line}"
+        return till(load, "".join(f"@dataclass\nclass {each}\n" for each in classes).replace("Extra", name))
+
+    one, other = with_extra("Coupon", *old), with_extra("Tax", *new)
+    for client, served in ((one, other), (other, one)):
+        assert bool(moved_methods(client, encode_meanings(served))) == is_refused
+
+
 def test_a_field_of_a_struct_that_is_encoded_as_an_array_may_be_renamed(load):
     old, new = (till(load, f"class Line(msgspec.Struct, array_like=True): {it}: int = 0") for it in ("total", "amount"))
     assert moved_methods(old, encode_meanings(new)) == {}

@@ -116,11 +116,16 @@ def renamed_fields(one: Mapping[str, Meaning], other: Mapping[str, Meaning]) -> 
     """
     Compare two results of `fields_in`, and yield a field of each side for each record in which both have their own.
 
-    A class counts as renamed if it is the only one on its side that the other side doesn't have.
+    A class counts as renamed if it is the only one on its side that the other side doesn't have, and if it is evidently
+    in the same position: the other records are unchanged, or only one side has further fields and the two classes share
+    a field. Otherwise one class may have been removed with its field, and an unrelated class added elsewhere.
     """
     pairs = [(name, name) for name in one if name in other]
     if len(gone := one.keys() - other) == len(added := other.keys() - one) == 1:
-        pairs.append((gone.pop(), added.pop()))
+        further = [any({*a[it]} - {*b[it]} for it, _ in pairs) for a, b in ((one, other), (other, one))]
+        name, other_name = gone.pop(), added.pop()
+        if not any(further) or (not all(further) and {*one[name]} & {*other[other_name]}):
+            pairs.append((name, other_name))
     for name, other_name in pairs:
         own, others = {*one[name]}, {*other[other_name]}
         if own - others and others - own:
