@@ -28,6 +28,17 @@ class Typed:
 
 
 @dataclass
+class Base:
+    name: str
+    cents: int
+
+
+@dataclass
+class Wider(Base):
+    note: str
+
+
+@dataclass
 class Open:
     price: Decimal
     extra: Any
@@ -45,10 +56,12 @@ NESTED = {"name": "ann", "count": 1, "tags": ["a", "b"], "inner": {"x": 1.5}}
 CASES: dict[str, tuple[Any, Any]] = {
     "int": (int, 5),
     "100 records": (list[Typed], [Typed("a", number) for number in range(100)]),
+    "100 with a subclass": (list[Base], [Base("a", number) for number in range(100)]),
     "dict": (dict, NESTED),
     "100 dicts": (list[dict], [NESTED] * 100),
     "100 Any fields": (list[Open], [Open(Decimal(1), {"x": number}) for number in range(100)]),
     "str | int": (str | int, 5),
+    "100 of str | int": (list[str | int], ["a", 1] * 50),
     "restoring post-init": (Restoring, Restoring("1")),
     "put a record": (Typed, Typed("a", 1)),
     "put a dict": (dict, NESTED),

@@ -6,6 +6,7 @@ import enum
 import math
 import pickle
 import re
+import sys
 from collections import Counter, OrderedDict, defaultdict, namedtuple
 from dataclasses import dataclass
 from decimal import Decimal
@@ -30,7 +31,7 @@ from txraft.testing import InMemory
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.calls.methods import decode_outcome, encode_call, encode_result, signature_of, unmarked
 from txraft.typed.calls.packs import NOT_KEPT, encode_pack
-from txraft.typed.calls.untyped import LOSSES
+from txraft.typed.calls.untyped import LOSSES, result_check
 from txraft.typed.json.json_calls import show_outcome
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -322,6 +323,44 @@ def test_a_value_that_a_union_would_take_for_a_string_is_refused(kind, value):
     assert "would arrive as a str" in refusal(shop.put, value)
     assert "would arrive as a str" in refusal(lambda: shop.put(item=value))
     assert "would arrive as a str" in refusal(shop.order)
+    assert "would arrive as a str" in refusal(shop.get)
+
+
+class Search(Machine):
+    @command
+    def tagged(self, first: int = 0, tags: Any = frozenset(), last: int = 0) -> list:
+        return [*tags, last]
+
+    @command
+    def priced(self, price: Any = PRICE, last: int = 0) -> str:
+        return repr(price)
+
+
+def test_a_skipped_default_that_is_a_set_is_accepted_but_a_passed_set_is_not():
+    search = InMemory(Search).connect()
+    assert search.tagged(last=1) == search.tagged(0, last=1) == [1]
+    assert serving(Search).ask("POST", "/call/tagged", {"last": 1}).json == [1]
+    assert "the argument tags" in refusal(lambda: search.tagged(tags={1}, last=1))
+    assert "the argument tags" in refusal(lambda: search.tagged(0, {1}, last=1))
+
+
+def test_the_refusal_of_a_skipped_default_says_that_it_is_the_default():
+    search = InMemory(Search).connect()
+    assert search.priced() == repr(PRICE)
+    assert "the default of price is sent if a call skips it, and a Decimal" in refusal(lambda: search.priced(last=1))
+
+
+@pytest.mark.parametrize(("kind", "wrap"), [(list[Pet], list), (dict[int, Pet | None], lambda it: dict(enumerate(it)))])
+def test_the_check_calls_no_function_for_a_fully_typed_record(kind, wrap):
+    check, pets, events = result_check(kind), wrap([Pet("tom")] * 100), []
+    before = sys.getprofile()
+    sys.setprofile(lambda frame, event, argument: events.append(event))
+    try:
+        check(pets)
+    finally:
+        sys.setprofile(before)
+    assert events.count("call") < 10
+    assert "further fields" in refusal(client(kind, wrap([*[Pet("tom")] * 99, Dog("rex", "pug")])).get)
 
 
 @pytest.mark.parametrize(
@@ -483,3 +522,16 @@ def test_a_command_with_a_marked_result_commits_its_transaction_and_counts_as_no
     assert log.replica.machine.db.execute("SELECT * FROM orders") == [(1725,)]
     log.replica.query_ended(call := encode_call(Shop.order, (), {}), log.append(call), 0)
     assert log.replica.counts["order"].errors == 0
+
+
+def test_a_json_caller_may_send_a_record_whose_post_init_restores_its_set():
+    @dataclass
+    class Tagged:
+        meta: dict
+
+        def __post_init__(self):
+            self.meta["tags"] = set(self.meta.get("tags", ()))
+
+    assert (
+        "{'tags': {1}}" in serving(shop_class(Tagged)).ask("POST", "/call/put", {"item": {"meta": {"tags": [1]}}}).json
+    )

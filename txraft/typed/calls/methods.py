@@ -78,6 +78,7 @@ MAX_RESULT_DEPTH = 400
 
 _DEEP_ARGUMENTS = f"the arguments are nested in more than {MAX_DEPTH} levels"
 _DEEP_RESULT = f"the result is nested in more than {MAX_RESULT_DEPTH} levels, or contains itself; return a flat list"
+_SETS = set, frozenset
 _WRAPPER = Codec(tuple[str, bytes])
 TAG = Codec(msgspec.defstruct("Call", [("tag", str)], array_like=True))
 """Decodes only a call's tag, which names its method, and skips the arguments."""
@@ -160,9 +161,19 @@ def _require_types_kept(method: Method, about: Signature, call: object) -> None:
     for name, check in about.untyped:
         try:
             if type(value := getattr(call, name, None)) not in PLAIN:
-                check(value)
+                # `frozenset()` is the usual immutable default for any collection, so it may arrive as a list.
+                check([*value] if isinstance(value, _SETS) and _is_default(about, name, value) else value)
         except Lost as lost:
-            raise TypeError(f"{_name(method)}: {lost.describe(f'the argument {name}')}") from None
+            if not _is_default(about, name, value):
+                raise TypeError(f"{_name(method)}: {lost.describe(f'the argument {name}')}") from None
+            raise TypeError(
+                f"{_name(method)}: the default of {name} is sent if a call skips it, and {LOSSES[lost.mark]}; pass a "
+                f"plain value for {name}, or annotate the default's type"
+            ) from None
+
+
+def _is_default(about: Signature, name: str, value: object) -> bool:
+    return value is about.signature.parameters[name].default
 
 
 def _encode_arguments(codec: Codec, call: object) -> bytes:

@@ -90,7 +90,11 @@ def argument_check(kind: Any) -> Check | None:
 
 def result_check(kind: Any) -> Check | None:
     """Return the check for a result of this type, or None. It covers the subclasses that are defined by now."""
-    return _Compiler(lambda node: _is_record(node) and _has_wider(class_of(node.cls))).compile(type_info(kind))
+
+    def is_doubtful(node: Any) -> bool:
+        return _has_wider(class_of(node.cls)) if _is_record(node) else _is_ambiguous(node)
+
+    return _Compiler(is_doubtful).compile(type_info(kind))
 
 
 def payload_check(kind: Any) -> Check | None:
@@ -163,7 +167,7 @@ class _Compiler:
         self._records: dict[int, Check] = {}
 
     def compile(self, node: Any) -> Check | None:
-        if not any(isinstance(each, inspect.AnyType) or self._is_doubtful(each) for each in nodes_in(node)):
+        if not self._needs_check(node):
             return None
         match node:
             case inspect.UnionType() | inspect.Metadata():
@@ -171,12 +175,22 @@ class _Compiler:
             case inspect.TupleType():
                 return _row_check([*map(self.compile, node.item_types)])
             case _ if hasattr(node, "value_type"):
-                return _dict_check(self.compile(node.key_type), self.compile(node.value_type))
+                return _dict_check(
+                    self.compile(node.key_type), self.compile(node.value_type), self._safe(node.value_type)
+                )
             case _ if hasattr(node, "item_type") and (of_item := self.compile(node.item_type)):
-                return _sequence_check(of_item)
+                return _sequence_check(of_item, self._safe(node.item_type))
             case _ if hasattr(node, "fields"):
                 return self._records.get(id(node)) or self._record(node)
         return _check_any
+
+    def _needs_check(self, node: Any) -> bool:
+        return any(isinstance(each, inspect.AnyType) or self._is_doubtful(each) for each in nodes_in(node))
+
+    def _safe(self, node: Any) -> frozenset[type]:
+        """Return the classes whose direct instances can't lose anything in a place of this type."""
+        records = filter(_is_record, _alternatives(node))
+        return PLAIN | {class_of(it.cls) for it in records if not any(self._needs_check(f.type) for f in it.fields)}
 
     def _union(self, node: Any) -> Check | None:
         nodes = [each for each in _alternatives(node) if not isinstance(each, inspect.NoneType)]
@@ -272,7 +286,7 @@ def _codec_of(kind: Any) -> Codec:
     return Codec(kind, Source.CALL)
 
 
-def _dict_check(of_key: Check | None, of_value: Check | None) -> Check:
+def _dict_check(of_key: Check | None, of_value: Check | None, safe: frozenset[type]) -> Check:
     def check_dict(value: Any) -> None:
         if isinstance(value, dict):
             if of_key is not None:
@@ -281,7 +295,7 @@ def _dict_check(of_key: Check | None, of_value: Check | None) -> Check:
                         of_key(key)
             if of_value is not None:
                 for item in value.values():
-                    if type(item) not in PLAIN:
+                    if type(item) not in safe:
                         of_value(item)
         elif of_value is _check_any and _mark_of(type(value)) == b"r":
             raise Lost(b"r", type(value))
@@ -289,7 +303,7 @@ def _dict_check(of_key: Check | None, of_value: Check | None) -> Check:
     return check_dict
 
 
-def _sequence_check(of_item: Check) -> Check:
+def _sequence_check(of_item: Check, safe: frozenset[type]) -> Check:
     def check_sequence(value: Any) -> None:
         items: Iterable[Any] = value
         if type(value) is not list:
@@ -297,10 +311,12 @@ def _sequence_check(of_item: Check) -> Check:
                 raise Lost(b"n", type(value))
             if not isinstance(value, _SEQUENCES):
                 return
-            if isinstance(value, set | frozenset) and not PLAIN.issuperset(map(type, value)):
+            if isinstance(value, set | frozenset) and not safe.issuperset(map(type, value)):
                 items = sorted_items(value)  # All servers must report the same item.
+        if len(value) > 8 and {*map(type, value)} <= safe:
+            return  # For all but short sequences, this is twice as fast as the loop.
         for item in items:
-            if type(item) not in PLAIN:
+            if type(item) not in safe:
                 of_item(item)
 
     return check_sequence
