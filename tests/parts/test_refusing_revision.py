@@ -9,7 +9,7 @@ import pytest
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
 from txraft.core.levels import CURRENT, Level
-from txraft.parts import Database, DatabaseError, InvalidStatement, Jobs, Locks
+from txraft.parts import Database, DatabaseError, Failed, InvalidStatement, Jobs, Locks, on_failed
 from txraft.testing import InMemory
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -34,7 +34,7 @@ class Shop(Machine):
 
     @command
     def mail(self) -> None:
-        self.mails.put({"price": PRICE})
+        self.mails.put({"price": PRICE}, attempts=1)
 
     @query
     def total(self) -> Decimal:
@@ -169,6 +169,50 @@ def test_a_stored_job_still_reaches_its_worker():
     log = log_of_0_14(Second)
     log.append(log.replica.versions_entry(CURRENT))
     assert log.call(Shop.mails.claim, "ann").payload == {"price": "9.50"}
+
+
+class MigratedJobs(Shop):
+    version = 2
+
+    @migration
+    def convert(self, old: Shop) -> None:
+        self.mails.migrate_from(old.mails, lambda mail: {"total": mail["price"] * 2})
+
+
+class ConvertedJobs(Shop):
+    version = 2
+
+    @migration
+    def convert(self, old: Shop) -> None:
+        self.mails.migrate_from(old.mails, lambda mail: {"price": str(mail["price"])})
+
+
+def test_migrate_from_refuses_a_decimal_unless_it_has_run_beside_0_14():
+    assert "job 1: the payload has a value of the type Decimal" in log_of_0_14(MigratedJobs).migrate(Level.V0_15)
+    assert log_of_0_14(ConvertedJobs).migrate(Level.V0_15) == ""
+    log = log_of_0_14(MigratedJobs)
+    assert log.migrate(Level.V0_14) == ""
+    assert log.replayed(MigratedJobs).machine.mails.claim("ann").payload == {"total": 19}
+
+
+class WithDeadLetters(Second):
+    dead: Jobs[dict]
+
+    @on_failed("mails")
+    def keep(self, job: Failed[dict]) -> None:
+        self.dead.put({"mail": job.payload, "fee": PRICE})
+
+
+def test_a_hook_can_put_a_decimal_only_for_a_stored_job_that_has_one():
+    log = log_of_0_14(WithDeadLetters)
+    log.append(log.replica.versions_entry(CURRENT))
+    log.call(Shop.mails.put, {"cents": 950}, attempts=1)
+    for _ in range(2):
+        job = log.call(Shop.mails.claim, "ann")
+        log.call(Shop.mails.fail, job.id, job.token, "bounced")
+    assert log.call(WithDeadLetters.dead.claim, "bob").payload["mail"] == {"price": "9.50"}
+    assert log.ask(WithDeadLetters.dead.totals).put == 1
+    assert "mail" in refusals(log)
 
 
 def of(kind):

@@ -47,6 +47,7 @@ import functools
 import heapq
 import inspect
 from collections.abc import Callable, Iterable, Iterator, KeysView
+from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime, timedelta
 from itertools import chain, islice, takewhile
@@ -144,6 +145,13 @@ Up to this size, a rollback restores a dict's order even if nothing depends on i
 See `Jobs.__remove`.
 """
 
+_is_passing_on_old_job = ContextVar("is_passing_on_old_job", default=False)
+"""
+True while the `on_failed` hooks run for a job that was stored before revision 13, and whose payload it would refuse.
+
+Their `put` then accepts any payload, so that such a job still reaches a dead-letter queue.
+"""
+
 
 class Jobs(Machine, Generic[T]):
     """
@@ -238,15 +246,21 @@ class Jobs(Machine, Generic[T]):
     def __checked_copy(self, payload: T) -> T:
         """Return a deep copy of a payload. :raises TypeError: a worker would get a different value."""
         kept = copy.deepcopy(payload)
+        if (why := self.__refusal(kept)) and not _is_passing_on_old_job.get():
+            raise TypeError(why)
+        return kept
+
+    def __refusal(self, payload: T) -> str:
+        """Return why the active revision refuses a payload, or "" if it doesn't."""
         if self._txraft_revision >= 13 and (check := _check_of(self.__dict__.get(DECLARED_TYPE))):
             try:
-                check(kept)
+                check(payload)
             except Lost as lost:
-                raise TypeError(lost.describe("the payload")) from None
+                return lost.describe("the payload")
             except RecursionError:
                 # For a payload without a cycle, `deepcopy` needs more stack than the check, so all servers agree.
-                raise TypeError("the payload contains itself, so it can't be sent; use an id for the cycle") from None
-        return kept
+                return "the payload contains itself, so it can't be sent; use an id for the cycle"
+        return ""
 
     @command
     def cancel(self, id: int | None = None, *, key: str | None = None, queue: str = "") -> bool:
@@ -307,11 +321,15 @@ class Jobs(Machine, Generic[T]):
         Waiting, running and failed jobs keep their ids, due times and leases. The limits are taken over, too.
 
         :param convert: returns the new payload for an old one.
+        :raises TypeError: `put` would refuse a new payload, because it would arrive as a different value.
         """
         for name in inspect.get_annotations(Jobs):
             setattr(self, name, getattr(old, name))
         jobs: dict[int, _Job[Any]] = old._jobs
         self._jobs = {job_id: replace(job, payload=convert(job.payload)) for job_id, job in jobs.items()}
+        for job_id, job in self._jobs.items():
+            if why := self.__refusal(job.payload):
+                raise TypeError(f"migrate_from, job {job_id}: {why}")
 
     # -- workers
 
@@ -1150,7 +1168,11 @@ class Jobs(Machine, Generic[T]):
         self.__drop_oldest(job.queue, len(failures) - self.max_failed)
         # Call the hooks last, since they may use this part. Each gets a copy of the payload, because the job may be
         # retried.
-        call_hooks(self, job.queue, lambda: Failed(job_id, copy.deepcopy(job.payload), attempts, error, self.now))
+        before = _is_passing_on_old_job.set(bool(self.__refusal(job.payload)))
+        try:
+            call_hooks(self, job.queue, lambda: Failed(job_id, copy.deepcopy(job.payload), attempts, error, self.now))
+        finally:
+            _is_passing_on_old_job.reset(before)
 
     def __retry(self, job_id: int, keeps_order: bool) -> bool:
         """
