@@ -197,10 +197,15 @@ class Column:
         # Every number sorts before every text.
         if kind.accepts and any(map(kind.accepts, self._values("typeof(v) = 'text'"))):
             return True
-        # As Unix times, a spreadsheet's day numbers and dates without separators would all be in 1970.
+        if max(high, -low) >= 2**63:
+            return True
+        if kind is _TIME:
+            # These are hours, such as 9.05, or a spreadsheet's fractions of a day, and not seconds since midnight.
+            return bool(high <= 24)
+        # As Unix times, years, a spreadsheet's day numbers and dates without separators would all be in 1970.
         is_julian = low > 2_200_000 and high < 3_000_000
         is_compact = low > 19 * 10**12 and high < 21 * 10**12
-        return kind is not _TIME and (is_compact or (low >= 10_000 and high < 31_130_000 and not is_julian))
+        return bool(is_compact or (low > 0 and high < 31_130_000 and not is_julian))
 
     def _rounded(self, kind: _Kind) -> Iterator[Any]:
         """Yield the whole numbers that the column would change."""
