@@ -18,6 +18,7 @@ from tests.support.random_sql import RandomSql
 from tests.support.summed import check, documented_digests, in_command, learn, new_store, restore
 from txraft.errors import DatabaseError
 from txraft.parts.database import engine, schema, sums
+from txraft.parts.database.column_types import Column
 from txraft.parts.database.importing import Import
 from txraft.parts.database.pages import new_file
 from txraft.parts.database.trial import CountingTrial
@@ -94,7 +95,9 @@ class Replica:
     def import_own_rows(self):
         with self._other_store() as other, contextlib.closing(engine.connect(":memory:")) as source:
             source.deserialize("main", b"".join([*self.store.freeze().pages.chunks()][1:]))
-            counts = Import(source, other).run(int)
+            # Most random tables have a text in a numeric column, and a refused import would test no sums.
+            with patch.object(Column, "refusals", return_value=()):
+                counts = Import(source, other).run(int)
             restore(self.store, other.freeze().chunks())
         return counts
 
@@ -212,7 +215,7 @@ def fuzz(seeds, directory):
 
 
 def test_sums_equal_scans_and_the_hook_changes_nothing(tmp_path):
-    fuzz(range(10), tmp_path)
+    assert fuzz(range(10), tmp_path)["import_own_rows"] >= 4
 
 
 @pytest.mark.long
