@@ -104,6 +104,7 @@ CASES = {
     "a clock in a decision": case("if time.time() > amount:  # here\n    return\nself.n += 1", "uses time.time"),
     "a clock before a raise": case("if time.time() > amount:  # here\n    raise ValueError", "uses time.time"),
     "a clock as a key": case("self.cents[time.ctime()] = 1  # here", "uses time.ctime"),
+    "a clock through an alias": case("self.cents = cents = {}\ncents[name] = time.time()  # here", "uses time.time"),
     "a clock in a job": case("self.mails.put(str(time.time()))  # here", "uses time", members="mails: Jobs[str]"),
     "a clock in a timer": case("pass", "MAIN.wake uses", members="def wake(self):\n    self.n = time.time()  # here"),
     "a clock in a hook": case(

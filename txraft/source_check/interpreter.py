@@ -193,9 +193,7 @@ class Interpreter(Frame):
             case ast.Expr(value):
                 self.evaluate(value)
             case ast.Assign(targets, value):
-                found = self.evaluate(value)
-                for target in targets:
-                    self._assign(target, found, value)
+                self._assign_all(targets, value)
             case ast.AnnAssign(target, annotation, ast.expr() as value):
                 found = self.evaluate(value)
                 self._assign(target, found._replace(kind=self._annotated(annotation, found) or found.kind), value)
@@ -243,6 +241,16 @@ class Interpreter(Frame):
         found = self.evaluate(node) if isinstance(node, ast.Name | ast.Attribute) else NOTHING
         builtin = {"builtins.set": set, "builtins.dict": dict, "builtins.list": list, "builtins.int": int}
         return found.live if issubclass(type(found.live), type) else builtin.get(found.name)
+
+    def _assign_all(self, targets: list[ast.expr], node: ast.expr) -> None:
+        assert self.locals is not None
+        value, count = self.evaluate(node), self.effects.change_count
+        for target in targets:
+            self._assign(target, value, node)
+        # After `self.orders[key] = order`, the local name refers to an object in the state.
+        if self.effects.change_count != count and value.fields is not None and value.place is None:
+            for name in {each.id for each in (*targets, node) if isinstance(each, ast.Name)} & self.locals.keys():
+                self.locals[name] = self.locals[name]._replace(place=State(None, name))
 
     def _assign(self, target: ast.expr, value: Value, source: Any = None) -> None:
         assert self.locals is not None
@@ -598,7 +606,7 @@ class Interpreter(Frame):
         return merge(values)
 
     def _dict(self, node: ast.Dict) -> Value:
-        fields = {SHAPE: Value(self.run.items)}
+        fields: dict[Any, Value] = {SHAPE: Value(self.run.items)}
         for key_node, value_node in zip(node.keys, node.values[:_MAX_ITEMS], strict=False):
             key, value = self.evaluate(key_node), self.evaluate(value_node)
             if key_node is None:

@@ -60,7 +60,7 @@ def is_accident(function: Definition, change: Change, raising: ast.Raise, changi
 def _blocks_in(function: Definition) -> dict[ast.AST, Blocks]:
     found: dict[Any, Blocks] = {function: []}
     for owner in (function, *statements_in(function.body if isinstance(function.body, list) else [])):
-        for block in (getattr(owner, name, ()) for name in BLOCKS):
+        for block in (getattr(owner, name, []) for name in BLOCKS):
             for node in block if isinstance(block, list) else ():
                 found[node] = [*found[owner], (owner, block)]
     return found
