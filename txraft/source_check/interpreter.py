@@ -200,11 +200,8 @@ class Interpreter(Frame):
             case ast.AugAssign():
                 self._augment(node)
             case ast.Delete(targets):
-                for target in targets:
-                    if isinstance(target, ast.Subscript):
-                        self.change(
-                            self.evaluate(target.value), target.value, Store("pop", key=self.evaluate(target.slice))
-                        )
+                for item in (each for each in targets if isinstance(each, ast.Subscript)):
+                    self.change(self.evaluate(item.value), item.value, Store("pop", key=self.evaluate(item.slice)))
             case ast.Return(value):
                 self._returned.append((self.accepted(self.evaluate(value)), self.conditions, value))
                 self.locals = None
