@@ -218,6 +218,8 @@ class ResultCodec(Codec):
         self._has_generic_base = any(map(arguments_of, records))
         if self._has_post_init:
             self.decode_plain = self.decode_exactly
+        # Encoding chooses its format by decoding the value again. Sessions store the bytes, so use the usual decoder.
+        self.encode_exactly = self._usual.encode_exactly  # type: ignore[method-assign]
 
     def decode_exactly(self, data: bytes) -> Any:
         value = self._usual.decode_exactly(data)
