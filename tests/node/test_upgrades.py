@@ -5,15 +5,18 @@ from __future__ import annotations
 import attrs
 import pytest
 
+from txraft import Machine
 from txraft.core.change import Change
 from txraft.core.levels import CURRENT, OLDEST_PEER
 from txraft.formats.codec import decode_hello, encode_hello
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.versions import VERSION
+from txraft.parts import Jobs
 from txraft.storage.snapshots import snapshot_paths
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.network import SimulatedTransport
+from txraft.typed.state_machine import TypedStateMachine
 
 
 class OldMachine(KeyValueMachine):
@@ -141,6 +144,25 @@ def test_a_state_that_records_this_level_keeps_the_previous_release_out(previous
     cluster.start("s3")
     cluster.run(1)
     assert f"'s3' runs a release of txraft before {CURRENT.release}" in cluster.servers["s3"].transport.refusal
+
+
+class Mailer(Machine):
+    mails: Jobs[dict]
+
+
+@pytest.mark.parametrize(("older", "absent", "revision"), [([], [], 13), (["s3"], [], 12), ([], ["s3"], 13)])
+def test_a_new_cluster_begins_with_a_revision_that_its_connected_members_have(previous, older, absent, revision):
+    previous.update(older)
+    cluster = Cluster(machine=lambda: TypedStateMachine(Mailer))
+    cluster.start()
+    assert cluster.run_until(lambda: all(node.raft.log.last_index for node in cluster.running()))
+    # After a restart, a server has forgotten the handshakes.
+    for server_id in cluster.ids:
+        cluster.crash(server_id)
+    cluster.start(*(each for each in cluster.ids if each not in absent))
+    cluster.elect()
+    cluster.run(1)
+    assert {cluster.servers[each].machine.parts_in_force["txraft-parts"] for each in ("s1", "s2")} == {revision}
 
 
 def test_checksums_and_elapsed_time_begin_without_a_member_and_then_stay():
