@@ -1,4 +1,4 @@
-"""Only one module asks a library what a record is, so that each feature takes the same classes."""
+"""Only the two modules about records ask a library what one is, so that each feature takes the same classes."""
 
 import re
 from pathlib import Path
@@ -14,11 +14,11 @@ ASKS = re.compile(
 ALSO_ASKS = re.compile(r"\b(attrs|structs)\.(has|fields|fields_dict)\(")
 
 
-def test_one_module_knows_what_a_record_is():
+def test_only_the_modules_about_records_know_what_a_record_is():
     sources = {path.relative_to(ROOT).as_posix(): path.read_text() for path in ROOT.rglob("*.py")}
     asking = {
         name
         for name, text in sources.items()
         if ASKS.search(text) or (name.startswith(("typed/", "parts/", "api/")) and ALSO_ASKS.search(text))
     }
-    assert asking == {"typed/values/records.py"}
+    assert asking == {"util/fields.py", "typed/values/records.py"}

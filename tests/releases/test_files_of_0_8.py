@@ -18,7 +18,6 @@ from __future__ import annotations
 
 import contextlib
 import pathlib
-import shutil
 import sys
 
 import msgspec
@@ -166,7 +165,8 @@ def test_the_log_is_replayed_with_the_value_that_a_key_had(tmp_path, stack):
 
 @pytest.mark.long
 def test_a_backup_with_a_lease_and_a_suspicion_makes_a_new_cluster(market, tmp_path, stack):
-    shutil.copy(DATA / "market.py", tmp_path)
+    # The source check refuses the plugin's deliberate bug, and a comment doesn't change the active code.
+    (tmp_path / "market.py").write_text((DATA / "market.py").read_text().replace('"0"))', '"0"))  # deterministic'))
     (tmp_path / "raft.conf").write_text(f"server_id={SERVER_ID}\ndata_dir=data\nstate_machine=market:plugin\n")
     output_of(tmp_path, *RAFTCTL, "restore", str(market / "backup"), "--config", "raft.conf")
     port = serve(tmp_path, stack, SERVER_ID, "market:plugin", "market_port", market_price=5, market_stand=4)

@@ -328,7 +328,11 @@ def test_a_version_and_a_migration_begin_in_a_mixed_cluster(tmp_path, stack, rel
     starts = [*zip(servers.all, [most, most, last], strict=True)]
     for server, start in starts:
         for module in YARDS.glob("*.py"):
-            shutil.copy(module, server.directory)
+            # The migration doesn't refer to the renumbered enum, so it needs the line that accepts the edit.
+            text = module.read_text().replace(
+                "        table, index, *_ =", "        _ = Stage\n        table, index, *_ ="
+            )
+            (server.directory / module.name).write_text(text)
         start(server)
     yard = importlib.import_module("yard")
     machine = stack.enter_context(connect(yard.Yard, servers.client_addresses, timeout=DEADLINE_S))

@@ -13,8 +13,7 @@ from typing import Any
 from txraft.typed.model.parts import layout_of
 from txraft.typed.versions.migration import Migration
 from txraft.util.decorators import functions_of
-
-_CALLED = "__init__", "__post_init__", "__attrs_post_init__", "__call__"
+from txraft.util.fields import post_init_name
 
 
 def refers_to(migration: Migration, kinds: Sequence[type]) -> bool:
@@ -70,7 +69,9 @@ class _Search:
             yield from (kind, *functions_of(value))
         elif _is_users(value.__module__):
             self._owners += [] if value in self._machines else [value]
-            yield from (inspect.getattr_static(value, name, None) for name in _CALLED)
+            yield from (
+                inspect.getattr_static(value, name, None) for name in ("__init__", post_init_name(value), "__call__")
+            )
         # A generated function, such as a dataclass's `__init__`, has no file.
         if kind is FunctionType and _is_users(value.__module__) and not value.__code__.co_filename.startswith("<"):
             cells = zip(value.__code__.co_freevars, value.__closure__ or (), strict=True)
