@@ -99,7 +99,7 @@ def test_the_program_may_raise_its_version_with_the_revision_or_after_it(recorde
     later = restored(replica.snapshot(), Later)
     assert later.machine.mails.version == 2
     apply(later, later.upgrade)
-    assert (later.upgrade, later.machine.mails.version, later.machine.mails._txraft_revision) == (None, 3, 12)
+    assert (later.upgrade, later.machine.mails.version, later.machine.mails._txraft_revision) == (None, 3, 13)
     with pytest.raises(WrongVersion, match=r"has version 2 of Office\.mails, but the cluster uses version 3"):
         restored(later.snapshot())
 

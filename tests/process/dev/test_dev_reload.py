@@ -167,7 +167,7 @@ def test_a_plugin_that_speaks_first_answers_and_outlasts_an_edit_that_cannot_res
     dev.save(name, source := (ROOT / "examples/tickets" / name).read_text())
     dev.start("--reload")
     assert ticket() == 1
-    dev.save(name, source.replace('int(b"".join(chunks))', "1 // 0"))
+    dev.save(name, source.replace("(chunks))", "(chunks)) // 0"))
     assert "ZeroDivisionError" in dev.sees(REFUSED)
     assert ticket() == 2
 
