@@ -11,4 +11,4 @@ class FaultyShop(Shop):
     @query
     def damage(self) -> None:
         """Change one order, only on the server that answers."""
-        self.orders[0].customer = "nobody"
+        self.orders[0].customer = "nobody"  # deterministic

@@ -51,7 +51,7 @@ class Shop(Machine):
     def active(self) -> int:
         return self.version
 """
-WITH_ID = "item: str\n    id: UUID = field(default_factory=uuid4)\n\nclass"
+WITH_ID = "item: str\n    id: UUID = field(default_factory=uuid4)  # deterministic\n\nclass"
 
 
 @pytest.fixture
