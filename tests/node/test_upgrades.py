@@ -150,7 +150,9 @@ class Mailer(Machine):
     mails: Jobs[dict]
 
 
-@pytest.mark.parametrize(("older", "absent", "revision"), [([], [], 13), (["s3"], [], 12), ([], ["s3"], 13)])
+@pytest.mark.parametrize(
+    ("older", "absent", "revision"), [([], [], 13), (["s3"], [], 12), ([], ["s3"], 13), (["s3"], ["s3"], 13)]
+)
 def test_a_new_cluster_begins_with_a_revision_that_its_connected_members_have(previous, older, absent, revision):
     previous.update(older)
     cluster = Cluster(machine=lambda: TypedStateMachine(Mailer))
@@ -160,7 +162,8 @@ def test_a_new_cluster_begins_with_a_revision_that_its_connected_members_have(pr
     for server_id in cluster.ids:
         cluster.crash(server_id)
     cluster.start(*(each for each in cluster.ids if each not in absent))
-    cluster.elect()
+    # The fixture only fakes the handshake, so an older leader would act like this release.
+    assert cluster.elect() in (cluster.node(each) for each in cluster.ids if each not in older + absent)
     cluster.run(1)
     assert {cluster.servers[each].machine.parts_in_force["txraft-parts"] for each in ("s1", "s2")} == {revision}
 
