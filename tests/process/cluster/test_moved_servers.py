@@ -6,7 +6,7 @@ import ssl
 import pytest
 
 from tests.support.joining import Servers
-from tests.support.processes import ENCRYPTION, RAFTCTL, ask, converse, free_ports, run, wait_until
+from tests.support.processes import DEADLINE_S, ENCRYPTION, RAFTCTL, ask, converse, free_ports, run, wait_until
 from tests.support.releases import PREVIOUS, check_out, server_command
 
 pytestmark = pytest.mark.long
@@ -140,6 +140,8 @@ def move_the_only_server(servers, host="127.0.0.1"):
     servers.addresses[0] = f"{host}:{free_ports(1)[0]}"
     servers.start(0, *alone)
     servers.logs(0, f"set server_id={servers.ids[0]}, .* `raftctl move {servers.ids[0]} {servers.addresses[0]}`")
+    # The refused server keeps its ports until it has exited.
+    assert servers.processes[0].wait(DEADLINE_S) != 0
     servers.start(0, f"server_id={servers.ids[0]}", *alone)
     reads(servers, 0)
     start_new(servers)
