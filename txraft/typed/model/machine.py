@@ -16,6 +16,7 @@ from weakref import WeakValueDictionary
 
 import msgspec
 
+from txraft.core.levels import CURRENT
 from txraft.typed.model.revisions import resolve_name_clashes
 from txraft.typed.model.transactions import Undo
 from txraft.typed.values.encoding import Codec, inner_values, parts_of, why_unencodable
@@ -230,6 +231,14 @@ def replica_of(machine: Machine) -> Any:
     """Return the `TypedStateMachine` that runs a machine, or None for a part or a plain object."""
     replica = REPLICAS.get(id(machine))
     return replica if replica is not None and replica.machine is machine else None
+
+
+def active_level(machine: Machine) -> int:
+    """Return the feature level that the cluster of a machine or part has logged; `CURRENT` for a plain object."""
+    while _OWNER in vars(machine):
+        machine = vars(machine)[_OWNER]
+    replica = replica_of(machine)
+    return int(replica.active.level) if replica is not None and replica.active else CURRENT
 
 
 def seed_of(machine: Machine) -> str:
