@@ -41,6 +41,12 @@ class LogFileTests(SynchronousTestCase):
         self.assertEqual(self.path.read_text().count("\n"), 1)
         self.assertIn("two", self.path.read_text())
 
+    def test_a_new_file_is_private_and_an_existing_one_keeps_its_mode(self) -> None:
+        self.assertEqual(self.path.stat().st_mode & 0o777, 0o600)
+        self.path.chmod(0o640)
+        self.log_file.reopen()
+        self.assertEqual(self.path.stat().st_mode & 0o777, 0o640)
+
     def test_a_truncated_file_continues_at_its_beginning(self) -> None:
         self.log.info("one")
         self.path.write_text("")

@@ -17,6 +17,7 @@ import socket
 import threading
 from collections.abc import Callable, Mapping
 from contextlib import suppress
+from functools import partial
 from types import FrameType
 from typing import IO, Any
 
@@ -80,7 +81,8 @@ class LogFile:
     def _open(self) -> IO[bytes]:
         # Opening a named pipe write-only would block until it has a reader.
         is_pipe = pathlib.Path(self.path).is_fifo() and os.access(self.path, os.R_OK)
-        return open(self.path, "a+b" if is_pipe else "ab", buffering=0)
+        # A new file is private, because a traceback can contain data.
+        return open(self.path, "a+b" if is_pipe else "ab", buffering=0, opener=partial(os.open, mode=0o600))
 
 
 def open_log(twistd: Mapping[str, Any]) -> LogFile | None:
