@@ -279,9 +279,9 @@ class IStateMachinePlugin(IPlugin):
         another port of this server, the error can then name the raft.conf keys involved.
 
         With `tls_dir`, all TCP ports that the service opens when it starts are encrypted. Without it, the server
-        refuses to start with a port that other hosts can reach, unless raft.conf has accept_no_tls=yes. The service
-        itself must secure any ports that it opens later. `txraft.frontend.set_tls` lets clients in without a
-        certificate.
+        refuses to start with a port that other hosts can reach, and closes the connections of this host's other
+        accounts, unless raft.conf has accept_no_tls=yes. The service itself must secure any ports that it opens later.
+        `txraft.frontend.set_tls` lets in clients without a certificate, and those of other accounts.
         """
 
 

@@ -268,3 +268,13 @@ def test_a_client_that_needs_a_login_at_the_standby_gets_no_rights_without_one()
     client = site.begin("POST", SELL, sale())
     site.world.run(1)
     assert (client.response, site.receipts("s1")) == (None, {})
+
+
+def test_a_standby_forwards_for_a_foreign_account_only_while_there_are_users():
+    site = Site()
+    client = site.ports.connect("s1", refusal="not you")
+    assert client.ask("POST", SELL, sale()).json["detail"] == "not you"
+    site.ports.change_user(ChangeKind.ADD, "default")
+    assert client.begin("GET", RECEIPTS, **EVENTS).wait().status == 200
+    site.ports.change_user(ChangeKind.REMOVE, "default")
+    assert (client.response.events[-1]["detail"], client.is_closed, site.receipts("s2")) == ("not you", True, {})

@@ -125,7 +125,7 @@ class RuleTests(SynchronousTestCase):
             "heartbeat_rate=150": "heartbeat_rate=150 must be less than min_election_timeout=150",
             "fsync=no": "fsync=no can lose acknowledged writes; add accept_data_loss=yes",
             "http_bind_ip=0.0.0.0": "http_bind_ip=0.0.0.0 lets other hosts connect, so it needs admin_token_file",
-            "monitor_token_file=/x": "monitor_token_file=/x has no effect, because everybody may change the cluster",
+            "monitor_token_file=/x": "monitor_token_file=/x has no effect, because operators need no token",
             "max_append_bytes=4 MiB\nmax_message_bytes=4 MiB": (
                 "max_append_bytes=4194304 must be at least 4 KiB less than max_message_bytes=4194304"
             ),

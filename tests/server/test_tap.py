@@ -208,12 +208,11 @@ class OptionsTests(SynchronousTestCase):
             code, _ = self.ended("--config", str(self.config), "--check-config", "--set", "accept_no_tls=yes")
             self.assertEqual(code, 0)
 
-    def test_a_server_with_data_only_warns_about_ports_without_encryption(self) -> None:
+    def test_a_server_with_data_refuses_ports_without_encryption_too(self) -> None:
         (self.directory / "raft.state").touch()
         self.config.write_text("data_dir=.\nrpc_bind_ip=0.0.0.0\n")
-        code, printed = self.ended("--config", str(self.config), "--check-config")
-        self.assertEqual(code, 0)
-        self.assertIn("warning: Other hosts can connect to 0.0.0.0:29922 without encryption.", printed)
+        code, _ = self.ended("--config", str(self.config), "--check-config")
+        self.assertIn("rpc_bind_ip: other hosts can connect to 0.0.0.0:29922 without encryption.", str(code))
 
     def test_an_empty_file_is_refused(self) -> None:
         self.config.write_text("# nothing\n")

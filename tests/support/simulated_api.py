@@ -47,10 +47,11 @@ class Response:
 
 
 class Client:
-    """One connection."""
+    """One connection. With `refusal`, its account is foreign."""
 
-    def __init__(self, cluster, factory):
+    def __init__(self, cluster, factory, refusal=None):
         self.cluster, self.transport = cluster, StringTransport()
+        self.transport.txraft_refusal = refusal and (lambda: refusal)
         self.transport.abortConnection = self.transport.loseConnection
         self.connection = factory.buildProtocol(IPv4Address("TCP", "127.0.0.1", 50000))
         self.connection.makeConnection(self.transport)
@@ -110,8 +111,8 @@ class Ports:
         host.logins._run_in_thread = execute
         server.clock.callLater(0, host.logins.start)
 
-    def connect(self, server_id=None):
-        return Client(self.cluster, self.factories[server_id or self.cluster.elect().raft.server_id])
+    def connect(self, server_id=None, refusal=None):
+        return Client(self.cluster, self.factories[server_id or self.cluster.elect().raft.server_id], refusal)
 
     def ask(self, *request, at=None, **headers):
         return self.connect(at).ask(*request, **headers)

@@ -117,6 +117,9 @@ class Exchange(BaseExchange):
     def presence(self) -> Presence:
         return Presence.HALF_CLOSED if self.connection.has_half_closed and not self.is_over else super().presence()
 
+    def denial(self) -> str:
+        return self.connection.txraft_denial()
+
     def known_user(self, credentials: bytes) -> User | None:
         return self.connection.user if credentials == self.connection.credentials else None
 
@@ -415,7 +418,9 @@ class HttpConnection(Connection):
         The connection stays open, because each request is checked against the current users.
         """
         exchange = self._exchange
-        if exchange is not None and exchange.on_users is not None:
+        if exchange is not None and not exchange.is_over and (denial := self.txraft_denial()):
+            exchange.fail(Problem(Kind.OUTCOME_UNKNOWN if exchange.is_submitted else Kind.FORBIDDEN, denial))
+        elif exchange is not None and exchange.on_users is not None:
             exchange.attempt(exchange.on_users)
 
     # -- errors, shutdown and timeouts

@@ -72,6 +72,10 @@ class BaseExchange:
             _log.failure("unexpected error for a request on api_port", Failure(error))
         self.respond(problem.encode(), problem.kind.status, MEDIA_TYPE, problem.headers)
 
+    def denial(self) -> str:
+        """Return why this client can't be served, whatever it sends, or else an empty string."""
+        return ""
+
     def known_user(self, credentials: bytes) -> User | None:
         """Return the user as which this client has already logged in with the same Authorization header, or None."""
         return None

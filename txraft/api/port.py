@@ -179,6 +179,9 @@ class Api:
 
     def _identify(self, exchange: BaseExchange) -> None:
         """Authenticate the request's user, and continue with `_route`."""
+        # This comes first, because a standby forwards the request, and the leader doesn't know the client's account.
+        if denial := exchange.denial():
+            raise Problem(Kind.FORBIDDEN, denial)
         self._require_serving()
         logins = self._host.logins
         if not logins.is_ready:

@@ -134,7 +134,7 @@ class Config:
         "no",
         "yes: also accept connections without encryption, and use them to servers that have no tls_dir yet. Set it "
         "while you change a running cluster to encryption, or if you trust your network. Without tls_dir and this key, "
-        "a server listens on loopback addresses only.",
+        "a server listens on loopback addresses only, and other accounts of its host, except root, must log in.",
     )
     accept_no_client_certificate: bool = key(
         YES_NO,
@@ -397,8 +397,8 @@ class Config:
     client_port: int = key(
         PORT,
         "29921",
-        "Port for the clients of a typed class, such as bank:Bank. Anybody who can connect can change the data, unless "
-        "you add users with `raftctl user`. A plugin with its own port, such as kv, doesn't use it.",
+        "Port for the clients of a typed class, such as bank:Bank. Every client that it admits can change the data, "
+        "unless you add users with `raftctl user`. A plugin with its own port, such as kv, doesn't use it.",
     )
     max_clients: int = key(
         whole(1, 10**6),

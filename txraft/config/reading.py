@@ -161,7 +161,7 @@ _RULES = (
     Rule(
         ("monitor_token_file", "admin_token_file"),
         lambda config: config.monitor_token_file is None or _authenticates_operators(config),
-        "{0} has no effect, because everybody may change the cluster; set admin_token_file, too",
+        "{0} has no effect, because operators need no token; set admin_token_file, too",
     ),
     *(
         Rule(

@@ -19,6 +19,7 @@ from twisted.protocols.policies import TimeoutMixin
 from twisted.python.failure import Failure
 from zope.interface import implementer
 
+from txraft.net.accounts import refusal_for
 from txraft.net.tcp import describe_address, has_vanished, others_ready, tune, without_log_prefix, write_now
 from txraft.sessions.users import ANYBODY, User
 from txraft.util.refusals import Refusals
@@ -73,7 +74,7 @@ class Connection(Protocol, TimeoutMixin):
 
     :ivar address: the client's host:port.
     :ivar user: the client's user; `ANYBODY` while no login is required. None if the client must log in, or this server
-        is still starting.
+        is still starting. A client that runs under a foreign account of this host is never `ANYBODY`.
     :ivar is_connected: False as soon as either side has closed the connection.
     :ivar is_behind: whether the transport's write buffer is full, because the client isn't reading fast enough.
     :ivar is_reading: False while `regulate` has stopped reading from the client.
@@ -92,6 +93,8 @@ class Connection(Protocol, TimeoutMixin):
     factory: ConnectionFactory
     _log = Logger()
     _has_log_prefix = True
+    txraft_refusal: Callable[[], str] | None = None
+    """Set if the client's account is foreign. See `refusal_for`."""
 
     def __init__(self, factory: ConnectionFactory, address: str) -> None:
         self.factory = factory
@@ -114,6 +117,13 @@ class Connection(Protocol, TimeoutMixin):
         self._lost: Deferred[None] = Deferred()
 
     # -- the connection's lifecycle
+
+    def makeConnection(self, transport: Any) -> None:
+        """Called by Twisted. Override `connectionMade` instead."""
+        self.txraft_refusal = refusal_for(transport)
+        if self.txraft_refusal:
+            self.become(self.txraft_present())
+        super().makeConnection(transport)
 
     def connectionMade(self) -> None:
         """A client has connected."""
@@ -317,8 +327,17 @@ class Connection(Protocol, TimeoutMixin):
     def why_not_allowed(self, is_write: bool) -> str:
         """Return why the client may not write (if `is_write`) or read; an empty string if it may."""
         if self.user is None:
-            return self.how_to_log_in
+            return self.txraft_denial() or self.how_to_log_in
         return f"the user {self.user.name} may only read" if is_write and not self.user.may_write else ""
+
+    def txraft_denial(self) -> str:
+        """Return why not even a login can help: the client's account is foreign, and there are no users. Else ""."""
+        return self.txraft_refusal() if self.txraft_refusal and self.host.logins.present() is ANYBODY else ""
+
+    def txraft_present(self, user: User | None = None) -> User | None:
+        """Like `Logins.present`, but a foreign account gets no rights from the absence of users."""
+        now = self.host.logins.present(user)
+        return None if self.txraft_refusal and now is ANYBODY else now
 
     def log_in(self, name: str, password: bytes) -> Deferred[bool]:
         """
@@ -342,7 +361,7 @@ class Connection(Protocol, TimeoutMixin):
 
     def note_users(self) -> None:
         """Called by the factory when the users have changed, or after this server has tried to load them at startup."""
-        before, now = self.user, self.host.logins.present(self.user)
+        before, now = self.user, self.txraft_present(self.user)
         if before is None or (now is not None and now.has_rights_of(before)):
             self.become(now)
             self.users_changed()
@@ -391,6 +410,11 @@ class ConnectionFactory(Factory):
     def buildProtocol(self, addr: IAddress | None) -> Any:
         """Return the protocol for a new connection."""
         return self._make(self, describe_address(addr)[1])
+
+    def txraft_last_words(self, refusal: str) -> bytes:
+        """Return what to send to a foreign account on a port without users: nothing, unless we know the protocol."""
+        encode = getattr(getattr(self._make, "func", self._make), "txraft_error_line", None)
+        return encode(refusal) if encode else b""
 
     def note_users(self) -> None:
         """Tell each connection that the users have changed."""

@@ -45,6 +45,11 @@ class LineConnection(Connection):
         """
         raise NotImplementedError(f"{type(self).__name__} needs a method `async def answer(self, line)`")
 
+    @staticmethod
+    def txraft_error_line(error: object) -> bytes:
+        """Return the reply that reports an error, with its line ending."""
+        return _error(error) + b"\r\n"
+
     def propose(self, command: bytes, *, timeout: float | None = None) -> Deferred[Any]:
         """Replicate a command, and fire with its result. See `RaftNode.propose` for `timeout`."""
         self.require(is_write=True)
@@ -91,7 +96,7 @@ class LineConnection(Connection):
     def users_changed(self) -> None:
         """Answer the lines that were held back until this server had loaded the users at startup."""
         if self.host.logins.problem is not None:
-            self.send((_error(self.host.logins.problem) + b"\r\n") * len(self._lines))
+            self.send(self.txraft_error_line(self.host.logins.problem) * len(self._lines))
             self._lines.clear()
             self.pending = self.pending_bytes = 0
         self._go_on()
@@ -110,6 +115,8 @@ class LineConnection(Connection):
     async def _answer_all(self) -> None:
         while self._lines and self.is_connected and self.knows_users and not self.is_behind:
             try:
+                if denial := self.txraft_denial():
+                    raise NotAllowed(denial)
                 self._reply(await self.answer(self._lines[0].removesuffix(b"\r")))
             except (Refusal, FatalError) as error:
                 self._reply(_error(error))
@@ -156,5 +163,5 @@ class LineConnection(Connection):
         self.readConnectionLost()
 
 
-def _error(error: BaseException) -> bytes:
+def _error(error: object) -> bytes:
     return b"ERROR " + " ".join(str(error).split()).encode()

@@ -24,7 +24,8 @@ def set_tls(factory: Any, mode: str) -> None:
     :param factory: the port's factory, such as a `Site`, or the result of `Host.listen`. The choice holds for each port
         with this factory.
     :param mode: "mutual", the default: clients need a certificate. "server": only the server presents a certificate, so
-        anybody can connect. "off": txraft doesn't encrypt, as for a port behind a proxy.
+        anybody can connect. "off": txraft doesn't encrypt, as for a port behind a proxy. Without `tls_dir`, these
+        last two modes open the port to all accounts of this host.
     """
     if not hasattr(factory, "buildProtocol") or isinstance(factory, type):
         raise TypeError(f"set_tls needs the port's factory, such as a Site, and not {factory!r}")

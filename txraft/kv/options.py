@@ -57,8 +57,8 @@ class KeyValueOptions:
         INTERFACE,
         "127.0.0.1",
         "Address on which kv_port listens. Other servers redirect clients to it, so it can't be a loopback address if "
-        "clients are on other hosts. Anybody who can connect can read and change the data, unless you add users "
-        "with `raftctl user`.",
+        "clients are on other hosts. Every client that it admits can read and change the data, unless you add "
+        "users with `raftctl user`.",
     )
     address: str = key(
         PUBLIC_ADDRESS,

@@ -113,7 +113,7 @@ class Health:
     def __init__(
         self, node: RaftNode, seconds: Callable[[], float], warnings: Callable[[], Iterable[str]] = tuple
     ) -> None:
-        """:param warnings: returns the current warnings about this server's certificate or its unencrypted ports."""
+        """:param warnings: returns the current warnings about this server's certificate."""
         self.node = node
         self.notices = node.inspector.notices(_KIND)
         self.own = ServerReport()

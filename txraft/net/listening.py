@@ -34,7 +34,7 @@ class ReservedPort(Service):
 
     This detects a port conflict before the node creates its data directory, although the node listens only afterwards.
 
-    :param secure: wraps the protocol factory to add TLS.
+    :param secure: wraps the protocol factory to add TLS, or a check of the peer's account.
     :param peers: who connects to this port.
     """
 

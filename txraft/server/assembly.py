@@ -54,7 +54,7 @@ from txraft.server.collector import COUNTING_S, Collector
 from txraft.server.full_ports import FullPorts, open_files_warnings
 from txraft.server.history.service import HistoryService, make_history
 from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
-from txraft.server.plain_ports import PlainPorts
+from txraft.server.plain_ports import FOR_OPERATORS, FOR_SERVERS, PlainPorts
 from txraft.server.plan import Plan, slow_checksums
 from txraft.server.renewal import Renewal
 from txraft.server.secret_values import hiding, secrets_of
@@ -120,7 +120,7 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
     config, plugin, plain, history = plan.config, plan.plugin, PlainPorts(plan.config), make_history(plan.config)
 
     def warnings() -> list[str]:
-        return [*(tls or plain).warnings(), *renewal.warnings()]
+        return [*(tls.warnings() if tls else ()), *renewal.warnings()]
 
     machine = build_machine(plan) if machine is None else machine
     read_code(plan, machine)
@@ -129,13 +129,14 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         plain.check(_rpc_key(config), config.rpc_bind_ip, config.rpc_port)
         tls = make_tls(config, reactor)
         secure_rpc, secure_http = (tls.listener, tls.client_listener) if tls is not None else (unchanged, unchanged)
-        rpc_port = ReservedPort(reactor, config.rpc_bind_ip, config.rpc_port, secure_rpc, Peers.SERVERS)
+        rpc_port = ReservedPort(reactor, config.rpc_bind_ip, config.rpc_port, peers=Peers.SERVERS)
+        rpc_port.secure = lambda factory: plain.guard(secure_rpc(factory), FOR_SERVERS)
         transport = make_transport(config, rpc_port, reactor, tls)
         node = make_node(config, machine, transport, reactor, id_of(plugin), max_wait_s, history)
         node.when_failed().addCallback(_update_advice, plan)
         front_end, front_end_key, listens_on = make_front_end(plugin, node, machine, config, reactor, plain)
         operations = make_operations(plan, node, transport, tls, warnings, reactor)
-        http_port, http = make_http(config, operations, reactor, secure_http, plain)
+        http_port, http = make_http(config, operations, reactor, secure_http)
         serve_relay(config, operations, http)
         manholes = make_manholes(config, operations, reactor)
     renewal = Renewal(reactor, config, reload_effects(transport, http, tls))
@@ -155,16 +156,17 @@ def make_server(plan: Plan, reactor: Any, max_wait_s: float = 0.0, machine: ISta
         (http, "http_server_port"),
         *((manhole, key) for _, manhole, key in manholes),
         (greeting, "data_dir"),
-        (Greeting(report.ports(config, listens_on), functools.partial(_advice, config, node)), "data_dir"),
+        (Greeting(report.ports(config, listens_on), functools.partial(_advice, config, node, plain)), "data_dir"),
     )
     node.checks.append(FullPorts(services).reasons)
     parts = _parts(config, services, front_end, front_end_maker(plan, node, reactor, tls, plain))
     return Server(node, transport, http, tls, parts, warnings, renewal.effects, _hosts(config, plugin.name, front_end))
 
 
-def _advice(config: Config, node: RaftNode) -> list[str]:
-    """Return the warnings to log about a started server's open files limit and bootstrap list."""
-    return [*open_files_warnings(config), *bootstrap_list_warnings(node.raft, node.settings.bootstrap)]
+def _advice(config: Config, node: RaftNode, plain: PlainPorts) -> list[str]:
+    """Return the warnings to log about a started server's ports, open files limit and bootstrap list."""
+    bootstrap = bootstrap_list_warnings(node.raft, node.settings.bootstrap)
+    return [*plain.warnings(), *open_files_warnings(config), *bootstrap]
 
 
 def _node_services(
@@ -372,6 +374,9 @@ def front_end_maker(
     silence_s = 0.1 if development.is_on and not type(node.machine).__module__.startswith("txraft.") else 0
 
     def secure(factory: IProtocolFactory) -> IProtocolFactory:
+        return plain.guard_for_clients(factory, encrypt(factory))
+
+    def encrypt(factory: IProtocolFactory) -> IProtocolFactory:
         if tls is None or (mode := tls_of(factory)) == "off":
             return factory
         if mode == "server":
@@ -498,7 +503,6 @@ def make_http(
     operations: Operations,
     reactor: Any,
     secure: Callable[[IProtocolFactory], IProtocolFactory] = unchanged,
-    plain: PlainPorts | None = None,
 ) -> tuple[ReservedPort, AdminService] | tuple[None, None]:
     """
     Return the admin port and its service, or None for both if it is off.
@@ -510,11 +514,12 @@ def make_http(
     from txraft.admin.http.gate import Gate
     from txraft.admin.http.service import AdminService, host_names
 
-    (plain or PlainPorts(config)).check("http_bind_ip", config.http_bind_ip, config.http_server_port)
+    (plain := PlainPorts(config)).check("http_bind_ip", config.http_bind_ip, config.http_server_port)
     token = read_token(config.admin_token_file) if config.admin_token_file is not None else None
     names = host_names(config.server_id, config.admin_address).union(config.http_host_names or ())
     gate = Gate(names, operations.is_member, token, _monitor_token(config))
-    port = ReservedPort(reactor, config.http_bind_ip, config.http_server_port, secure)
+    port = ReservedPort(reactor, config.http_bind_ip, config.http_server_port)
+    port.secure = lambda factory: plain.guard(secure(factory), FOR_OPERATORS)
     return port, AdminService(reactor, operations, gate, port, config.admin_address, config.snapshot_bandwidth)
 
 

@@ -273,7 +273,7 @@ class FrontEnd(Part):
     leader is elected in time, clients are accepted anyway, and get an error. A server that belongs to no cluster
     accepts them immediately.
 
-    :param secure: wraps the factory of each port, so that its connections use TLS.
+    :param secure: wraps the factory of each port, so that its connections use TLS, or their accounts are checked.
     :param check: called with the address of each port that was opened. Raises `TxraftError` if it must not be open.
     :param secrets: the options whose values must not appear in a startup error.
     :ivar accepting: fires when the ports accept connections.
@@ -326,7 +326,7 @@ class FrontEnd(Part):
 
     def _take_over(self, port: Any) -> None:
         """
-        Apply TLS and the connection limits to a port that a plugin has opened itself, as plugins of release 0.1 do.
+        Apply `secure` and the connection limits to a port that a plugin has opened itself.
         """
         # Raise the backlog from Twisted's default of 50. A second `listen` changes nothing else.
         if isinstance(port, tcp.Port):

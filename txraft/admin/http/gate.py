@@ -18,6 +18,7 @@ import attrs
 from twisted.web.http import Request
 
 from txraft.admin.problems import Forbidden, Unauthorized
+from txraft.net.accounts import refusal_for
 from txraft.net.origins import is_our_name, is_same_origin
 from txraft.net.tcp import certificate_of
 
@@ -34,7 +35,8 @@ class Gate:
 
     A client with an operator's certificate needs no token. Neither does one with a server's certificate, if `is_member`
     returns True for its id, because a member could change the cluster anyway. If `token` is None, every client that
-    connects without TLS is allowed. `monitor_token` grants read-only access, without user data or backups.
+    connects without TLS is allowed, but a foreign account of this host only gets the metrics. `monitor_token` grants
+    read-only access, without user data or backups.
     """
 
     host_names: frozenset[str]
@@ -47,7 +49,8 @@ class Gate:
         Authorize `request`, and raise if it isn't allowed.
 
         :raises Forbidden: the Host header is unknown, the request comes from a page of a different origin, the
-            monitoring token is insufficient for it, or the certificate belongs to a server that isn't a member.
+            monitoring token is insufficient for it, the certificate belongs to a server that isn't a member, or the
+            client's account is foreign.
         :raises Unauthorized: there is no operator's certificate, and the token is missing or wrong.
         """
         host = request.getHeader(b"host")
@@ -55,7 +58,10 @@ class Gate:
             name = host.decode("latin-1")[:80]
             advice = "use this server's IP address, or add the name to http_host_names"
             raise Forbidden(f"unknown name {name!r} in the Host header; {advice}")
-        if not self.is_operator(request):
+        if self.token is None and (refuse := refusal_for(request.channel.transport)):
+            if request.path != b"/metrics":
+                raise Forbidden(refuse())
+        elif not self.is_operator(request):
             self._check_monitor(request)
         origin, site = request.getHeader(b"origin"), request.getHeader(b"sec-fetch-site")
         if request.method not in SAFE_METHODS and not is_same_origin(host, origin, site):
@@ -69,7 +75,7 @@ class Gate:
             if operator or any(map(self.is_member, server_ids)):
                 return True
         if self.token is None:
-            return certificate is None
+            return certificate is None and not refusal_for(request.channel.transport)
         return is_same(self.token, _credential(request.getHeader(b"authorization")))
 
     def _check_monitor(self, request: Request) -> None:

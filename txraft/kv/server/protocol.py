@@ -29,6 +29,7 @@ from txraft.kv.server.parser import BrokenStream, Request, RequestSplitter
 from txraft.kv.server.pipeline import Pipeline
 from txraft.kv.server.requests import arguments_of, is_plain, take
 from txraft.kv.store.commands import Kind
+from txraft.kv.store.values import Refused
 from txraft.net.tcp import allow_long_reads
 
 LARGE_READ = 4096
@@ -194,12 +195,16 @@ class KeyValueProtocol(Connection):
                 continue
             login = login_of(arguments)
             formats = LINES if is_line else session.formats
-            if not logins.is_ready and (login or not is_allowed_before_users(arguments)):
+            if not logins.is_ready and (login or self.txraft_refusal or not is_allowed_before_users(arguments)):
                 if logins.problem is not None:
                     pipeline.add(Kind.LOCAL, formats, logins.problem)
                     continue
                 self._held = list(requests[place:])
                 return
+            if denial := self.txraft_denial():
+                # Redis's protected mode uses the same code.
+                pipeline.add(Kind.LOCAL, formats, Refused(b"DENIED " + denial.encode()))
+                continue
             refused = check(session, arguments) if logins.is_ready else None
             if login and not (session.transaction or session.subscriptions):
                 self._held = list(requests[place + 1 :])
@@ -214,7 +219,7 @@ class KeyValueProtocol(Connection):
             if session.is_closing:
                 return
             if arguments[0].upper() == b"RESET":
-                self.become(logins.present())
+                self.become(self.txraft_present())
 
     def _logged_in(self, is_right: bool, arguments: list[bytes]) -> None:
         if is_right and len(arguments) > 3:
