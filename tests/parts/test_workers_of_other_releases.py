@@ -1,11 +1,15 @@
 """A worker whose class differs from the servers' class gets only the jobs that it can read without loss."""
 
+import gc
 import itertools
 import sys
+import tracemalloc
 import types
+from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
 
+import msgspec
 import pytest
 
 from tests.support.edits import EDITS, Side
@@ -18,7 +22,8 @@ from txraft.parts import Claimed, Database, Jobs, Locks
 from txraft.parts.jobs import state
 from txraft.testing import InMemory
 from txraft.testing.memory.clients import Client
-from txraft.typed.calls.narrowing import MAX_EXAMINED_VALUES, described
+from txraft.typed import bugs
+from txraft.typed.calls.narrowing import MAX_EXAMINED_VALUES, MAX_EXTRA_BYTES, described, readability_test
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.typed.versions.schemas import schema_of
 
@@ -42,7 +47,9 @@ SKIPPED_BY_OLD = {"named tuple: a field with a default is appended"}
 
 PRELUDE = """
 import attrs, msgspec
+from collections.abc import Mapping, Sequence
 from dataclasses import field
+from datetime import date
 from decimal import Decimal
 from typing import Annotated, Generic, TypeVar
 T = TypeVar("T")
@@ -185,6 +192,71 @@ def test_a_worker_with_a_different_type_gets_the_jobs_that_it_can_read(served, o
     site = Site(Jobs[served.Edited], Jobs[own.Edited])
     site.add(served.shared(), *[served.own()] * bool(skipped))
     assert ([*site.work()], site.left()) == ([1], [(2, "waiting", 0)] * bool(skipped))
+
+
+INNER = "@dataclass(frozen=True)\nclass Inner:\n    sizes: Sequence[float] = (0,)\n"
+SECRET = "@attrs.frozen\nclass Secret:\n    _key: int = attrs.field(default=0, eq=False)\n"
+DEFAULTS = {
+    # A field that the servers have added, and a value that differs from its default.
+    "Sequence[str] = ()": "['b']",
+    "list[str] = ()": "['b']",
+    "tuple[str, ...] = field(default_factory=list)": "('b',)",
+    "set[int] = (3, 1, 2)": "{1, 2}",
+    "Sequence[float] = (0, 1)": "[0.0, 2.0]",
+    "Mapping[str, Sequence[int]] = field(default_factory=lambda: {'a': ()})": "{'a': [0]}",
+    "float = float('nan')": "0.0",
+    "Decimal = 0": "Decimal('0.01')",
+    "Sequence[Decimal] = (0,)": "[Decimal(1)]",
+    "date = '2020-01-01'": "date(2020, 1, 2)",
+    "int | bool = 0": "False",
+    "Any = ()": "[0]",
+    "Inner = Inner()": "Inner([1.0])",
+    "Secret = Secret()": "Secret(1)",
+}
+
+
+@pytest.mark.parametrize(("added", "used"), DEFAULTS.items(), ids=DEFAULTS)
+def test_only_the_jobs_that_use_an_added_field_wait_however_its_default_is_written(added, used, load):
+    source = PRELUDE + INNER + SECRET + record(f"to: str; added: {added}")
+    served, own = load(Side(source, "Edited('a')", f"Edited('b', {used})")), load(Side(MAIL, "Edited('a')"))
+    site = Site(Jobs[served.Edited], Jobs[own.Edited])
+    site.add(served.own(), served.shared())
+    assert (site.work(), site.left()) == ({2: own.shared()}, [(1, "waiting", 0)])
+
+
+RENAMED = {
+    # The source of a type, in which each release puts its own word for NAME, and a payload with the list `many`.
+    "a record": (record("sizes: list[int]", "NAME") + "Edited = NAME", "NAME(many)"),
+    "a named tuple": (record("sizes: list[int]", "NAME(NamedTuple)", "") + "Edited = NAME", "NAME(many)"),
+    "a nested record": (record("sizes: list[int]", "NAME") + "Edited = dict[str, NAME | None]", "{'a': NAME(many)}"),
+    "a recursive record": (
+        record("sizes: list[int]; more: 'NAME | None' = None", "NAME") + "Edited = NAME",
+        "NAME([], NAME(many))",
+    ),
+    "a tagged struct": (
+        record("sizes: list[int]", "NAME(msgspec.Struct, tag='a')", "")
+        + record("size: int", "Middle(msgspec.Struct, tag='b')", "")
+        + "Edited = NAME | Middle",
+        "NAME(many)",
+    ),
+}
+
+
+@pytest.mark.parametrize(("source", "payload"), RENAMED.values(), ids=RENAMED)
+def test_a_worker_whose_class_only_has_a_different_name_gets_large_jobs_without_a_check(source, payload, load):
+    source = f"{PRELUDE}many = [*range({MAX_EXAMINED_VALUES})]\n{source}"
+    served, own = (load(Side(source.replace("NAME", it), payload.replace("NAME", it))) for it in ("Card", "Parcel"))
+    site = Site(Jobs[served.Edited], Jobs[own.Edited])
+    site.add(served.shared(), served.shared())
+    assert site.work() == {1: own.shared(), 2: own.shared()}
+    assert site.cluster._replica.typed.counts["jobs._txraft_readable"].calls == 1
+
+
+def test_a_struct_whose_tag_is_its_name_cannot_be_renamed(load):
+    served, own = (load(Side(PRELUDE + tagged(name), f"{name}(1)")) for name in ("Card", "Parcel"))
+    site = Site(Jobs[served.Edited], Jobs[own.Edited])
+    site.add(served.shared())
+    assert (site.work(), site.left()) == ({}, [(1, "waiting", 0)])
 
 
 def test_skipped_jobs_stay_overdue_and_first_in_line(caplog):
@@ -367,12 +439,99 @@ def test_a_refused_claim_loses_no_skipped_job(machine):
     assert log.call(machine.jobs.claim, "new").payload == "a"
 
 
-def test_a_description_that_is_malformed_or_too_deep_does_not_stop_the_server():
-    log = Log(Shop)
-    with pytest.raises(ValueError):
-        log.ask(Shop.jobs._txraft_readable, b"\x01", "old", "", 1)
-    offer, _ = log.ask(Shop.jobs._txraft_readable, b"\x91" * 100_000, "old", "", 1)
+# -- descriptions that no worker sends
+
+
+def reader_of(description, meanings=None):
+    return msgspec.msgpack.encode([description, meanings or {}])
+
+
+def test_a_description_that_is_too_deep_is_ignored():
+    offer, _ = Log(Shop).ask(Shop.jobs._txraft_readable, b"\x91" * 50_000, "old", "", 1)
     assert offer[1] is None
+
+
+MALFORMED = [[], 7, None, "", {"a": 1}, ["list"], ["list", "int", "int"], ["record"], ["row", 1], ["one of", []]]
+MALFORMED += [["record", "A", each] for each in (7, [], [[], "int", True], ["a", "int"], ["a", [], True])]
+REFUSED = [
+    *((each, "malformed") for each in (b"", b"\x01", b"\xc1[", b"\xc1\xc1\x01", b"\x81\x80" + b"\x91" * 200)),
+    *((reader_of(each), "malformed") for each in MALFORMED),
+    *((reader_of(["|", "str", ["list", each]]), "malformed") for each in MALFORMED),
+    (reader_of("int", {"A": 1}), "malformed"),
+    (reader_of(["|", *["int"] * 20_000]), "80,0.. bytes, but the servers accept 65,5.."),
+    (reader_of("int", {str(each): {} for each in range(201)}), "201 enums and named tuples"),
+]
+
+
+@pytest.mark.parametrize(("reader", "text"), REFUSED, ids=lambda each: repr(each[:30]))
+def test_a_malformed_or_large_description_is_refused_and_is_no_bug(reader, text):
+    with pytest.raises(ValueError, match=text) as caught:
+        readability_test(int | str, reader)
+    assert not bugs._is_bug(caught.value) and caught.value.__cause__ is None
+
+
+def test_the_limit_on_descriptions_spares_large_types_that_the_servers_have_too(load):
+    def with_members(count):
+        return load(Side(f"Edited = Enum('Edited', [f'{{each:0100}}' for each in range({count})])", "None")).Edited
+
+    served, own = with_members(1001), with_members(1000)
+    assert len(described(own)) > MAX_EXTRA_BYTES
+    assert [*map(readability_test(served, described(own)), [served(1000), served(1001)])] == [True, False]
+    assert readability_test(Any, described(own)) is None
+
+
+@dataclass
+class Link:
+    more: "Link | None" = None
+    size: int = 0
+
+
+def calls_in(step):
+    calls = itertools.count()
+    sys.setprofile(lambda *_: next(calls))
+    try:
+        step()
+    finally:
+        sys.setprofile(None)
+    return next(calls)
+
+
+def link(width):
+    more = ["more", ["|", *["Link"] * width], False]
+    return ["record", "Link", more, ["size", "int", False], *([str(each), "int", False] for each in range(width))]
+
+
+@pytest.mark.parametrize(
+    ("kind", "payload", "describe"),
+    [
+        (list[int | None], [1] * 20, lambda width: ["list", ["|", *["str"] * width, "int"]]),
+        (list[int | None], [0] * 20, lambda width: ["list", ["one of", *range(width, -1, -1)]]),
+        (list[list[int | None]], [[1, None]], lambda width: ["list", ["|", *[["list", "int"]] * width]]),
+        (Link, Link(Link(Link())), link),
+    ],
+    ids=["union", "enum", "nested union", "recursive union in a wide record"],
+)
+def test_the_steps_for_a_payload_do_not_depend_on_the_width_of_a_description(kind, payload, describe):
+    narrow, wide = (readability_test(kind, reader_of(describe(width))) for width in (1, 30))
+    assert narrow(payload) == wide(payload)
+    assert calls_in(lambda: narrow(payload)) == calls_in(lambda: wide(payload))
+
+
+def test_many_different_descriptions_do_not_accumulate():
+    def used_after(numbers):
+        for number in numbers:
+            log.ask(Shop.jobs._txraft_readable, reader_of(f"{number}{'x' * 50_000}"), "old", "", 1)
+        gc.collect()
+        return tracemalloc.get_traced_memory()[0]
+
+    log = Log(Shop)
+    log.call(Shop.jobs.put, 1)
+    tracemalloc.start()
+    try:
+        before = used_after(range(10))
+        assert used_after(range(10, 60)) - before < 100_000
+    finally:
+        tracemalloc.stop()
 
 
 # -- the revision

@@ -44,6 +44,7 @@ from __future__ import annotations
 
 import copy
 import functools
+import hashlib
 import heapq
 import inspect
 from collections.abc import Callable, Iterable, Iterator, KeysView
@@ -500,6 +501,7 @@ class Jobs(Machine, Generic[T]):
         worker must ask again, because this query has examined `EXAMINED_BYTES` without finding a due job to offer.
 
         :param reader: the worker's payload type; see `txraft.typed.calls.narrowing.described`.
+        :raises ValueError: `reader` is malformed or too large.
         """
         versions, types, verdicts = vars(self)[DEPLOYED]
         if (is_readable := readability_test(payload_type(types), reader)) is None or self.__has_own_claims():
@@ -507,9 +509,10 @@ class Jobs(Machine, Generic[T]):
         # A payload never changes, so this server examines each job only once for all workers with the same type.
         if len(verdicts) > MAX_VERDICTS:
             verdicts.clear()
+        digest = hashlib.sha256(reader).digest()
         held, ids, skipped, budget = self.__job_ids_of(worker), list[int](), 0, EXAMINED_BYTES
         for job_id in chain(held, islice(self.__due_ids(queue), MAX_SKIPPED)):
-            if (key := (is_readable, job_id)) not in verdicts:
+            if (key := (digest, job_id)) not in verdicts:
                 if budget <= 0:
                     return ((versions, tuple(ids)), skipped) if {*ids} - {*held} else None
                 budget -= JOB_BYTES + (size_of(self._jobs[job_id].payload) or 0)

@@ -14,18 +14,21 @@ from __future__ import annotations
 
 import enum
 import functools
-import operator
+import itertools
 from collections.abc import Callable
 from typing import Any
 
 import msgspec
 
 from txraft.typed.calls.methods import Method, Parameter, decode_call, signature_of, tags_of, unwrap, wrap
-from txraft.typed.values.encoding import LONG, Codec, classes_in, inner_values, is_deep, sorted_items
+from txraft.typed.values.encoding import LONG, PLAIN, Codec, classes_in, inner_values, is_deep, sorted_items
 from txraft.typed.values.meanings import Meanings, meanings_of, moves
+from txraft.typed.values.records import field_types
+from txraft.typed.values.shapes import ARRAY, MAP, Container, Shape, covers, shape_of
 from txraft.typed.values.stand_ins import opened
 from txraft.typed.values.types import Description, describe, reads
-from txraft.util.fields import fields_of, is_record, names_of
+from txraft.util.fields import Field, fields_of, is_record, names_of
+from txraft.util.signals import result_or
 
 METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
 """The codec for the active version's methods, which maps each name to `(is_command, parameters)`."""
@@ -33,11 +36,15 @@ METHODS = Codec(dict[str, tuple[bool, tuple[Parameter, ...]]])
 MAX_EXAMINED_VALUES = 10_000
 """A value that consists of more values counts as unreadable, because examining it would block the server."""
 
+MAX_EXTRA_BYTES, MAX_EXTRA_CLASSES = 64 * 1024, 200
+"""
+By how much a reader's description may exceed that of the servers' type: in size, and in enums and named tuples.
+
+The limits are relative, so that no type is too large for the servers that declare it.
+"""
+
 _OF_READER: dict[str, Description] = {"float": ["|", "float()", "int"]}
-"""The initial `outer` for a reader. It may get an int as a float, unlike a server, which would store that."""
-_SEQUENCES = "list", "set", "frozenset", "vartuple", "tuple"
-_SCALARS: dict[str, tuple[type, ...]] = {"none": (type(None),), "bool": (bool,), "int": (int,), "float": (float,)}
-"""The plain types from which a scalar type is decoded. `msgspec.to_builtins` turns all other scalars into strings."""
+"""A reader may get an int as a float, unlike a server, which would store that."""
 _UNTYPED = "any", ["dict", "any", "any"], ["dict", "str", "any"]
 """The descriptions of the types that can hold a record, but declare no fields."""
 _any, _described = Codec(Any), Codec(tuple[Description, Meanings])
@@ -61,11 +68,13 @@ def narrow(method: Method, call: bytes, methods: bytes) -> bytes:
         if is_command != about.is_command or not all(_is_wider(*pair) for pair in pairs):
             return b""
         added = zip(values[len(old) :], [*about.signature.parameters.values()][len(old) :], strict=False)
-        if not all(_is_same(value, parameter.default) for value, parameter in added):
+        if not all(_encoded(value) == _encoded(parameter.default) for value, parameter in added):
             return b""
         # The servers accept a default that doesn't fit its type.
         narrowed = [
-            value if each.default and each.default == _any.encode_exactly(value) else _narrow(value, each.type, {})
+            value
+            if each.default and each.default == _any.encode_exactly(value)
+            else _narrow(value, shape_of(each.type, {}))
             for value, each in zip(values, old, strict=False)
         ]
         tag = tags_of(method.__name__, old)[len(narrowed)]
@@ -81,7 +90,6 @@ def described(kind: Any) -> bytes:
     return _described.encode_exactly((describe(kind), meanings_of(classes_in([kind]))))
 
 
-@functools.lru_cache(64)
 def readability_test(kind: Any, reader: bytes) -> Callable[[object], bool] | None:
     """
     Return a function that tells whether a reader with a different type gets a value of `kind` without loss.
@@ -90,25 +98,54 @@ def readability_test(kind: Any, reader: bytes) -> Callable[[object], bool] | Non
     A value that doesn't fit `kind` passes, since no reader would do better.
 
     Only a query may use the result, because it depends on this server's class, and calls the default factories in it.
+    Cost: proportional to the size of `reader`, and then one step for each value, whatever `reader` is.
 
     :param reader: the reader's type, from `described`. It is ignored if it is nested too deeply to compare.
-    :raises ValueError: `reader` is malformed.
+    :raises ValueError: `reader` is malformed or too large.
     """
-    active, before = _described.decode_exactly(described(kind))
-    other, after = (active, before) if is_deep(reader) else _described.decode_exactly(reader)
-    codec, has_moved = Codec(kind), any(moves(before, after)) or any(moves(after, before))
+    own = described(kind)
+    if reader == own or _served(kind)[0] in _UNTYPED:
+        return None
+    _require_similar_size("bytes", len(reader), len(own) + MAX_EXTRA_BYTES)
+    return _readability_test(kind, reader)
+
+
+@functools.cache
+def _served(kind: Any) -> tuple[Description, Meanings, Codec]:
+    return *_described.decode_exactly(described(kind)), Codec(kind)
+
+
+def _require_similar_size(unit: str, size: int, limit: int) -> None:
+    if size > limit:
+        raise ValueError(
+            f"the description of the worker's payload type has {size:,} {unit}, but the servers accept {limit:,}; "
+            "deploy the worker's class on the servers first"
+        )
+
+
+# An entry needs up to 200 times the size of `reader`, so keep few of them. Recomputing a usual one is cheap.
+@functools.lru_cache(4)
+def _readability_test(kind: Any, reader: bytes) -> Callable[[object], bool] | None:
+    active, before, codec = _served(kind)
+    try:
+        other, after = (active, before) if is_deep(reader) else _described.decode_exactly(reader)
+        shape = shape_of(other, _OF_READER)
+    except (ValueError, TypeError, OverflowError, msgspec.DecodeError):
+        raise ValueError(f"the payload type's description {reader[:20]!r}... is malformed; call `work`") from None
+    _require_similar_size("enums and named tuples", len(after), len(before) + MAX_EXTRA_CLASSES)
+    has_moved = any(moves(before, after)) or any(moves(after, before))
 
     def is_readable(value: object) -> bool:
         try:
             if has_moved or _is_too_large(value):
                 return False
             # The round trip drops what no reader receives, such as the fields of a subclass.
-            _narrow(codec.decode_exactly(codec.encode_exactly(value)), other, _OF_READER)
+            _narrow(codec.decode_exactly(codec.encode_exactly(value)), shape)
         except Exception as error:
             return not isinstance(error, _Unknown)
         return True
 
-    return None if active in _UNTYPED or other in _UNTYPED or (reads(other, active) and not has_moved) else is_readable
+    return None if other in _UNTYPED or (not has_moved and covers(shape, shape_of(active, {}))) else is_readable
 
 
 def _is_too_large(value: object) -> bool:
@@ -131,82 +168,88 @@ def _is_wider(new: Parameter, old: Parameter) -> bool:
     return new.name == old.name and reads(new.type, old.type) and old.default in (None, new.default)
 
 
-def _is_same(value: object, other: object) -> bool:
-    return type(value) is type(other) and value == other
+def _encoded(value: object) -> bytes:
+    return _any.encode_exactly(opened(value), may_be_json=False)
 
 
-def _narrow(value: Any, old: Description, outer: dict[str, Description]) -> object:
+def _narrow(value: Any, old: Shape) -> object:
     """
     Convert a value so that it encodes as a value of `old`, the older type that the servers or a worker expect.
 
-    :param outer: the descriptions of the enclosing record types, by name, for resolving recursive types.
     :raises _Unknown: the older type can't represent the value.
     """
+    if "any" in old or type(value).__name__.lower() in old:
+        return value
     config = getattr(value, "__struct_config__", None)
     is_array = isinstance(value, list | tuple | set | frozenset) or getattr(config, "array_like", False)
-    is_map = not is_array and (isinstance(value, dict) or is_record(type(value)))
-    match outer.get(old, old) if isinstance(old, str) else old:
-        case str(name) if name.partition("(")[0] in ("any", type(value).__name__.lower()):
+    if not (is_array or isinstance(value, dict) or is_record(type(value))):
+        if _is_listed(value, old) or type(msgspec.to_builtins(value)) in old:
             return value
-        case str(name) if not (is_array or is_map):
-            if type(msgspec.to_builtins(value)) in _SCALARS.get(name.partition("(")[0], (str,)):
-                return value
-        case ["|" | "metadata", *alternatives]:
-            for each in alternatives:
-                try:
-                    return _narrow(value, each, outer)
-                except _Unknown:
-                    continue
-        case ["one of", *values]:
-            members = [*value] if isinstance(value, enum.Flag) else [value]
-            if all(any(_is_same(getattr(it, "_value_", it), each) for each in values) for it in members):
-                return value
-        case ["row" | "record", name, *_] if config and name.partition(" tagged ")[2] not in ("", repr(config.tag)):
-            raise _Unknown
-        case ["row", name, *fields] as row if is_array:
+        raise _Unknown
+    form = ARRAY if is_array else MAP
+    match old.get((form, repr(config.tag) if config else None)) or old.get((form, "")):
+        case Container("record") as record:
+            return _narrow_record(value, record)
+        case Container("dict", _, inner):
+            return {_key(key, inner[0]): _narrow(item, inner[1]) for key, item in _items_of(value).items()}
+        case Container("row", _, inner, required):
             items = msgspec.structs.astuple(value) if config else value
-            if sum(is_required for _, _, is_required in fields) <= len(items):
-                _narrow(items, ["tuple", *(kind for _, kind, _ in fields[: len(items)])], outer | {name: row})
+            if len(required) <= len(items) <= len(inner):
+                for item, shape in zip(items, inner.values(), strict=False):
+                    _narrow(item, shape)
                 return opened(value)
-        case ["record", name, *fields] as record if is_map:
-            return _narrow_record(value, fields, outer | {name: record})
-        case [str(name), keys, items] if name.startswith("dict") and is_map:
-            return {_key(key, keys, outer): _narrow(item, items, outer) for key, item in _items_of(value).items()}
-        case [str(name), *inner] if name.startswith(_SEQUENCES) and is_array and not config:
+        case Container(family, _, inner) if not config and (family != "tuple" or len(inner) == len(value)):
             ordered = sorted_items(value) if isinstance(value, set | frozenset) else value
-            if len(kinds := inner if name == "tuple" else inner * len(value)) == len(value):
-                return [_narrow(item, kind, outer) for item, kind in zip(ordered, kinds, strict=True)]
+            return [*map(_narrow, ordered, itertools.cycle(inner.values()))]
     raise _Unknown
 
 
-def _key(key: object, old: Description, outer: dict[str, Description]) -> object:
+def _is_listed(value: object, old: Shape) -> bool:
+    """Return whether an enum or a literal of `old` has a scalar value, or each of its flags."""
+    members = (getattr(each, "_value_", each) for each in (value if isinstance(value, enum.Flag) else [value]))
+    return "one of" in old and all(type(each) in PLAIN and (type(each), each) in old for each in members)
+
+
+def _key(key: object, old: Shape) -> object:
     """
     Return a dict key for encoding in the servers' older type. Raise `_Unknown` unless it fits that type unchanged.
 
     A record normally drops its newer fields by being converted to a dict. That isn't possible for a record that is used
     as a key, because a dict isn't hashable.
     """
-    if _any.encode_exactly(_narrow(key, old, outer)) != _any.encode_exactly(opened(key)):
+    if _any.encode_exactly(_narrow(key, old)) != _any.encode_exactly(opened(key)):
         raise _Unknown
     return opened(key)
 
 
-def _narrow_record(record: Any, fields: list[Description], outer: dict[str, Description]) -> dict[str, object]:
+def _narrow_record(record: Any, old: Container) -> dict[str, object]:
     """Return a record as a dict with only the fields of its older version. Newer fields must have their defaults."""
-    kinds = {name: kind for name, kind, _ in fields}
-    added = (it for it in fields_of(record.__class__) if it.key not in kinds and it.has_default)
-    # A reader's value was decoded, so a default such as `weight: float = 0` has changed its type.
-    is_default = operator.eq if "float" in outer else _is_same
+    added = (it for it in fields_of(record.__class__) if it.key not in old.inner and it.has_default)
     # If the older version also has a field of its own, the field may have been renamed, and its default changed.
-    is_subset = kinds.keys() <= names_of(record.__class__).keys()
-    dropped = {it.key for it in added if is_subset and is_default(getattr(record, it.name), it.default_for(record))}
+    is_subset = old.inner.keys() <= names_of(record.__class__).keys()
+    dropped = {it.key for it in added if is_subset and result_or(False, functools.partial(_has_default, record, it))}
     items = {key: item for key, item in _items_of(record).items() if key not in dropped}
-    if not {name for name, _, is_required in fields if is_required} <= items.keys() <= kinds.keys():
+    if not old.required <= items.keys() <= old.inner.keys():
         raise _Unknown
-    narrowed = {key: _narrow(item, kinds[key], outer) for key, item in items.items()}
+    narrowed = {key: _narrow(item, old.inner[key]) for key, item in items.items()}
     if isinstance(record, msgspec.Struct) and record.__struct_config__.tag_field:
         return {record.__struct_config__.tag_field: record.__struct_config__.tag} | narrowed
     return narrowed
+
+
+def _has_default(record: object, field: Field) -> bool:
+    """
+    Return whether a field of a decoded record is encoded like its default, as written or as decoded.
+
+    Decoding may change a default's type, as in `cc: Sequence[str] = ()`, and its encoding, as in `price: Decimal = 0`.
+    """
+    data, default = _encoded(getattr(record, field.name)), _encoded(field.default_for(record))
+    return data == default or data == _encoded(_codec_of(type(record), field.name).decode_exactly(default))
+
+
+@functools.cache
+def _codec_of(kind: type, name: str) -> Codec:
+    return Codec(field_types(kind)[name])
 
 
 def _items_of(value: Any) -> dict[Any, Any]:
