@@ -1,4 +1,4 @@
-"""Nothing renews a job's lease after an exception has ended its loop, wherever that exception was raised."""
+"""Wherever an exception ends a loop, nothing renews its job's lease, and a single attempt is never given back."""
 
 from __future__ import annotations
 
@@ -41,6 +41,19 @@ def test_an_exception_anywhere_in_with_job_ends_the_renewals(shop: Shop, name: s
         shop.mails.put("a", queue=(queue := f"{name} {number}"))
         interruption.run(work)
         assert not leases.Keeper.of(Remote.of(shop.mails)).kept, interruption.error
+    gc.collect()
+
+
+def test_an_exception_anywhere_in_with_job_never_repeats_a_single_attempt(shop: Shop, name: str) -> None:
+    def work() -> None:
+        with contextlib.closing(iter(shop.mails.work(queue, lease=DAY))) as jobs, next(jobs):
+            begun.add(queue)
+
+    begun: set[str] = set()
+    for number, interruption in enumerate(interruptions(is_of_with, each_bytecode=False)):
+        shop.mails.put("a", queue=(queue := f"{name} {number}"), attempts=1)
+        interruption.run(work)
+        assert not (queue in begun and shop.mails.listing(queue, "waiting")), interruption.error
     gc.collect()
 
 

@@ -100,12 +100,15 @@ def test_stop_ends_an_idle_loop_with_each_client(run: Run, server: Server, name:
     assert (run(work), idle(server, name)) == ([], 0)
 
 
-def test_a_cancellation_ends_the_loop_and_the_attempt(run: Run, shop: Shop, name: str) -> None:
+@pytest.mark.parametrize("is_stopped", [False, True])
+def test_a_cancellation_ends_the_loop_and_a_single_attempt(run: Run, shop: Shop, name: str, is_stopped: bool) -> None:
     async def work(client: Any) -> None:
         kind = CancelledError if isinstance(client, DeferredClient) else asyncio.CancelledError
         with pytest.raises(kind):
-            async for job in client.part(Shop.mails).work(name):
+            async for job in (worker := client.part(Shop.mails).work(name)):
                 async with job:
+                    if is_stopped:
+                        worker.stop()
                     if kind is CancelledError:
                         raise kind
                     asyncio.current_task().cancel()
@@ -118,14 +121,67 @@ def test_a_cancellation_ends_the_loop_and_the_attempt(run: Run, shop: Shop, name
     assert counts(shop, name) == (0, 0, 1)
 
 
-@pytest.mark.parametrize(("error", "expected"), [(KeyboardInterrupt, (1, 0, 0)), (SystemExit, (0, 0, 1))])
-def test_ctrl_c_gives_the_job_back_and_exit_counts_as_an_attempt(shop: Shop, name: str, error, expected) -> None:
-    shop.mails.put("a", queue=name, attempts=1)
+@pytest.mark.parametrize(
+    ("error", "limit", "state", "used"),
+    [
+        (KeyboardInterrupt, 2, "waiting", 0),
+        (KeyboardInterrupt, 1, "failed", 1),
+        (GeneratorExit, 1, "failed", 1),
+        (SystemExit, 2, "waiting", 1),
+        (SystemExit, 1, "failed", 1),
+    ],
+)
+def test_ctrl_c_uses_only_a_single_attempt_and_exit_uses_any(shop: Shop, name: str, error, limit, state, used) -> None:
+    shop.mails.put("a", queue=name, attempts=limit)
     with pytest.raises(error):
-        for job in shop.mails.work(name):
+        for job in shop.mails.work(name, lease=timedelta(days=1)):
             with job:
                 raise error
-    assert counts(shop, name) == expected
+    assert [(each.state, each.attempt) for each in shop.mails.listing(name)] == [(state, used)]
+
+
+def test_ctrl_c_in_the_last_of_several_attempts_gives_the_job_back(shop: Shop, name: str, records) -> None:
+    shop.mails.put("a", queue=name, attempts=2, backoff=seconds(0))
+    with pytest.raises(KeyboardInterrupt):
+        for job in shop.mails.work(name):
+            with job:
+                raise KeyboardInterrupt if job.is_last_attempt else OSError
+    assert (counts(shop, name), attempts(shop, name)) == ((1, 0, 0), [1])
+
+
+def test_ctrl_c_before_a_single_attempt_has_begun_gives_the_job_back(shop: Shop, name: str) -> None:
+    for payload in "ab":
+        shop.mails.put(payload, queue=name, attempts=1)
+    with pytest.raises(KeyboardInterrupt):
+        for job in shop.mails.work(name, batch=8):
+            if job.payload == "b":
+                raise KeyboardInterrupt
+            with job:
+                pass
+    assert (counts(shop, name), attempts(shop, name)) == ((1, 0, 0), [0])
+
+
+@pytest.mark.parametrize("error", [KeyboardInterrupt, GeneratorExit])
+def test_a_loop_that_catches_an_interruption_does_not_repeat_a_single_attempt(shop: Shop, name: str, error) -> None:
+    for payload in "ab":
+        shop.mails.put(payload, queue=name, attempts=1)
+    with contextlib.closing(iter(shop.mails.work(name))) as loop:
+        with contextlib.suppress(error), next(loop):
+            raise error
+        with next(loop) as job:
+            assert job.payload == "b"
+    [failed] = shop.mails.failed(name)
+    assert failed.payload == "a" and "the worker was interrupted" in failed.error
+
+
+@pytest.mark.parametrize("error", [None, OSError])
+def test_a_single_attempt_that_ends_normally_is_reported_once(shop, name, error, records, monkeypatch) -> None:
+    shop.mails.put("a", queue=name, attempts=1)
+    spoil_calls(monkeypatch, (calls := []).append)
+    with contextlib.closing(iter(shop.mails.work(name))) as loop, next(loop):
+        if error:
+            raise error
+    assert calls.count("fail") == bool(error)
 
 
 def test_a_job_that_is_never_entered_is_an_error_and_goes_back(shop: Shop, name: str) -> None:
@@ -497,7 +553,8 @@ def test_a_timeout_of_gevent_ends_the_loop_only_if_it_is_outside_of_the_job(shop
 
 
 @pytest.mark.parametrize("where", ["main task", "task that outlives its client"])
-def test_ctrl_c_under_asyncio_uses_no_attempt(server: Server, shop: Shop, name: str, where: str) -> None:
+@pytest.mark.parametrize(("limit", "used"), [(2, 0), (1, 1)])
+def test_ctrl_c_under_asyncio_uses_only_a_single_attempt(server, shop, name, where: str, limit: int, used: int) -> None:
     async def body(job: Any) -> None:
         signal.raise_signal(signal.SIGINT)
         await asyncio.Event().wait()
@@ -511,7 +568,7 @@ def test_ctrl_c_under_asyncio_uses_no_attempt(server: Server, shop: Shop, name: 
         async with AsyncClient(Shop, server.address) as client:
             await asyncio.wait([asyncio.create_task(work(client))])
 
-    shop.mails.put("a", queue=name, attempts=1)
+    shop.mails.put("a", queue=name, attempts=limit)
     before = signal.signal(signal.SIGINT, signal.default_int_handler)
     try:
         with pytest.raises(KeyboardInterrupt):
@@ -519,12 +576,12 @@ def test_ctrl_c_under_asyncio_uses_no_attempt(server: Server, shop: Shop, name: 
     finally:
         signal.signal(signal.SIGINT, before)
     wait_until(lambda: counts(shop, name)[1] == 0, "the job has ended")
-    assert counts(shop, name) == (1, 0, 0)
+    assert (counts(shop, name), attempts(shop, name)) == ((1 - used, 0, used), [used])
 
 
-@pytest.mark.parametrize(("is_stopped", "expected"), [(True, (1, 0, 0)), (False, (0, 0, 1))])
+@pytest.mark.parametrize(("is_stopped", "limit", "used"), [(True, 2, 0), (False, 2, 1), (True, 1, 1), (False, 1, 1)])
 def test_a_timeout_around_the_job_uses_an_attempt_unless_the_worker_is_stopped(
-    server: Server, shop: Shop, name: str, is_stopped: bool, expected: tuple[int, ...]
+    server: Server, shop: Shop, name: str, is_stopped: bool, limit: int, used: int
 ) -> None:
     async def main() -> None:
         async with AsyncClient(Shop, server.address) as client:
@@ -534,10 +591,10 @@ def test_a_timeout_around_the_job_uses_an_attempt_unless_the_worker_is_stopped(
                 async with asyncio.timeout(0), job:
                     await asyncio.Event().wait()
 
-    shop.mails.put("a", queue=name, attempts=1)
+    shop.mails.put("a", queue=name, attempts=limit)
     with pytest.raises(TimeoutError):
         asyncio.run(main())
-    assert counts(shop, name) == expected
+    assert (counts(shop, name), attempts(shop, name)) == ((1, 0, 0) if used < limit else (0, 0, 1), [used])
 
 
 def test_an_idle_worker_answers_the_roll_call_and_a_dead_one_loses_its_queue(server, shop, name, monkeypatch) -> None:

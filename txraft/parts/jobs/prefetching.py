@@ -34,10 +34,13 @@ class Batch(Generic[T]):
     The jobs that the servers have assigned to one worker loop. The loop and the keeper thread share this object.
 
     :ivar name: the worker name under which the servers know the loop.
+    :ivar failure: while the outcome of a started job with `attempts=1` is unreported, the command that fails it. Such a
+        job must never run again, so `goodbyes` sends this command instead of giving the job back.
     """
 
     def __init__(self, jobs: Jobs[T], queue: str, lease: timedelta, keeper: leases.Keeper) -> None:
         self.name = _new_name()
+        self.failure: Call | None = None
         self._jobs, self._queue, self._lease, self._keeper = jobs, queue, lease, keeper
         self._lock = leases.real_lock()
         self._waiting: deque[Job[T]] = deque()
@@ -93,7 +96,7 @@ class Batch(Generic[T]):
         """
         with self._lock:
             self._done.append((job.id, job.token))
-            self._current = None
+            self._current = self.failure = None
             if may_wait and self._waiting:
                 return True
             self._disarm()
@@ -133,8 +136,9 @@ class Batch(Generic[T]):
         finishing = self.finishing()
         with self._lock:
             names, self.name, self._old_name = [self.name, self._old_name], _new_name(), None
+            failure, self.failure = self.failure, None
         leaving = [(self._jobs.leave, name, self._queue) for name in names if name is not None]
-        return leaving if finishing is None else [finishing, *leaving]
+        return [*filter(None, [finishing, failure]), *leaving]
 
     def close(self) -> None:
         """Stop the keeper thread from retrying a failed command."""

@@ -20,7 +20,7 @@ class Cause(enum.Enum):
     CANCELLED = 2
     """The task or Deferred was cancelled. Treated like `EXIT`, or like `CTRL_C` if `Worker.stop` was called."""
     CTRL_C = 3
-    """The user pressed Ctrl-C. The loop ends, and the attempt doesn't count."""
+    """The user pressed Ctrl-C. The loop ends, and the attempt doesn't count, unless the job has `attempts=1`."""
 
 
 class StopRequests:

@@ -75,6 +75,7 @@ OTHER_CLASS_S = 1.0
 """How long a worker pauses after each claim that its payload type has kept from getting a due job."""
 
 _NO_OFFER: Offer = 0, ()
+_INTERRUPTED = "the worker was interrupted during the job's only attempt; check how far it got before you retry it"
 _ONE_AT_A_TIME = "write `with job:` in the loop, and run several loops for several jobs at once"
 
 
@@ -99,6 +100,8 @@ class Job(Generic[T]):
         self.attempt = claimed.attempt
         self.is_last_attempt = claimed.attempt == attempts
         self.token = claimed.token
+        # An unknown limit, which is 0, may be 1.
+        self._is_only_attempt = claimed.attempt == 1 and attempts <= 1
         self._loop = loop
         self._lease = lease
         self._state: Literal["new", "running", "over"] = "new"
@@ -140,6 +143,8 @@ class Job(Generic[T]):
     def _begin(self) -> Self:
         if self._is_entered:
             raise RuntimeError(f"job {self.id} was already used, or its loop has ended; {_ONE_AT_A_TIME}")
+        if self._is_only_attempt:
+            self._loop._batch.failure = self._loop._jobs.fail, self.id, self.token, _INTERRUPTED
         self._state = "running"
         return self
 
@@ -173,7 +178,7 @@ class Worker(Generic[T]):
         """
         Make this worker's loops end after their current jobs.
 
-        If you cancel a loop's task after this, its attempt doesn't count.
+        If you cancel a loop's task after this, its attempt doesn't count, unless the job has `attempts=1`.
 
         Any thread and any signal handler may call this. With Twisted, only the reactor's thread may.
         """
@@ -271,6 +276,9 @@ class _Loop(Generic[T]):
             raise RuntimeError(f"the loop asks for the next job, but job {self._job.id} isn't done; {_ONE_AT_A_TIME}")
         if self._worker._client.is_closed:
             raise Unavailable("the client was closed, or its embedded server has stopped")
+        if self._batch.failure:
+            # The application has caught an interruption, and a claim would return the same job again.
+            await self._say_goodbye(*self._batch.goodbyes())
         job = self._batch.take()
         if job is None or job._lease.until(FRESH_FRACTION) <= 0:
             job = await self._fetch_until_stopped()
@@ -564,6 +572,7 @@ class _Loop(Generic[T]):
             elif cause is Cause.TROUBLE:
                 log.error("job %d has failed in attempt %d", job.id, job.attempt, exc_info=error)
                 await self._retry_until_answered(self._jobs.fail, job.id, job.token, _text_of(error))
+                self._batch.failure = None
                 return True
             elif cause is Cause.CTRL_C or (cause is Cause.CANCELLED and self._worker._is_stopped):
                 await self._say_goodbye(*self._batch.goodbyes())
