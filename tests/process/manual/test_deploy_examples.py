@@ -659,5 +659,6 @@ def test_the_lines_for_sudo_turn_off_each_setting_that_forbids_new_privileges():
     assert turned_off == used & {"NoNewPrivileges", *IMPLY_NO_NEW_PRIVILEGES.split()}
 
 
-def test_the_unit_goes_on_if_the_kernel_kills_a_child():
-    assert line_of("txraft.service", "OOMPolicy", "") == "continue"
+@pytest.mark.parametrize("unit", ["txraft.service", "txraft-worker.service"])
+def test_the_unit_goes_on_if_the_kernel_kills_a_child(unit):
+    assert line_of(unit, "OOMPolicy", "") == "continue"
