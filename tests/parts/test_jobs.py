@@ -8,6 +8,7 @@ import gc
 import heapq
 import random
 import sys
+import threading
 from collections.abc import Callable, Iterable
 from dataclasses import astuple
 from datetime import timedelta
@@ -15,7 +16,9 @@ from datetime import timedelta
 import pytest
 
 from tests.support.lone_parts import seconds, spend, state_of
+from tests.support.typed_log import Log
 from txraft import Machine
+from txraft.core.levels import Level
 from txraft.parts import (
     Claimed,
     Coordinator,
@@ -144,6 +147,83 @@ def test_a_key_counts_while_its_job_waits_or_runs() -> None:
     assert run(jobs) == "e"
     assert jobs.retry(1)
     assert jobs.put("f", key="k") == 1
+
+
+def with_successor(attempts: int = 2) -> Jobs:
+    """Return a queue in which job 2 has taken the key from the running job 1, whose token is 1."""
+    jobs = Jobs()
+    jobs.put("first", key="k", attempts=attempts)
+    jobs.claim("worker")
+    assert [jobs.put("now", key="k"), *(jobs.put(each, key="k", delay=seconds(100)) for each in "ab")] == [1, 2, 2]
+    return jobs
+
+
+@pytest.mark.parametrize(
+    ("attempts", "end", "state"),
+    [
+        (2, lambda jobs: None, "running"),
+        (2, lambda jobs: jobs.finish(1, 1), None),
+        (2, lambda jobs: jobs.complete(1, 1), None),
+        (2, lambda jobs: jobs.drop(1, force=True), None),
+        (2, lambda jobs: jobs.fail(1, 1, "oops"), "waiting"),
+        (2, lambda jobs: jobs.leave("worker"), "waiting"),
+        (2, lambda jobs: spend(jobs, 30), "waiting"),
+        (2, lambda jobs: jobs.leave("worker") or jobs.cancel(1), None),
+        (1, lambda jobs: jobs.fail(1, 1, "oops"), "failed"),
+        (1, lambda jobs: jobs.fail(1, 1, "oops") and jobs.retry(1), "waiting"),
+    ],
+)
+def test_a_delayed_put_takes_the_key_from_a_running_job_for_good(attempts: int, end, state: str | None) -> None:
+    jobs = with_successor(attempts)
+    end(jobs)
+    jobs.check()
+    listed = [(each.id, each.state, each.key) for each in jobs.listing()]
+    assert listed == [(1, state, None)] * bool(state) + [(2, "waiting", "k")]
+    assert (jobs.put("c", key="k"), jobs.cancel(key="k"), len(jobs.listing())) == (2, True, bool(state))
+
+
+def test_a_retried_job_that_queues_its_successor_again_leaves_one_chain() -> None:
+    jobs = with_successor()
+    jobs.fail(1, 1, "oops")
+    spend(jobs, 1)
+    assert (jobs.claim("worker").id, jobs.put("again", key="k", delay=seconds(100))) == (1, 2)
+
+
+def test_a_delayed_put_is_not_lost_behind_a_job_of_a_batch() -> None:
+    jobs = Jobs()
+    for key in "ab":
+        jobs.put(key, key=key)
+    assert jobs.claim_next("worker", count=2)[1] == 2
+    assert jobs.put("later", key="b", delay=seconds(1)) == 3
+    jobs.leave("worker")
+    spend(jobs, 1)
+    assert [run(jobs) for _ in range(4)] == ["a", "b", "later", None]
+
+
+@pytest.mark.parametrize(("max_jobs", "payload", "error"), [(1, "b", QueueFull), (2, threading.Lock(), TypeError)])
+def test_a_refused_successor_leaves_the_key_with_the_running_job(max_jobs: int, payload: object, error) -> None:
+    jobs = Jobs(max_jobs=max_jobs)
+    jobs.put("a", key="k")
+    jobs.claim("worker")
+    before = state_of(jobs)
+    with pytest.raises(error):
+        jobs.put(payload, key="k", delay=seconds(1))
+    assert state_of(jobs) == before and jobs.listing()[0].key == "k"
+
+
+class Chain(Machine):
+    jobs: Jobs[str]
+
+
+def test_a_delayed_put_is_a_duplicate_until_the_cluster_has_logged_its_level() -> None:
+    log = Log(Chain)
+    log.append(log.replica.versions_entry(Level.V0_14))
+    log.call(Chain.jobs.put, "a", key="k")
+    log.call(Chain.jobs.claim, "worker")
+    assert log.call(Chain.jobs.put, "b", key="k", delay=seconds(1)) == 1
+    log.append(log.replica.versions_entry(Level.V0_15))
+    assert log.call(Chain.jobs.put, "c", key="k", delay=seconds(1)) == 2
+    assert [each.payload for each in log.replayed(Chain).machine.jobs.listing()] == ["a", "c"]
 
 
 def test_a_full_queue_refuses_a_job_and_can_say_so_in_advance() -> None:

@@ -66,7 +66,7 @@ RULES = {
     "parts.database.operators": "errors parts.database typed",
     "parts.database.sums": "errors machine_extras parts.database",
     "parts.database.values": "errors parts.database.revision_rules typed.values util.fields",
-    "parts.jobs": "Machine command helper query client.Remote errors parts typed.calls.narrowing "
+    "parts.jobs": "Machine command helper query client.Remote core.levels errors parts typed.calls.narrowing "
     "typed.calls.round_trip typed.calls.untyped typed.model.hooks typed.model.machine typed.model.parts "
     "typed.model.revisions typed.values.encoding typed.values.records util.fields",
     "kv": "errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",

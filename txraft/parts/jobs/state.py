@@ -55,6 +55,7 @@ from itertools import chain, islice, takewhile
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args
 
 from txraft import Machine, command, helper, query
+from txraft.core.levels import Feature
 from txraft.errors import JobLost, QueueFull
 from txraft.parts import changes, timers
 from txraft.parts.arguments import (
@@ -76,7 +77,7 @@ from txraft.typed.calls.narrowing import readability_test
 from txraft.typed.calls.round_trip import arrives_equal
 from txraft.typed.calls.untyped import Check, Lost, payload_check
 from txraft.typed.model.hooks import Hook, call_hooks
-from txraft.typed.model.machine import DECLARED_TYPE, DeclaredType, attributes_of
+from txraft.typed.model.machine import DECLARED_TYPE, DeclaredType, active_level, attributes_of
 from txraft.typed.model.revisions import DEPLOYED
 
 if TYPE_CHECKING:
@@ -217,7 +218,8 @@ class Jobs(Machine, Generic[T]):
 
         :param delay: the minimum time before the job runs, in the cluster's elapsed time.
         :param key: if a job with this key is waiting or running in the queue, add nothing and return the id of that
-            job.
+            job. But a `put` with a delay takes the key from a running job, and adds a new one. Both may then run at
+            the same time.
         :param attempts: how many times the job is tried before it fails permanently.
         :param backoff: the delay after the first failed attempt. With exponential back-off, it doubles after each
             further failure, up to an hour.
@@ -226,16 +228,20 @@ class Jobs(Machine, Generic[T]):
         """
         require_valid_job(queue, attempts, backoff)
         require_duration("delay", delay)
+        holder = None
         if key is not None:
             require_text("key", key)
-            if queue in self._queues and key in self._queues[queue].keys:
-                return self._queues[queue].keys[key]
+            holder = self._queues[queue].keys.get(key) if queue in self._queues else None
+            if holder is not None and not (delay and self.__yields_key(holder)):
+                return holder
         if self.max_jobs is not None:
             self.require_space(1, queue)
         # Copy the payload, since a command of the owning machine may pass an object from its state, and mutate it
         # later.
         kept = payload if type(payload) in (str, int, bytes) else self.__checked_copy(payload)
         job = _Job(kept, queue, key, attempts, backoff, self.elapsed + delay, 0)
+        if holder is not None:
+            changes.assign(self, self._jobs[holder], "key", None)
         vars(self)["_last_id"] += 1  # Quicker than an assignment, which `Machine.__setattr__` checks.
         self._txraft_undo.item(self._jobs, self._last_id)
         self._jobs[self._last_id] = job
@@ -243,6 +249,14 @@ class Jobs(Machine, Generic[T]):
         if self.__watchers and not delay and self._txraft_revision == 2:
             self.__start_for_watcher(self._last_id, queue)
         return self._last_id
+
+    def __yields_key(self, job_id: int) -> bool:
+        """
+        Return whether a job loses its key to a delayed `put`.
+
+        A running job may have read its data already, or be queuing its own successor, so it can't replace a later job.
+        """
+        return job_id in self._runs and active_level(self) >= Feature.DELAYED_SUCCESSORS
 
     def __checked_copy(self, payload: T) -> T:
         """Return a deep copy of a payload. :raises TypeError: a worker would get a different value."""

@@ -237,14 +237,14 @@ def _narrow_record(record: Any, old: Container) -> dict[str, object]:
     return narrowed
 
 
-def _has_default(record: object, field: Field) -> bool:
+def _has_default(record: Any, field: Field) -> bool:
     """
     Return whether a field of a decoded record is encoded like its default, as written or as decoded.
 
     Decoding may change a default's type, as in `cc: Sequence[str] = ()`, and its encoding, as in `price: Decimal = 0`.
     """
     data, default = _encoded(getattr(record, field.name)), _encoded(field.default_for(record))
-    return data == default or data == _encoded(_codec_of(type(record), field.name).decode_exactly(default))
+    return data == default or data == _encoded(_codec_of(record.__class__, field.name).decode_exactly(default))
 
 
 @functools.cache
