@@ -21,7 +21,7 @@ UID = NOBODY if os.geteuid() == 0 else os.geteuid()
 
 @pytest.fixture
 def connect():
-    """Return a function that makes a connection from a socket of `UID`, and returns both ends."""
+    """Return a function that makes a connection from a socket of `UID`, and returns it and the accepted end."""
 
     def connect(listens="127.0.0.1", dials="127.0.0.1", prepare=lambda client: None):
         family = socket.AF_INET6 if ":" in listens else socket.AF_INET
@@ -32,7 +32,8 @@ def connect():
             pytest.skip("no IPv6")
         prepare(client)
         client.connect((dials, port.getsockname()[1]))
-        return client, stack.enter_context(port.accept()[0])
+        accepted, address = port.accept()
+        return client, (stack.enter_context(accepted), address)
 
     with contextlib.ExitStack() as stack:
         yield connect
@@ -50,21 +51,21 @@ def connect():
     ],
 )
 def test_the_peer_is_named_in_each_address_family(connect, listens, dials):
-    assert peer_uid(connect(listens, dials)[1]) == UID
+    assert peer_uid(*connect(listens, dials)[1]) == UID
 
 
 @needs_second_account
 def test_a_peer_that_is_bound_to_the_loopback_interface_is_named(connect):
     _, accepted = connect(prepare=lambda client: client.setsockopt(socket.SOL_SOCKET, socket.SO_BINDTODEVICE, b"lo"))
-    assert peer_uid(accepted) == UID
+    assert peer_uid(*accepted) == UID
 
 
 def test_a_peer_that_has_half_closed_is_named_and_a_closed_one_is_not(connect):
     client, accepted = connect()
     client.shutdown(socket.SHUT_WR)
-    assert (accepted.recv(1), peer_uid(accepted)) == (b"", UID)
+    assert (accepted[0].recv(1), peer_uid(*accepted)) == (b"", UID)
     client.close()
-    assert peer_uid(accepted) is None
+    assert peer_uid(*accepted) is None
 
 
 def test_a_reset_connection_does_not_get_the_account_that_reuses_its_addresses():
@@ -77,7 +78,7 @@ def test_a_reset_connection_does_not_get_the_account_that_reuses_its_addresses()
             wait_until(lambda: accepted.getsockopt(socket.SOL_SOCKET, socket.SO_ERROR), "the reset has arrived")
             second.bind(address)
             second.connect(port.getsockname())
-            assert peer_uid(accepted) is None
+            assert peer_uid(accepted, address) is None
 
 
 def test_this_system_names_peers():
@@ -108,7 +109,7 @@ for host, family, tool in ("127.0.0.1", socket.AF_INET, "iptables"), ("::1", soc
     if os.system(f"{tool} -t nat -A OUTPUT -p tcp --dport 80 -j REDIRECT --to-ports 8080") == 0:
         port, client = socket.create_server((host, 8080), family=family), socket_of(NOBODY, family)
         client.connect((host, 80))
-        print(peer_uid(port.accept()[0]))
+        print(peer_uid(*port.accept()))
 """
 
 

@@ -46,7 +46,7 @@ RULES = {
     "node.forking": "errors node.child_output util.breakpoints util.system",
     "monitoring": "__version__ core deploy formats.sentences machine_extras reason_codes seams node util",
     "config_values": "errors net.addresses util.durations",
-    "frontend": "config_values errors interfaces net.addresses net.listening net.open_files net.tcp node "
+    "frontend": "config_values errors interfaces net.accounts net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
     "client": "errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.exports util.green "

@@ -169,15 +169,16 @@ class Server:
         bounds = attrs.evolve(bounds or ConnectionLimits(1 << 16, 10000, 1 << 20), connections=max_connections)
         self.factory = listen(self.context, bounds, "127.0.0.1")
 
-    def connect(self) -> Client:
-        return Client(self.factory)
+    def connect(self, refusal: str = "") -> Client:
+        return Client(self.factory, refusal)
 
 
 class Client:
-    """One connection."""
+    """One connection. With `refusal`, its account is foreign."""
 
-    def __init__(self, factory: ConnectionFactory) -> None:
+    def __init__(self, factory: ConnectionFactory, refusal: str = "") -> None:
         self.transport = StringTransport()
+        self.transport.txraft_refusal = (lambda: refusal) if refusal else None
         self.protocol: Any = factory.buildProtocol(None)
         self.protocol.makeConnection(self.transport)
 

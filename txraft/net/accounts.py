@@ -36,10 +36,10 @@ _OPEN_STATES = 1, 4, 5
 _log = Logger()
 
 
-def peer_uid(accepted: socket.socket) -> int | None:
-    """Return the uid of a TCP connection's other end, or None if that isn't an open socket of this host."""
+def peer_uid(accepted: socket.socket, peer: tuple[str, int]) -> int | None:
+    """Return the uid of the TCP socket at the address `peer`, or None if that isn't an open socket of this host."""
     with suppress(OSError):
-        family, peer = accepted.family, accepted.getpeername()
+        family = accepted.family
         uid = _owner(family, peer, accepted.getsockname())
         if uid is None:
             # After a NAT rule, the peer's socket still has the address that it dialled.
@@ -105,20 +105,18 @@ class OwnAccountOnly(WrappingFactory):
         self._remedy, self._last_words = remedy, last_words
         self._refusals: dict[int | None, str] = {}
 
-    def logPrefix(self) -> str:
-        """Return the name of the wrapped factory, which Twisted logs when the port opens."""
-        return _name_in_log(self.wrappedFactory)
-
     def buildProtocol(self, addr: IAddress | None) -> Any:
         # A factory never sees the socket, so a placeholder protocol fetches it.
         placeholder: Any = Protocol()
         placeholder.makeConnection = functools.partial(self._connect, addr)
         return placeholder
 
-    def _connect(self, addr: IAddress | None, transport: Any) -> None:
+    def _connect(self, addr: Any, transport: Any) -> None:
         own, protocol = transport.getHost(), None
+        # A Unix socket has no host. Its file's permissions protect it.
+        uid = peer_uid(transport.getHandle(), (addr.host, addr.port)) if is_loopback(getattr(own, "host", "")) else 0
         # Read our uid each time, because `twistd --uid` changes it after the ports have opened.
-        if is_loopback(getattr(own, "host", "")) and (uid := peer_uid(transport.getHandle())) not in (0, os.geteuid()):
+        if uid not in (0, os.geteuid()):
             transport.txraft_refusal = functools.partial(self._refuse, uid, own.port)
             if self._last_words is not None:
                 transport.write(self._last_words(transport.txraft_refusal()))
@@ -131,7 +129,8 @@ class OwnAccountOnly(WrappingFactory):
                 transport.loseConnection()
         if protocol is not None:
             transport.protocol = protocol
-            transport.logstr = transport.logstr.replace("Protocol", _name_in_log(protocol), 1)
+            # Twisted's legacy log names the protocol in each line.
+            transport.logstr = transport.logstr.replace("Protocol", type(protocol).__name__, 1)
             protocol.makeConnection(transport)
 
     def _refuse(self, uid: int | None, port: int) -> str:
@@ -155,7 +154,3 @@ def _account_name(uid: int) -> str:
         return pwd.getpwuid(uid).pw_name
     except KeyError:
         return f"uid {uid}"
-
-
-def _name_in_log(named: object) -> str:
-    return str(getattr(named, "logPrefix", lambda: type(named).__name__)())

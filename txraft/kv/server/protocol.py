@@ -219,7 +219,7 @@ class KeyValueProtocol(Connection):
             if session.is_closing:
                 return
             if arguments[0].upper() == b"RESET":
-                self.become(self.txraft_present())
+                self.become(logins.present())
 
     def _logged_in(self, is_right: bool, arguments: list[bytes]) -> None:
         if is_right and len(arguments) > 3:
