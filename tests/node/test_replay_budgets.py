@@ -62,7 +62,7 @@ def test_a_restart_stays_within_its_calls_for_each_command(is_quiet, is_clean, b
     show_code(monkeypatch)
     # Count what a real server does. `CheckedVerification` would add a copy of its records for each event.
     monkeypatch.setattr(tracked_state, "Verification", Verification)
-    few, *counts = (10, 30, 70) if is_quiet else (50, 150, 350)
+    few, *counts = (10, 30, 80) if is_quiet else (50, 150, 350)
     young = calls_of_a_restart(few, is_quiet, is_clean)
     for count in counts:
         aged = calls_of_a_restart(count, is_quiet, is_clean)

@@ -265,7 +265,7 @@ def test_the_oldest_peer_has_the_level_that_the_previous_release_states():
 
 
 def test_the_formats_of_0_14_keep_the_level_that_its_logs_record():
-    assert {Feature.RANDOM_SECRET, Feature.TIME_ENTRIES, Feature.PARTS_REVISION_12} == {10}
+    assert {Feature.RANDOM_SECRET, Feature.PARTS_REVISION_12} == {10}
 
 
 def test_the_report_that_withholds_a_wrong_replay_is_read():

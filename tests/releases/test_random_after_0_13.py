@@ -13,12 +13,12 @@ pytestmark = [pytest.mark.long, pytest.mark.cold]
 
 RELEASE = Release({"app/shop.py": shop("price = self.random.getrandbits(64)")})
 SETTINGS = ["min_election_timeout=1000", "max_election_timeout=2000"]
-SEEDED = "self.random is seeded with a secret"
+SEEDED = "commands follow the rules of txraft 0.15"
 
 
-def checkout_in(directory):
+def checkout_in(directory, release="0.13"):
     (directory / "earlier").mkdir()
-    return check_out("0.13", directory / "earlier")
+    return check_out(release, directory / "earlier")
 
 
 class OfRelease013(UpgradingCluster):
@@ -50,13 +50,14 @@ def test_the_secret_starts_with_the_upgrade_and_survives_a_crash(tmp_path, stack
 
 
 @pytest.mark.parametrize("end", [Host.kill, Host.stop])
-def test_release_0_13_refuses_a_log_or_a_snapshot_with_a_secret(tmp_path, stack, end):
+@pytest.mark.parametrize("release", ["0.13", "0.14"])
+def test_an_earlier_release_refuses_a_log_or_a_snapshot_with_a_secret_and_a_level(tmp_path, stack, end, release):
     """It would replay the commands with different random values."""
     cluster = Cluster(tmp_path, stack, RELEASE, 1)
     [host] = cluster.hosts
     cluster.order()
     end(host)
-    host.checkout = checkout_in(tmp_path)
+    host.checkout = checkout_in(tmp_path, release)
     host.start()
     assert host.process.wait(DEADLINE_S) == 1 and "Upgrade txraft here" in host.output
     host.checkout = None

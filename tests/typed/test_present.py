@@ -5,7 +5,7 @@ from types import SimpleNamespace
 
 import pytest
 
-from tests.support.simulated_deployments import World, visible_code  # noqa: F401
+from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.tills import tokens
 from tests.support.tills.tokens import Till
 from tests.support.token_worlds import call, peek, read, replica_at, result_of, token_world, true_time
@@ -61,7 +61,7 @@ def test_both_clocks_advance_together_also_in_a_part_and_in_sql():
     world.run(10)
     now, elapsed = peek(world, name, Till.clocks)
     assert now - first[0] == elapsed - first[1] > timedelta(seconds=9.9)
-    assert peek(world, name, Till.desk.clocks) == (now, elapsed)
+    assert peek(world, name, Till.desk.clocks) == peek(world, name, Till.clocks_of_a_copy) == (now, elapsed)
     assert peek(world, name, Till.select, "SELECT datetime('now')") == f"{now:%Y-%m-%d %H:%M:%S}"
     assert peek(world, name, Till.select, "SELECT CURRENT_TIMESTAMP") == f"{now:%Y-%m-%d %H:%M:%S}"
     assert replica_at(world, name).metrics()["elapsed"] == elapsed.total_seconds()
@@ -131,16 +131,6 @@ def test_the_entry_after_an_outage_is_no_change_of_the_state_and_leaves_the_star
     assert [
         (node._state.changed_index, node._state.verification.replay.is_starting) for node in world.cluster.running()
     ] == [(0, True)] * 3
-
-
-def test_a_cluster_without_the_level_gets_no_entry_after_an_outage():
-    world = World(code=tokens, size=1, check_percent=0)
-    world.stop("s1")
-    world.run(5)
-    world.start("s1")
-    world.run(3)
-    log = world.node("s1").raft.log
-    assert log.kind(log.last_index) is EntryKind.NOOP
 
 
 @pytest.mark.parametrize("shift_ms", [-HOUR_MS, HOUR_MS])
@@ -271,7 +261,7 @@ def test_the_present_passes_only_an_entry_that_stays_uncommitted(stamp, commit_i
 
 
 @pytest.mark.parametrize("look", ["query", "metrics", "select"])
-def test_timers_and_the_leaders_methods_still_see_the_last_entry(look):
+def test_timers_see_the_last_entry_and_the_leaders_methods_see_the_present(look):
     world = token_world(check_percent=0)
     call(world, Till.set_alarm, 30)
     replica = replica_at(world, name := world.leader())
@@ -285,7 +275,9 @@ def test_timers_and_the_leaders_methods_still_see_the_last_entry(look):
     replica.machine.wake_at()
     world.run(1.5)
     of_entry = EPOCH + MS * replica.position[1], MS * replica.position[2]
-    assert {"wake_at": of_entry, "plan": of_entry} == tokens.SEEN
+    assert tokens.SEEN["wake_at"] == of_entry
+    assert are_present([(true_time(world) - tokens.SEEN["plan"][0]) // MS], 1300)
+    assert tokens.SEEN["plan"][1] - of_entry[1] == tokens.SEEN["plan"][0] - of_entry[0]
     assert [*replica.chunks()] == before
 
 

@@ -46,6 +46,7 @@ def drawn(seed, secret=b""):
 
 
 def with_secret(machine, first=None, secret=SECRET):
+    """Return a log as release 0.14 writes it."""
     log = Log(machine, first)
     log.replica.use_entropy(lambda count: secret)
     log.append(log.replica.next_upgrade(Level.V0_14, False))
@@ -99,7 +100,7 @@ def test_a_timer_uses_the_secret():
     assert log.replica.machine.drawn_at_alarm == drawn("wake 4 3000", SECRET)
 
 
-def test_a_migration_uses_the_secret_and_keeps_it():
+def test_a_migration_of_release_0_14_uses_the_secret_and_keeps_it():
     log = with_secret(NewDice, first=Dice)
     assert log.migrate() == ""
     assert log.replica.machine.rolled == log.replayed(NewDice).machine.rolled == [drawn("3 1000", SECRET)] * 2

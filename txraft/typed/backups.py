@@ -4,6 +4,7 @@ from __future__ import annotations
 
 import os
 import tempfile
+from collections.abc import Callable
 from typing import Any, TypeVar, overload
 
 from txraft.config_values import build_with
@@ -65,9 +66,17 @@ def _load_plugin(plugin: IStateMachinePlugin, path: str, options: dict[str, str]
     return machine
 
 
-def load_replica(machine: type[Machine], path: str, directory: str) -> TypedStateMachine:
-    """Load a backup like `load_backup`, but return a replica. It keeps the rows of a `Database` in `directory`."""
+def load_replica(
+    machine: type[Machine], path: str, directory: str, entropy: Callable[[int], bytes] | None = None
+) -> TypedStateMachine:
+    """
+    Load a backup like `load_backup`, but return a replica. It keeps the rows of a `Database` in `directory`.
+
+    Pass `entropy` if the result will become a cluster's state. See `MachineExtras.use_entropy`.
+    """
     replica = TypedStateMachine(machine)
+    if entropy is not None:
+        replica.use_entropy(entropy)
     if replica.txraft_files is not None:
         # The rows may not fit in memory, especially since a migration needs two copies.
         replica.txraft_files.keep_in(directory)

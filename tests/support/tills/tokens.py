@@ -1,5 +1,6 @@
 """A till that issues tokens, and shows its clocks and its random numbers."""
 
+import copy
 from datetime import datetime, timedelta
 
 from txraft import Machine, command, on_leader, query
@@ -51,6 +52,14 @@ class Till(Machine):
     def clocks(self) -> tuple[datetime, timedelta]:
         return self.now, self.elapsed
 
+    @command
+    def logged_elapsed(self) -> timedelta:
+        return self.elapsed
+
+    @query
+    def clocks_of_a_copy(self) -> tuple[datetime, timedelta]:
+        return copy.copy(self).clocks()
+
     @query
     def draw(self) -> str:
         return self.random.randbytes(16).hex()
@@ -76,3 +85,4 @@ class Till(Machine):
     @on_leader(idle)
     def plan(self) -> None:
         SEEN["plan"] = self.now, self.elapsed  # deterministic
+        SEEN["drawn by plan"] = self.draw()  # deterministic

@@ -98,7 +98,8 @@ def _new(plugin: Any, scratch: str) -> tuple[Any, SnapshotMeta]:
     """Return a replica with the initial state of a new cluster, and the metadata for its snapshot."""
     replica, time_ms = plugin.build({}), int(time.time() * 1000)
     replica.txraft_files.keep_in(scratch)
-    replica.apply(1, [replica.upgrade], time_ms)
+    replica.use_entropy(os.urandom)
+    replica.apply(1, [replica.next_upgrade(Feature.EXACT_TYPED_STATE, True)], time_ms)
     membership = Membership(_CLUSTER_ID, ("nobody:1",)).encode()
     meta = SnapshotMeta(_CLUSTER_ID, 1, 1, time_ms, membership, 1, id_of(plugin), level=Feature.SNAPSHOT_FORMAT_4)
     return replica, meta
@@ -121,7 +122,7 @@ def _from_base(plugin: Any, base: str, scratch: str) -> tuple[Any, SnapshotMeta]
             "correct --machine, or choose another backup"
         )
     try:
-        replica = load_replica(plugin.machine, base, scratch)
+        replica = load_replica(plugin.machine, base, scratch, os.urandom)
     except TxraftError:
         raise
     except Exception as error:

@@ -6,6 +6,7 @@ import contextlib
 import reprlib
 import sys
 from collections.abc import Iterable, Iterator, Mapping, Sized
+from random import Random
 from typing import Any
 
 import msgspec
@@ -60,6 +61,7 @@ class CarriedState:
         self.replica = replica = TypedStateMachine(machine)
         if replica.txraft_files is not None:
             replica.txraft_files.keep_in(directory)
+        set_state(replica.machine, state_of(make(machine, Random()), machine))
         # Set the time first, since a column's default may be the current time.
         replica.machine._position = position = head.index, head.time_ms, head.elapsed_ms
         schemas = self._carry_tables(head.in_force.schemas, rest, directory)

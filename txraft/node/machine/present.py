@@ -1,5 +1,5 @@
 """
-The time that a typed machine's queries see.
+The time that a typed machine's queries see, and how it survives a restart.
 
 A machine learns the time only from log entries, and an idle cluster appends none. So a query sees the time of the last
 entry that advanced the machine's clocks, plus the cluster's elapsed time since then. No system clock takes part.
@@ -7,23 +7,30 @@ entry that advanced the machine's clocks, plus the cluster's elapsed time since 
 The newest entry can't serve as that base. While `Holds.time` is set, as at each election, an entry gets the present
 time of day, but repeats the elapsed time of its predecessor. The pause before it would then count twice.
 
-The elapsed time doesn't include an outage of all servers. After one, the leader therefore appends an empty entry, which
-gives all servers a new base.
-
 A step of the leader's system clock reaches queries with the next write. If that clock was set back, the entries' time
-stands still until it has caught up, and each write resets the queries' time of day to that time.
+stands still until it has caught up, and the queries' time stands still at the latest value that one of them has seen.
+
+The elapsed time since the last entry is only in the servers' memory. So a leader that stops cleanly appends it to the
+log, and a leader that has restarted without learning it from a peer takes it from the time of day (`Clocks.resume`).
 """
 
 from __future__ import annotations
 
 from txraft.core.leader import Leader
-from txraft.core.levels import Feature
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.machine_extras import MachineExtras
+from txraft.node.local_server import LocalServer
+from txraft.node.machine.state import State
+
+TIME_ENTRY = EntryKind.CHECK
+"""
+The kind of an empty entry that only advances the clocks.
+
+A no-op would count as a change of the state, which a deployment must verify, and a stop must save.
+"""
 
 TOLERANCE_MS = 250
-"""How far the queries' time of day may differ from the leader's clock before the leader appends that entry."""
+"""How far the queries' time of day may differ from the leader's clock before the leader appends an entry."""
 
 MAX_STOP_MS = 5000
 """
@@ -31,6 +38,89 @@ How long the queries' clocks wait for an uncommitted entry. They then run on, th
 
 Reads can continue for hours without a commit, as with full disks, and tokens must still expire during that time.
 """
+
+MAX_AHEAD_MS = 120_000
+"""
+The longest that the queries' elapsed time stands still to wait for the cluster's.
+
+A server that outlives a long outage of the others can be far ahead. Every new deadline would look expired there.
+"""
+
+
+class Clocks:
+    """Provides the clocks of one server's queries, and carries the cluster's elapsed time across a restart."""
+
+    def __init__(self, server: LocalServer, state: State) -> None:
+        self._server, self._state, self._extras = server, state, state.extras
+        self._floor_ms = 0
+        self._seen_time_ms = self._seen_elapsed_ms = 0
+        self._has_correct_base = False
+
+    def read(self) -> tuple[int, int]:
+        """Return a query's time of day and elapsed time. Neither is earlier than in a previous call."""
+        raft = self._server.raft
+        time_ms, elapsed_ms = present(raft, *(self._extras.clock_base or (0, 0)), self._floor_ms)
+        if raft is not None and 0 < raft.elapsed_ms < self._seen_elapsed_ms - MAX_AHEAD_MS:
+            self._seen_elapsed_ms = 0
+        self._seen_time_ms = max(self._seen_time_ms, time_ms)
+        self._seen_elapsed_ms = max(self._seen_elapsed_ms, elapsed_ms)
+        return self._seen_time_ms, self._seen_elapsed_ms
+
+    def tick(self, raft: Raft) -> None:
+        """Keep the queries' clocks running while entries stay uncommitted, and correct them after a pause."""
+        if self._floor_ms or raft.commit_index < raft.log.last_index:
+            self._floor_ms = advance_floor(raft, self._floor_ms)
+        if not isinstance(raft.role, Leader) or raft.holds.time or not raft.elapsed_ms:
+            self._has_correct_base = False
+        elif not self._has_correct_base:
+            self._has_correct_base = self._correct_base(raft.role)
+
+    def resume(self, raft: Raft) -> None:
+        """
+        On a leader whose `Raft.elapsed_ms` is unknown, continue it from the log, plus the time of day that has passed.
+
+        Call this before commands are appended and before reads are answered. Only a typed class gets that addition, and
+        it requires the state, so the elapsed time stays unknown until this server has applied its log and may use it.
+        """
+        server, state = self._server, self._state
+        if not isinstance(raft.role, Leader):
+            return
+        lost_ms = 0
+        if raft.log.last_elapsed_ms and (base := self._extras.clock_base) is not None:
+            if not (raft.has_applied_own_term and (server.may_answer or server.may_append_own_entries)):
+                return
+            # The system clock may have jumped ahead, and no lease may end early. A migration hides the timers.
+            is_migrating = self._extras.switching is not None and self._extras.switching.pending_index
+            if base[0] and state.next_timer_ms is None and not is_migrating:
+                lost_ms = max(0, raft.time_ms - base[0])
+        raft.role.begin_elapsed_time(lost_ms)
+
+    def before_stop(self) -> None:
+        """On a leader, append the elapsed time, so that a restart continues from it even with a timer pending."""
+        raft = self._server.live
+        if raft is None or not isinstance(raft.role, Leader) or raft.holds.time:
+            return
+        if self._extras.clock_base is not None and raft.elapsed_ms > raft.log.last_elapsed_ms:
+            raft.role.append_time(TIME_ENTRY)
+            self._server.arm_flush()
+
+    def _correct_base(self, leader: Leader) -> bool:
+        """
+        Append an entry if `present` gives a wrong time of day. Return whether nothing is left to do.
+
+        This runs at each tick after the time was held, until it returns true, but no longer. Otherwise, a system clock
+        that is briefly ahead would get into an idle cluster's log, whose time never goes back.
+        """
+        raft = leader.raft
+        log = raft.log
+        if raft.applied_index < log.last_index:
+            return False
+        if self._extras.clock_error_ms(raft.time_ms, raft.elapsed_ms) <= TOLERANCE_MS:
+            return True
+        # An entry can't set the time back, so it is useless until a clock that is behind has caught up.
+        if raft.elapsed_ms > log.last_elapsed_ms + TOLERANCE_MS and raft.time_ms > log.last_time_ms:
+            leader.append_time(TIME_ENTRY)
+        return False
 
 
 def advance_floor(raft: Raft, floor_ms: int) -> int:
@@ -67,26 +157,3 @@ def present(raft: Raft | None, time_ms: int, elapsed_ms: int, floor_ms: int = 0)
     stop_ms = min(since_ms, max(0, log.elapsed_ms(index + 1) - elapsed_ms or next_ms - time_ms))
     passed_ms = max(0, min(since_ms, floor_ms - elapsed_ms) - stop_ms)
     return max(min(time_ms + stop_ms, next_ms) + passed_ms, log.time_ms(index)), elapsed_ms + stop_ms + passed_ms
-
-
-def correct_base(leader: Leader, extras: MachineExtras) -> bool:
-    """
-    Append an entry if `present` gives a wrong time of day. Return whether nothing is left to do.
-
-    Call this at each tick after the time was held, until it returns true, but no longer. Otherwise, a system clock that
-    is briefly ahead would get into an idle cluster's log, whose time never goes back.
-    """
-    raft = leader.raft
-    log = raft.log
-    if raft.applied_index < log.last_index:
-        return False
-    if (
-        extras.txraft_level < Feature.TIME_ENTRIES
-        or extras.clock_error_ms(raft.time_ms, raft.elapsed_ms) <= TOLERANCE_MS
-    ):
-        return True
-    # An entry can't set the time back, so it is useless until a clock that is behind has caught up.
-    if raft.elapsed_ms > log.last_elapsed_ms + TOLERANCE_MS and raft.time_ms > log.last_time_ms:
-        # A no-op would count as a change of the state, which a deployment must verify, and a stop must save.
-        leader.append_time(EntryKind.CHECK)
-    return False

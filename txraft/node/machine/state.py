@@ -49,8 +49,6 @@ class State:
     The machine doesn't know about sessions: it gets each command once, however often a client retries it.
 
     :ivar elapsed_ms: the cluster's elapsed time, as last passed to the machine. Only a machine with timers gets it.
-    :ivar has_correct_base: whether this leader has verified its queries' time of day since the time was last held.
-    :ivar clock_floor_ms: the lowest elapsed time that queries see. See `txraft.node.machine.present`.
     :ivar origin: the last index of the snapshot that the state was restored from; 0 if there was none.
     :ivar pending_restores: how many snapshots are being read to replace this state.
     :ivar proposing: the machine, if it is an `IProposingMachine`; else None.
@@ -68,8 +66,6 @@ class State:
         self.machine = machine
         self.sessions = SessionTable() if sessions is None else sessions
         self.elapsed_ms = 0
-        self.has_correct_base = False
-        self.clock_floor_ms = 0
         self.origin = 0
         self.pending_restores = 0
         self.changed_index = 0

@@ -11,7 +11,6 @@ from __future__ import annotations
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
-from txraft.node.machine.present import correct_base
 from txraft.node.machine.state import State
 
 RETRY_MS = 1000
@@ -29,8 +28,7 @@ the time that had passed before the stop.
 def check_timer(raft: Raft, state: State) -> None:
     """On the leader, append an entry if a timer has expired or the machine requests a command. Call this each tick."""
     leader = raft.role
-    if not isinstance(leader, Leader) or raft.holds.time:
-        state.has_correct_base = False
+    if not isinstance(leader, Leader) or raft.holds.time or not raft.elapsed_ms:
         return
     if state.proposing is not None and _may_append_command(raft, leader):
         command = state.run(state.proposing.next_command, raft.elapsed_ms)
@@ -38,8 +36,6 @@ def check_timer(raft: Raft, state: State) -> None:
             leader.append_unreserved(EntryKind.COMMAND, command)
     if _needs_entry(raft, state):
         leader.append_time()
-    if not state.has_correct_base:
-        state.has_correct_base = correct_base(leader, state.extras)
 
 
 def can_wait(raft: Raft, state: State, wait_ms: int) -> bool:

@@ -88,13 +88,18 @@ class SlowQueries:
         forker: IForker | None,
         in_context: Callable[..., Any],
         why_not_serving: Callable[[], Refusal | None],
+        read_clocks: Callable[[], object],
     ) -> None:
-        """:param in_context: see `State.run`."""
+        """
+        :param in_context: see `State.run`.
+        :param read_clocks: `Clocks.read`. It is called before a fork, so that no later query sees an earlier time.
+        """
         self._server = server
         self._clock = server.clock
         self._forker = forker
         self._in_context = in_context
         self._why_not_serving = why_not_serving
+        self._read_clocks = read_clocks
         self._limit_s = server.settings.query_timeout / 1000
         self._running: list[Run] = []
         self._waiting: list[Run] = []
@@ -181,6 +186,7 @@ class SlowQueries:
             self._running.append(run)
             run.index = raft.applied_index
             run.began = self._clock.seconds()
+            self._read_clocks()
             run.child = self._forker.run(Bounded(partial(self._in_context, run.work, run.limit_s), MAX_BYTES))
             run.child.addBoth(self._child_ended, run)
 

@@ -12,12 +12,12 @@ from collections.abc import Callable, Iterator
 from random import Random
 from types import FunctionType, MappingProxyType, NoneType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
-from weakref import WeakValueDictionary
+from weakref import WeakValueDictionary, finalize
 
 import msgspec
 
-from txraft.core.levels import CURRENT
 from txraft.typed.model.revisions import resolve_name_clashes
+from txraft.typed.model.scope import RUNNING, drawing_from, entered
 from txraft.typed.model.transactions import Undo
 from txraft.typed.values.encoding import Codec, inner_values, parts_of, why_unencodable
 from txraft.typed.values.generics import Arguments, arguments_of, class_of, substitute
@@ -45,6 +45,8 @@ ENTRY_ATTRIBUTES = ("now", "elapsed", "random")
 """The attributes whose values come from the log entry that is being applied. All parts of a machine share them."""
 _OWNER = "txraft owner"
 """The key in a part's `vars` that holds its owner. The space keeps it from clashing with a user's attribute."""
+_HAS_DRAWN = "txraft drawn"
+"""A key in a plain object's `vars`, if the initial values of one of its parts came from a public seed."""
 DECLARED_TYPE = "txraft type"
 """A key in a built-in part's `vars`. It holds a `DeclaredType`, unless the part's type arguments are unknown."""
 IN_PACK = "txraft call"
@@ -68,12 +70,18 @@ Maps a machine's `id` to its replica's `Sources` while it runs code that isn't r
 
 Afterwards the value is None, because removing and adding the key would slow down each query.
 """
+ARGUMENTS: dict[int, tuple[tuple[object, ...], dict[str, object]]] = {}
+"""Maps a machine's `id` to the arguments of its constructor, if any. See `txraft.typed.model.redrawing`."""
 
 Due = dt.timedelta | dt.datetime | None
 
 
 class _OfEntry(Generic[R]):
-    """A `functools.cached_property` for values of the current log entry. A nested machine reads its owner's value."""
+    """
+    A `functools.cached_property` for values of the current log entry.
+
+    A nested machine reads its owner's value, and a plain object reads that of its `Scope`, if the scope shares it.
+    """
 
     def __init__(self, compute: Callable[[Any], R]) -> None:
         self._compute, self._name = compute, compute.__name__
@@ -86,6 +94,8 @@ class _OfEntry(Generic[R]):
         value: R
         if _OWNER in attributes:
             value = getattr(attributes[_OWNER], self._name)
+        elif (scope := RUNNING.scope).source is not machine and self._name in scope.shared:
+            value = getattr(scope.source, self._name)
         else:
             value = attributes[self._name] = self._compute(machine)
         return value
@@ -134,9 +144,19 @@ class Machine:
 
     def __new__(cls, *args: object, **kwargs: object) -> typing.Self:
         machine = super().__new__(cls)
+        if (args or kwargs) and not is_dataclass(cls):
+            ARGUMENTS[id(machine)] = args, kwargs
+            finalize(machine, ARGUMENTS.pop, id(machine))
         _fill(machine, cls, is_part=False)
         _record_types(machine, cls, is_complete=not getattr(cls, "__parameters__", ()))
         return machine
+
+    def __getstate__(self) -> object:
+        # With a copy of the cached generator, a copy of the machine would repeat its values.
+        state = super().__getstate__()
+        if RUNNING.scope.source is self and RUNNING.scope.shared and isinstance(state, dict):
+            return {name: value for name, value in state.items() if name != "random"}
+        return state
 
     def __enter__(self) -> typing.Self:
         """
@@ -193,8 +213,8 @@ class Machine:
         """
         A random generator that is seeded anew for each command, identically on all servers. A test can set it.
 
-        The seed depends on a secret of the cluster, so clients can't predict the values. In a query, the operating
-        system provides the seed.
+        The seed depends on a secret of the cluster, so clients can't predict the values. In a query, an `on_leader`
+        method and `__init__`, the operating system provides the seed.
         """
         if (replica := replica_of(self)) is None:
             return Random(seed_of(self))
@@ -234,11 +254,11 @@ def replica_of(machine: Machine) -> Any:
 
 
 def active_level(machine: Machine) -> int:
-    """Return the feature level that the cluster of a machine or part has logged; `CURRENT` for a plain object."""
+    """Return the feature level that the cluster of a machine or part has logged. See `Scope` for plain objects."""
     while _OWNER in vars(machine):
         machine = vars(machine)[_OWNER]
     replica = replica_of(machine)
-    return int(replica.active.level) if replica is not None and replica.active else CURRENT
+    return int(replica.active.level) if replica is not None and replica.active else RUNNING.scope.level
 
 
 def seed_of(machine: Machine) -> str:
@@ -455,17 +475,23 @@ def type_arguments(machine: Any, is_part: bool) -> dict[type, Arguments]:
     return arguments_of(machine) if is_new else {}
 
 
-def make(machine: Any, is_part: bool = False) -> Machine:
-    """Return a new machine with its initial state. Its class may have type arguments, as in `Jobs[Mail]`."""
-    made: Any
-    if isinstance(machine, type) and not is_part:
-        made = machine()
-    else:
-        made = object.__new__(class_of(machine))
-        _fill(made, machine, is_part)
-        made.__init__()
-    if not is_part:
-        _record_types(made, machine)
+def make(machine: Any, generator: Random | None = None) -> Machine:
+    """
+    Return a new machine with its initial state. Its class may have type arguments, as in `Jobs[Mail]`.
+
+    :param generator: the `random` of each `__init__`. Without it, the initial values are the same in every process, so
+        they must not become a real cluster's state.
+    """
+    with entered(drawing_from(generator)):
+        made: Machine = machine() if isinstance(machine, type) else _build(machine, is_part=False)
+    _record_types(made, machine)
+    return made
+
+
+def _build(machine: Any, is_part: bool) -> Machine:
+    made: Any = object.__new__(class_of(machine))
+    _fill(made, machine, is_part)
+    made.__init__()
     return cast(Machine, made)
 
 
@@ -500,7 +526,7 @@ def _fill(made: Machine, machine: Any, is_part: bool) -> None:
     for name, kind in _checked_parts(machine).items():
         initial = getattr(type(made), name).txraft_initial
         try:
-            part = vars(made)[name] = make(kind, is_part=True) if initial is None else copy.deepcopy(initial)
+            part = vars(made)[name] = _build(kind, is_part=True) if initial is None else copy.deepcopy(initial)
         except TypeError as error:
             # For an invalid type argument, as in `Jobs[Path]`, the error names a private attribute of the part. Name
             # the user's attribute instead.
@@ -508,6 +534,12 @@ def _fill(made: Machine, machine: Any, is_part: bool) -> None:
             if not (extends_builtin_part(class_of(kind)) and place.startswith(f"{class_of(kind).__name__}._")):
                 raise
             raise TypeError(f"{type(made).__name__}.{name}: {why}") from None
+        if "random" in vars(part) or _HAS_DRAWN in vars(part):
+            if initial is not None and "random" in RUNNING.scope.shared:
+                from txraft.typed.model.redrawing import redraw
+
+                redraw(part, initial, kind)
+            vars(made)[_HAS_DRAWN] = True
         for each in ENTRY_ATTRIBUTES:
             vars(part).pop(each, None)
         vars(part)[_OWNER] = made

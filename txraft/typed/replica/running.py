@@ -9,11 +9,12 @@ from __future__ import annotations
 
 import functools
 from collections.abc import Callable, Iterator, Mapping, Sequence
+from random import Random
 from typing import Any, Union, cast
 
 import msgspec
 
-from txraft.core.levels import Feature
+from txraft.core.levels import CURRENT, Feature
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import (
     STOPPING,
@@ -121,6 +122,8 @@ class RunningVersion:
         self.schemas = active.schemas if active else {}
         self.numbers = {path: schema.version for path, schema in self.schemas.items()}
         now = active or follow(None, own[""], parts={path: each for path, each in own.items() if path})
+        if now.level > CURRENT:
+            raise WrongVersion(f"the cluster uses {running.name} with a later release of txraft. Upgrade txraft here")
         self.is_current = now.level >= Feature.EXACT_TYPED_STATE or (active is None and running.layout.is_new)
         self.parts = {path: running.objects[path] for path in now.schemas}
         for path, schema in now.schemas.items():
@@ -288,22 +291,30 @@ class RunningVersion:
             store.install(self.transactions.store.detach())
         return machine
 
-    def upgrade_to(self, level: int, with_version: bool, secret: bytes = b"") -> bytes:
+    def upgrade_to(self, level: int, with_version: bool, secret: bytes = b"", generator: Random | None = None) -> bytes:
         """
         Return the log entry that activates a protocol level and, if `with_version` is true, the class's versions.
 
         The entry is cached, so repeated calls return identical bytes.
         """
         if (level, with_version) not in self._upgrades:
-            self._upgrades[level, with_version] = self.make_upgrade(level, with_version, secret=secret)
+            self._upgrades[level, with_version] = self.make_upgrade(level, with_version, None, secret, generator)
         return self._upgrades[level, with_version]
 
-    def make_upgrade(self, level: int, with_version: bool, revision: int | None = None, secret: bytes = b"") -> bytes:
+    def make_upgrade(
+        self,
+        level: int,
+        with_version: bool,
+        revision: int | None = None,
+        secret: bytes = b"",
+        generator: Random | None = None,
+    ) -> bytes:
         """
         Build the log entry that activates a protocol level and, if `with_version` is true, the class's versions.
 
         Unlike the cached `upgrade_to`, this recomputes the initial values of added attributes. `revision` is the
-        highest revision of the built-in parts that all members support. For `secret`, see `Upgrade`.
+        highest revision of the built-in parts that all members support. For `secret`, see `Upgrade`, and for
+        `generator`, see `make`.
         """
         schemas = self._next if with_version or self.active is None else self.schemas
         if self.running.layout.is_new and schemas is self._next:
@@ -311,7 +322,7 @@ class RunningVersion:
             level = max(level, Feature.EXACT_TYPED_STATE)
         if revision is not None:
             schemas = without_new_revision(schemas, self.schemas, revision)
-        new, before, entries = parts_in(make(self.running.kind)), self.numbers, {}
+        new, before, entries = parts_in(make(self.running.kind, generator)), self.numbers, {}
         for path, schema in schemas.items():
             added = _added(schema, self.schemas.get(path))
             codec = _attributes_codec(self.running.kind, path, *added)
@@ -322,7 +333,7 @@ class RunningVersion:
         root = entries.pop("")
         schema = with_constants(root.schema, self.schemas.get(""), self.running.lineage, self.running.kind)
         return UPGRADE + upgrades.encode(
-            Upgrade(root.after, schema.beside(secret), root.state, int(level), entries, secret)
+            Upgrade(root.after, schema.beside(secret, level), root.state, int(level), entries, secret)
         )
 
     def additions(self) -> Iterator[Added]:

@@ -13,7 +13,7 @@ from txraft.typed.calls.outcome_sums import OutcomeSums
 from txraft.typed.calls.prefixes import FROM_LEADER
 from txraft.typed.model.parts import full_name
 from txraft.typed.model.timers import NEVER, Timer, TimerDeadlines, deadlines_of, earliest
-from txraft.typed.replica.running import RunningVersion, clear_entry_cache
+from txraft.typed.replica.running import RunningVersion
 from txraft.typed.replica.sources import Sources
 from txraft.typed.snapshots.image import shown
 from txraft.typed.timer_faults import NO_RESULT, TimerFaults
@@ -132,7 +132,6 @@ class Scheduler:
         if any(0 <= elapsed_ms - at_ms < PROPOSAL_PAUSE_MS for at_ms, _ in self._proposed.values()):
             return None
         self._asked = elapsed_ms, self._machine._position
-        clear_entry_cache(self._machine)
         # The method that has waited longest comes first, so that a busy one can't starve the others.
         for name in sorted(self.version.proposers, key=lambda name: self._proposed.get(name, (0, b""))[0]):
             proposer, target = self.version.proposers[name]

@@ -26,11 +26,13 @@ from txraft.core.levels import CURRENT, Feature
 from txraft.errors import WrongVersion
 from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
 from txraft.typed.calls.prefixes import SCRIPT, SWITCH, UPGRADE, is_upgrade
-from txraft.typed.model.machine import Machine, has_store, seed_of
+from txraft.typed.model.machine import Machine, has_store, make, seed_of
 from txraft.typed.model.numbering import renumbered
 from txraft.typed.model.parts import full_name, parts_in, set_state, state_of
 from txraft.typed.model.revisions import OF_0_5, OF_0_11, OF_0_14, revision_at
+from txraft.typed.model.scope import Scope, drawing_from, entered
 from txraft.typed.model.stores import Store, fingerprinted, new_store, store_in, store_path, transactions_of
+from txraft.typed.replica.running import clear_entry_cache
 from txraft.typed.snapshots.digest import METHOD
 from txraft.typed.snapshots.image import PIECE_BYTES, PIECE_ITEMS, Reader, image_of
 from txraft.typed.values.encoding import Codec
@@ -275,7 +277,9 @@ class Switching:
         replica = self._replica
         while True:
             self.void()
-            if (upgrade := replica.next_upgrade(Feature.EXACT_TYPED_STATE, True)) is not None:
+            # With an unchanged version, the previous release can still open the result.
+            level = CURRENT if self.is_old or replica.is_version_pending else Feature.EXACT_TYPED_STATE
+            if (upgrade := replica.next_upgrade(level, True)) is not None:
                 replica.apply(replica.position[0], [upgrade], replica.position[1])
             elif (due := self._next_migration) is not None:
                 attempt = Attempt(replica, due, Pending(replica.position, self._begin(due, CURRENT)))
@@ -326,12 +330,10 @@ class Attempt:
             for path, part in parts_in(old).items():
                 if path in self._replica.parts and part._txraft_revision > 1:
                     part._txraft_revision = self._replica.parts[path]._txraft_revision
-        for name in ("now", "elapsed"):
-            vars(old).pop(name, None)
+        clear_entry_cache(old)
         old._position = self._position
-        # A copy has no replica from which it could get the secret.
-        old.random = self._replica.sources.random(seed_of(old))
         with contextlib.ExitStack() as closing:
+            closing.enter_context(entered(self._seed(old, successor.machine)))
             rows, store = self._old_rows(old, closing), store_in(successor.machine)
             # Use the logged schema: by now, this server's class may declare objects that a later script has created.
             text = "" if store is None else sql_in(self._active.parts[store_path(migration.new)])
@@ -346,6 +348,18 @@ class Attempt:
             parts = sorted(successor.digest(_throttled(alive)).items())
         digest = hashlib.blake2b(msgspec.msgpack.encode(parts), digest_size=16).hexdigest()
         return described, chunks, f"{METHOD}:{digest}"
+
+    def _seed(self, old: Machine, new: Machine) -> Scope:
+        """Give both machines random values that depend on the secret. Return the scope for the migration's method."""
+        level, random, seed = self._active.level, self._replica.sources.random, seed_of(old)
+        if level < Feature.SHARED_RANDOM:
+            # `new` gets the same sequence from its replica.
+            old.random = random(seed)
+            return Scope(level)
+        kind = self._migration.new
+        set_state(new, state_of(make(kind, random(f"init {seed}")), kind))
+        clear_entry_cache(new)
+        return drawing_from(random(seed))._replace(level=level)
 
     def _old_rows(self, old: Machine, closing: contextlib.ExitStack) -> object:
         """

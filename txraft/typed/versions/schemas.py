@@ -37,12 +37,12 @@ from txraft.typed.versions.scripts import has_had_tables, objects_in, scripted_i
 
 PART = "part"
 
-SECRET_MARK = 1000
+SECRET_MARK, LEVEL_MARK = 1000, 500
 """
-What the root's stored revision is raised by once the cluster has a secret. `Schema.revision` ignores it.
+What the root's stored revision is raised by once the cluster has a secret, and once it has the level of release 0.15.
 
-Release 0.13 would skip the field `secret`, and replay commands with different random values. But it refuses an unknown
-revision, and says to upgrade txraft.
+Release 0.13 would skip the secret and 0.14 the level, and replay commands with different results. But they refuse an
+unknown revision, and say to upgrade txraft. `Schema.revision` ignores both marks.
 """
 
 Obstacles = Callable[[str, str, str], Sequence[str]]
@@ -86,12 +86,13 @@ class Schema(msgspec.Struct, frozen=True):
 
         See `txraft.typed.model.revisions`.
         """
-        return int(_any.decode(self.constants[REVISION])) % SECRET_MARK if REVISION in self.constants else 1
+        return int(_any.decode(self.constants[REVISION])) % LEVEL_MARK if REVISION in self.constants else 1
 
-    def beside(self, secret: bytes) -> Schema:
-        """Return this root schema as it is stored beside `secret`, which may be empty. See `SECRET_MARK`."""
-        marked_revision = {REVISION: _any.encode(SECRET_MARK + self.revision)}
-        return msgspec.structs.replace(self, constants=self.constants | marked_revision) if secret else self
+    def beside(self, secret: bytes, level: int) -> Schema:
+        """Return this root schema as stored beside `level` and `secret`, which may be empty. See `SECRET_MARK`."""
+        mark = SECRET_MARK + LEVEL_MARK if level >= Level.V0_15 else SECRET_MARK if secret else 0
+        marked_revision = {REVISION: _any.encode(mark + self.revision)}
+        return msgspec.structs.replace(self, constants=self.constants | marked_revision) if mark else self
 
     def has_newer_version(self, other: Schema) -> bool:
         """Return whether the user's `version` is higher than in `other`, which allows classes and tables to differ."""
@@ -262,7 +263,7 @@ def follow(
     }
     level, secret = int(max(level, before.level)), before.secret or secret
     return ActiveVersion(
-        schema.beside(secret), sorted(calls | {*before.calls}), level, dict(parts or {}), marks, secret
+        schema.beside(secret, level), sorted(calls | {*before.calls}), level, dict(parts or {}), marks, secret
     )
 
 

@@ -1,0 +1,37 @@
+"""
+Replaces the random values that a part in a class body has drawn, as in `signer: Signer = Signer(bits=256)`.
+
+That object is built at the import, with a public seed. Each machine gets a copy of it, so `__init__` must run again
+before the copy can become a cluster's state.
+"""
+
+from __future__ import annotations
+
+import copy
+from typing import Any
+
+from txraft.typed.model.machine import ARGUMENTS, Machine, attributes_of, part_types
+from txraft.typed.model.scope import Scope, entered
+from txraft.typed.values.encoding import Codec
+
+
+def redraw(part: Machine, initial: Machine, kind: Any) -> None:
+    """
+    Give `part`, a copy of `initial`, the values that its `__init__` draws in the running `Scope`.
+
+    An attribute that the user's code changed after `__init__` stays as it is. `kind` is the part's annotation.
+    """
+    args, kwargs = ARGUMENTS.get(id(initial), ((), {}))
+    with entered(Scope()):
+        public = type(initial)(*args, **kwargs)
+    _replace_unchanged(part, public, type(initial)(*args, **kwargs), kind)
+
+
+def _replace_unchanged(part: Machine, before: Machine, after: Machine, kind: Any) -> None:
+    for name, each in attributes_of(kind, is_part=True).items():
+        own, old, encode = vars(part)[name], vars(before)[name], Codec(each).encode
+        # A record may have no `__eq__`, and the encoding of a set depends on its order.
+        if own == old or encode(own) == encode(old):
+            vars(part)[name] = copy.deepcopy(vars(after)[name])
+    for name, inner in part_types(kind).items():
+        _replace_unchanged(vars(part)[name], vars(before)[name], vars(after)[name], inner)

@@ -1,0 +1,53 @@
+"""
+What a plain `Machine` object gets from the replica whose code is using it.
+
+A command may make such an object, as with `copy.deepcopy(self)`. It has no replica, so on its own it would draw random
+numbers from a public seed, and follow the rules of the newest release whatever the cluster has logged.
+"""
+
+from __future__ import annotations
+
+import contextlib
+import threading
+from collections.abc import Iterator
+from random import Random
+from types import SimpleNamespace
+from typing import NamedTuple
+
+from txraft.core.levels import CURRENT
+
+
+class Scope(NamedTuple):
+    """
+    The surroundings of the code that a thread is running. The defaults apply outside of any replica.
+
+    :ivar level: the feature level that the cluster has logged.
+    :ivar shared: those of `now`, `elapsed` and `random` that all other machines read from `source`.
+    """
+
+    level: int = CURRENT
+    shared: tuple[str, ...] = ()
+    source: object = None
+
+
+class _Running(threading.local):
+    scope = Scope()
+
+
+RUNNING = _Running()
+"""Has each thread's `scope`."""
+
+
+def drawing_from(generator: Random | None) -> Scope:
+    """Return the scope in which all machines share `generator`. With None, each has its own, as a plain object does."""
+    return Scope() if generator is None else Scope(CURRENT, ("random",), SimpleNamespace(random=generator))
+
+
+@contextlib.contextmanager
+def entered(scope: Scope) -> Iterator[None]:
+    """Run a block in `scope`. The block must not yield or await."""
+    outer, RUNNING.scope = RUNNING.scope, scope
+    try:
+        yield
+    finally:
+        RUNNING.scope = outer
