@@ -7,7 +7,7 @@ import tracemalloc
 import types
 from dataclasses import dataclass
 from datetime import timedelta
-from typing import Any
+from typing import Any, Literal
 
 import msgspec
 import pytest
@@ -192,6 +192,7 @@ def test_a_worker_with_a_different_type_gets_the_jobs_that_it_can_read(served, o
     site = Site(Jobs[served.Edited], Jobs[own.Edited])
     site.add(served.shared(), *[served.own()] * bool(skipped))
     assert ([*site.work()], site.left()) == ([1], [(2, "waiting", 0)] * bool(skipped))
+    assert site.jobs.claim("next") is None or site.jobs.job_of("next").token == 2, "the worker has claimed job 2"
 
 
 INNER = "@dataclass(frozen=True)\nclass Inner:\n    sizes: Sequence[float] = (0,)\n"
@@ -468,6 +469,14 @@ def test_a_malformed_or_large_description_is_refused_and_is_no_bug(reader, text)
     with pytest.raises(ValueError, match=text) as caught:
         readability_test(int | str, reader)
     assert not bugs._is_bug(caught.value) and caught.value.__cause__ is None
+
+
+def test_a_worker_with_a_much_larger_type_is_told_why_and_uses_no_attempt():
+    site = Site(Jobs[str], Jobs[Literal["a", "b" * (MAX_EXTRA_BYTES + 1)]])
+    site.add("a")
+    with pytest.raises(ValueError, match="deploy the worker's class on the servers first"):
+        site.work()
+    assert site.left() == [(1, "waiting", 0)]
 
 
 def test_the_limit_on_descriptions_spares_large_types_that_the_servers_have_too(load):

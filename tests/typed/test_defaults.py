@@ -3,6 +3,7 @@
 
 import dataclasses
 import json
+from collections.abc import Sequence
 from typing import Annotated
 
 import msgspec
@@ -81,6 +82,21 @@ def test_a_client_with_the_corrected_type_can_call_the_old_class():
     log, page = upgraded(pages_with()), pages_with(int | None).page
     call = narrow(page, encode_call(page, (), {"after": 1}), log.replica.active_methods())
     assert decode_outcome(page, log.append(call)) == "(None, None, 1)"
+
+
+def test_a_client_with_an_added_field_can_call_the_old_class_although_decoding_changes_the_default():
+    def machine_with(*added):
+        mail = dataclasses.make_dataclass("Mail", [("to", str), *added])
+
+        def send(self, mail): ...
+
+        send.__annotations__ = {"mail": mail, "return": None}
+        return type("Mails", (Machine,), {"send": command(send), "__module__": __name__}), mail
+
+    new, mail = machine_with(("cc", Sequence[str], ()))
+    methods = upgraded(machine_with()[0]).replica.active_methods()
+    calls = (encode_call(new.send, (each,), {}) for each in (mail("a"), mail("a", ["b"])))
+    assert [bool(narrow(new.send, each, methods)) for each in calls] == [True, False]
 
 
 def test_the_start_names_a_default_that_cannot_be_sent():

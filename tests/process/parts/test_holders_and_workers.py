@@ -108,7 +108,7 @@ def test_a_signal_ends_a_worker_and_leaves_no_job_running(
     worker.send_signal(number)
     assert worker.wait(DEADLINE_S) == status
     assert mails.totals().finished == finished
-    assert [(each.waiting, each.running) for each in mails.overview()] == ([] if finished else [(1, 0)])
+    assert [each.state for each in mails.listing()] == ([] if finished else ["failed"])
 
 
 BATCH_WORKER = """
