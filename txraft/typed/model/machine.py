@@ -204,7 +204,8 @@ class Machine:
         The cluster's monotonic clock: the time that has elapsed so far. Use it for durations, such as leases.
 
         It is the same on every server, and never decreases. If the system clocks are adjusted, `now` jumps, but
-        `elapsed` doesn't. Like `now`, it shows the present in a query. In a test, you can set it.
+        `elapsed` doesn't. An outage of all servers counts only if no timer is pending. Like `now`, it shows the present
+        in a query. In a test, you can set it.
         """
         return MS * (sources.position(self) if (sources := IN_PRESENT.get(id(self))) else self._position)[2]
 
@@ -326,7 +327,8 @@ def on_leader(target: Callable[..., Any]) -> Callable[[F], F]:
 
     The method runs outside of any command, so it may use what differs between servers, such as time zone files. It
     returns the command's arguments as a tuple, or None if there is nothing to do. It must not change the state, and it
-    must be quick: the leader calls it soon after each entry, and at least once a second.
+    must be quick: the leader calls it soon after each entry, and at least once a second. Like a query, it sees the
+    present in `self.now` and `self.elapsed`.
 
     The command may be applied late or twice, so it must check that it is still needed. Clients can't call it. The
     leader appends at most 20 such commands per second, of up to 64 KiB each, and logs their exceptions.
