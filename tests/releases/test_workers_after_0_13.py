@@ -52,7 +52,11 @@ class WithJobs(Plain):
 
 entries = []
 for old, new in ((Old, Renumbered), (Plain, WithJobs)):
-    first, replica = TypedStateMachine(old).versions_entry(Level[sys.argv[1]]), TypedStateMachine(new)
+    leader, replica = TypedStateMachine(old), TypedStateMachine(new)
+    if sys.argv[1] == "V0_14":
+        # Without entropy, which every real server has, release 0.14 doesn't record its level.
+        leader.use_entropy(bytes)
+    first = leader.versions_entry(Level[sys.argv[1]])
     replica.apply(1, [first], 0)
     entries += first, replica.switching.begin()
 print(pickle.dumps(entries).hex())

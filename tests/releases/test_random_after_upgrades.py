@@ -1,4 +1,4 @@
-"""`self.random` gets its secret at the upgrade from release 0.13, and earlier entries keep their values."""
+"""`self.random` gets secret seeds at the upgrades from the releases 0.13 and 0.14, and earlier entries keep their values."""
 
 import json
 from random import Random
@@ -21,31 +21,27 @@ def checkout_in(directory, release="0.13"):
     return check_out(release, directory / "earlier")
 
 
-class OfRelease013(UpgradingCluster):
-    def __init__(self, directory, stack):
-        super().__init__(directory, stack, RELEASE, 3, SETTINGS, checkout_in(directory))
-
-    def can_be_guessed(self):
-        """Place an order, and return whether the index and the time of a log entry give its price."""
-        [price] = self.order(1)
-        pages = (json.loads(host.get("/v1/log?count=20")[1] or '{"entries": []}') for host in self.hosts)
-        seeds = [f"{entry['index']} {entry['time_ms']}" for page in pages for entry in page["entries"]]
-        return price in {str(Random(seed).getrandbits(64)) for seed in seeds}
+def can_be_guessed(cluster):
+    """Place an order, and return whether the index and the time of a log entry give its price."""
+    [price] = cluster.order(1)
+    pages = (json.loads(host.get("/v1/log?count=20")[1] or '{"entries": []}') for host in cluster.hosts)
+    seeds = [f"{entry['index']} {entry['time_ms']}" for page in pages for entry in page["entries"]]
+    return price in {str(Random(seed).getrandbits(64)) for seed in seeds}
 
 
 @pytest.mark.parametrize("upgrade", [Cluster.full_restart, Cluster.crash])
 def test_the_secret_starts_with_the_upgrade_and_survives_a_crash(tmp_path, stack, upgrade):
-    cluster = OfRelease013(tmp_path, stack)
+    cluster = UpgradingCluster(tmp_path, stack, RELEASE, 3, SETTINGS, checkout_in(tmp_path))
     stack.callback(lambda: print(cluster.logs()))
-    assert cluster.can_be_guessed()
+    assert can_be_guessed(cluster)
     cluster.upgrade_all(upgrade)
     wait_until(lambda: all(SEEDED in host.output for host in cluster.hosts), "all servers have the secret")
     assert cluster.outcome() == KEPT
-    assert not cluster.can_be_guessed()
+    assert not can_be_guessed(cluster)
 
     cluster.crash(RELEASE)
     assert cluster.outcome() == KEPT
-    assert not cluster.can_be_guessed()
+    assert not can_be_guessed(cluster)
     assert cluster.logged_alarms() == []
 
 
@@ -63,3 +59,17 @@ def test_an_earlier_release_refuses_a_log_or_a_snapshot_with_a_secret_and_a_leve
     host.checkout = None
     host.start()
     assert cluster.outcome() == KEPT
+
+
+def test_a_copy_gets_a_secret_seed_only_after_the_last_member_has_left_release_0_14(tmp_path, stack):
+    release = Release({"app/shop.py": shop("price = copy.copy(self).random.getrandbits(64)", "import copy")})
+    cluster = UpgradingCluster(tmp_path, stack, release, 3, SETTINGS, checkout_in(tmp_path, "0.14"))
+    stack.callback(lambda: print(cluster.logs()))
+    for host in cluster.hosts:
+        assert can_be_guessed(cluster)
+        cluster.upgrade(host)
+    wait_until(lambda: all(SEEDED in host.output for host in cluster.hosts), "all servers have the level")
+    assert not can_be_guessed(cluster)
+    cluster.crash(release)
+    assert cluster.outcome() == KEPT
+    assert cluster.logged_alarms() == []
