@@ -428,6 +428,21 @@ def test_a_base_of_an_earlier_version_is_migrated_first():
     assert rows("SELECT count(*) FROM users", Later) == [(2,)]
 
 
+class Signed(Later):
+    key: bytes
+
+    def __init__(self):
+        self.key = self.random.randbytes(16)
+
+
+@pytest.mark.parametrize("base", [(), ("--base", "old.backup")])
+def test_each_import_draws_its_own_initial_values(base):
+    save_base(Log(Before.Later), "signed/1")
+    for name in "ab":
+        assert run(*base, backup=name, machine=f"{__name__}:Signed") == 0
+    assert len({Signed().key, *(txraft.load_backup(Signed, name).key for name in "ab")}) == 3
+
+
 @pytest.mark.parametrize(
     ("base", "message"),
     [

@@ -163,6 +163,11 @@ def test_an_initial_value_is_no_data_but_a_zero_may_be(edit):
     assert state.losses == {"Shop.seats": "0"}
 
 
+def test_a_new_attribute_draws_its_own_initial_value(edit):
+    new = "key: int\n    def __init__(self): self.key = self.random.getrandbits(64)"
+    assert edit("pass", "", new)[0].key != edit("pass", "", new)[0].key
+
+
 def test_a_default_that_replaces_none_is_named(edit):
     assert edit(record("n: int | None"), "s.a = [Item(None)]", record("n: int = 9"))[1].filled == {"Item.n": 9}
 
