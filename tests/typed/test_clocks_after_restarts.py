@@ -8,6 +8,7 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 
 from tests.support.simulated_deployments import World, visible_code  # noqa: F401
+from tests.support.tills import renamed
 from tests.support.tills.tokens import Till
 from tests.support.token_worlds import call, peek, read, replica_at, result_of, token_world
 from txraft.node.machine.present import MAX_AHEAD_MS
@@ -113,6 +114,16 @@ def test_a_pending_migration_counts_as_a_timer(monkeypatch):
     assert world.node("s1").raft.elapsed_ms < (seen + 5 * SECOND) / timedelta(milliseconds=1)
 
 
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_migration_after_a_restart_of_all_servers_begins_with_the_outage_counted(size):
+    world = World(size=size, **SLOW)
+    world.stop(*world.ids)
+    world.run(100)
+    world.start_all(renamed)
+    world.wait(lambda: replica_at(world, "s1").switching.switched_index)
+    assert replica_at(world, "s1").position[2] > 100_000
+
+
 @pytest.mark.parametrize("end", [World.kill, World.stop])
 @pytest.mark.parametrize("shift_ms", [-HOUR_MS, HOUR_MS])
 def test_a_change_of_the_leader_adds_nothing_and_loses_nothing(end, shift_ms):
@@ -138,13 +149,15 @@ def test_a_token_stays_expired_when_a_leader_whose_clock_is_behind_gets_a_write(
 
 def test_a_token_stays_expired_if_only_a_slow_querys_child_has_seen_that():
     world = token_world(**SLOW)
-    token, node = call(world, Till.issue), world.node(world.leader())
+    # The leader's own method reads the clocks, so ask a follower.
+    token, name = call(world, Till.issue), next(each for each in world.ids if each != world.leader())
+    node = world.node(name)
     shift_clocks(world, -HOUR_MS)
     world.run(6)
     node.slow_queries._forker = SimpleNamespace(run=lambda job: Deferred())
     node.slow_queries.run(lambda limit_s: b"", "SELECT 1").addErrback(lambda _: None)
     call(world, Till.sell, 1, 1)
-    assert not read(world, world.leader(), Till.is_valid, token)
+    assert not read(world, name, Till.is_valid, token)
 
 
 @pytest.mark.parametrize(("outage_s", "stands_still"), [(20, True), (MAX_AHEAD_MS / 1000 + 10, False)])
