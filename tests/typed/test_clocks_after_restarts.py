@@ -8,12 +8,12 @@ import pytest
 from twisted.internet.defer import Deferred, succeed
 
 from tests.support.simulated_deployments import World, visible_code  # noqa: F401
-from tests.support.tills import renamed
+from tests.support.tills import first, mailing, renamed
 from tests.support.tills.tokens import Till
 from tests.support.token_worlds import call, peek, read, replica_at, result_of, token_world
+from tests.support.typed_log import Log
 from txraft.node.machine.present import MAX_AHEAD_MS
 from txraft.typed.calls.methods import encode_call
-from txraft.typed.versions.migration_entries import Switching
 
 HOUR_MS = 3_600_000
 SECOND = timedelta(seconds=1)
@@ -105,13 +105,33 @@ def test_a_timer_doesnt_fire_early_if_the_clocks_are_ahead_after_a_crash():
     assert replica_at(world, world.leader()).machine.alarm is None
 
 
-def test_a_pending_migration_counts_as_a_timer(monkeypatch):
-    world, seen = idle_world(0, size=1)
+def test_a_delayed_job_behind_a_due_one_doesnt_run_early_either():
+    world = World(code=mailing, size=1, **SLOW)
+    call(world, mailing.Till.put, "due", 0)
+    call(world, mailing.Till.put, "later", 1800)
     shift_clocks(world, HOUR_MS)
-    monkeypatch.setattr(Switching, "pending_index", 1)
     world.start_again("s1")
-    world.wait(lambda: world.node("s1").raft and world.node("s1").raft.elapsed_ms)
-    assert world.node("s1").raft.elapsed_ms < (seen + 5 * SECOND) / timedelta(milliseconds=1)
+    assert [call(world, mailing.Till.take, worker) for worker in "ab"] == ["due", None]
+
+
+def test_a_pending_migration_counts_as_a_deadline():
+    log = Log(renamed.Till, first.Till)
+    end = log.begin()
+    assert log.replica.has_deadlines()
+    log.append(end)
+    assert not log.replica.has_deadlines()
+
+
+@pytest.mark.parametrize("size", [1, 3])
+def test_a_clean_stop_leaves_no_entry_at_which_changed_code_could_fire_a_timer(size):
+    world, _ = idle_world(0, size=size)
+    world.stop(*world.ids)
+    world.start_again(*world.ids)
+    world.run(5)
+    nodes = [*map(world.node, world.ids)]
+    world.stop(*world.ids)
+    assert [node.snapshots.newest_index for node in nodes] == [node.raft.applied_index for node in nodes]
+    assert all(node.raft.log.elapsed_ms(node.raft.applied_index) > 5000 for node in nodes)
 
 
 @pytest.mark.parametrize("size", [1, 3])

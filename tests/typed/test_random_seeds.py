@@ -47,13 +47,14 @@ class Shop(Machine):
     plain: Signer
     assigned: Signer = labelled(Signer(size=24))
     office: Office = Office()
+    copied: Signer = copy.deepcopy(Signer(20))
 
     def __init__(self):
         self.key = self.random.randbytes(16)
 
     @query
     def keys(self) -> list[bytes]:
-        return [self.key, *(each.key.data for each in (self.plain, self.assigned, self.office.signer))]
+        return [self.key, *(each.key.data for each in (self.plain, self.assigned, self.office.signer, self.copied))]
 
     @command
     def draw_with_copies(self) -> list[bytes]:
@@ -130,6 +131,26 @@ def test_copies_in_a_command_draw_their_own_secret_values_which_a_replay_repeats
     first.replica, first.entries = TypedStateMachine(Shop), first.entries[:1]
     first.replica.apply(1, first.entries, 1000)
     assert first.call(Shop.draw_with_copies) == outcome
+
+
+def test_an_object_that_only_some_servers_build_doesnt_change_the_commands_values():
+    class Lazy(Machine):
+        @command
+        def roll(self, builds: bool) -> bytes:
+            if builds:
+                Signer()
+            return self.random.randbytes(16)
+
+    first, second = Served(Lazy), Served(Lazy)
+    second.replica = first.replayed(Lazy)
+    assert first.call(Lazy.roll, True) == second.call(Lazy.roll, False)
+
+
+def test_an_offline_migration_doesnt_repeat_the_last_commands_values():
+    log = Served(MigratedShop, first=Dice)
+    token = log.call(Dice.roll)
+    log.replica.switching.run_all()
+    assert token not in log.replica.machine.rolled
 
 
 def test_a_plain_object_in_a_timer_draws_secret_values():

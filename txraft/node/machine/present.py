@@ -19,15 +19,8 @@ from __future__ import annotations
 from txraft.core.leader import Leader
 from txraft.core.log import EntryKind
 from txraft.core.raft import Raft
+from txraft.machine_extras import MachineExtras
 from txraft.node.local_server import LocalServer
-from txraft.node.machine.state import State
-
-TIME_ENTRY = EntryKind.CHECK
-"""
-The kind of an empty entry that only advances the clocks.
-
-A no-op would count as a change of the state, which a deployment must verify, and a stop must save.
-"""
 
 TOLERANCE_MS = 250
 """How far the queries' time of day may differ from the leader's clock before the leader appends an entry."""
@@ -50,8 +43,8 @@ A server that outlives a long outage of the others can be far ahead. Every new d
 class Clocks:
     """Provides the clocks of one server's queries, and carries the cluster's elapsed time across a restart."""
 
-    def __init__(self, server: LocalServer, state: State) -> None:
-        self._server, self._state, self._extras = server, state, state.extras
+    def __init__(self, server: LocalServer, extras: MachineExtras) -> None:
+        self._server, self._extras = server, extras
         self._floor_ms = 0
         self._seen_time_ms = self._seen_elapsed_ms = 0
         self._has_correct_base = False
@@ -82,16 +75,15 @@ class Clocks:
         Call this before commands are appended and before reads are answered. Only a typed class gets that addition, and
         it requires the state, so the elapsed time stays unknown until this server has applied its log and may use it.
         """
-        server, state = self._server, self._state
+        server = self._server
         if not isinstance(raft.role, Leader):
             return
         lost_ms = 0
         if raft.log.last_elapsed_ms and (base := self._extras.clock_base) is not None:
             if not (raft.has_applied_own_term and (server.may_answer or server.may_append_own_entries)):
                 return
-            # The system clock may have jumped ahead, and no lease may end early. A migration hides the timers.
-            is_migrating = self._extras.switching is not None and self._extras.switching.pending_index
-            if base[0] and state.next_timer_ms is None and not is_migrating:
+            # The system clock may have jumped ahead, and no lease may end early.
+            if base[0] and not self._extras.has_deadlines():
                 lost_ms = max(0, raft.time_ms - base[0])
         raft.role.begin_elapsed_time(lost_ms)
 
@@ -101,7 +93,8 @@ class Clocks:
         if raft is None or not isinstance(raft.role, Leader) or raft.holds.time:
             return
         if self._extras.clock_base is not None and raft.elapsed_ms > raft.log.last_elapsed_ms:
-            raft.role.append_time(TIME_ENTRY)
+            # Changed code may have a timer that is due at this entry. The stop saves a no-op, so it isn't replayed.
+            raft.role.append_time(EntryKind.NOOP if self._extras.has_wake else EntryKind.CHECK)
             self._server.arm_flush()
 
     def _correct_base(self, leader: Leader) -> bool:
@@ -119,7 +112,8 @@ class Clocks:
             return True
         # An entry can't set the time back, so it is useless until a clock that is behind has caught up.
         if raft.elapsed_ms > log.last_elapsed_ms + TOLERANCE_MS and raft.time_ms > log.last_time_ms:
-            leader.append_time(TIME_ENTRY)
+            # A no-op would count as a change of the state, which a deployment must verify, and a stop must save.
+            leader.append_time(EntryKind.CHECK)
         return False
 
 

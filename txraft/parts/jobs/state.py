@@ -77,7 +77,7 @@ from txraft.typed.calls.narrowing import readability_test
 from txraft.typed.calls.round_trip import arrives_equal
 from txraft.typed.calls.untyped import Check, Lost, payload_check
 from txraft.typed.model.hooks import Hook, call_hooks
-from txraft.typed.model.machine import DECLARED_TYPE, DeclaredType, active_level, attributes_of
+from txraft.typed.model.machine import DECLARED_TYPE, Unsaved, active_level, attributes_of
 from txraft.typed.model.revisions import DEPLOYED
 
 if TYPE_CHECKING:
@@ -776,6 +776,10 @@ class Jobs(Machine, Generic[T]):
             for name in [*self._queues]:
                 self._tidy(name)
 
+    def _txraft_has_delays(self) -> bool:
+        """Return whether a waiting job isn't due yet. Only the first job of each queue has a timer."""
+        return any(max(queue.waiting)[0] > self.elapsed for queue in self._queues.values() if queue.waiting)
+
     def _txraft_place(self, method: str) -> tuple[str, str] | None:
         """
         If `method` is a query that idle workers watch, return the names of its queue and worker parameters, else None.
@@ -1370,9 +1374,9 @@ def payload_type(attributes: dict[str, Any]) -> Any:
 
 
 @functools.lru_cache(4096)
-def _check_of(jobs: DeclaredType | None) -> Check | None:
+def _check_of(jobs: Unsaved | None) -> Check | None:
     """Return the check for the payloads of a part. None if they need none, or if their type is unknown."""
-    return _check_of_type(jobs.kind) if jobs and jobs.kind else None
+    return _check_of_type(jobs.value) if jobs and jobs.value else None
 
 
 @functools.cache

@@ -12,7 +12,7 @@ from collections.abc import Callable, Iterator
 from random import Random
 from types import FunctionType, MappingProxyType, NoneType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
-from weakref import WeakValueDictionary, finalize
+from weakref import WeakValueDictionary
 
 import msgspec
 
@@ -47,8 +47,10 @@ _OWNER = "txraft owner"
 """The key in a part's `vars` that holds its owner. The space keeps it from clashing with a user's attribute."""
 _HAS_DRAWN = "txraft drawn"
 """A key in a plain object's `vars`, if the initial values of one of its parts came from a public seed."""
+ARGUMENTS = "txraft arguments"
+"""A key in a machine's `vars`, if its constructor got any. See `txraft.typed.model.redrawing`."""
 DECLARED_TYPE = "txraft type"
-"""A key in a built-in part's `vars`. It holds a `DeclaredType`, unless the part's type arguments are unknown."""
+"""A key in a built-in part's `vars`. It holds its class with the type arguments as `Unsaved`, if those are known."""
 IN_PACK = "txraft call"
 """The key in a machine's `vars` that holds the running call's 0-based position in its pack (a multi-call entry)."""
 TAKES_PARTS = "txraft takes parts"
@@ -70,8 +72,6 @@ Maps a machine's `id` to its replica's `Sources` while it runs code that isn't r
 
 Afterwards the value is None, because removing and adding the key would slow down each query.
 """
-ARGUMENTS: dict[int, tuple[tuple[object, ...], dict[str, object]]] = {}
-"""Maps a machine's `id` to the arguments of its constructor, if any. See `txraft.typed.model.redrawing`."""
 
 Due = dt.timedelta | dt.datetime | None
 
@@ -94,7 +94,7 @@ class _OfEntry(Generic[R]):
         value: R
         if _OWNER in attributes:
             value = getattr(attributes[_OWNER], self._name)
-        elif (scope := RUNNING.scope).source is not machine and self._name in scope.shared:
+        elif (scope := RUNNING.scope).machine is not machine and self._name in scope.shared:
             value = getattr(scope.source, self._name)
         else:
             value = attributes[self._name] = self._compute(machine)
@@ -145,8 +145,7 @@ class Machine:
     def __new__(cls, *args: object, **kwargs: object) -> typing.Self:
         machine = super().__new__(cls)
         if (args or kwargs) and not is_dataclass(cls):
-            ARGUMENTS[id(machine)] = args, kwargs
-            finalize(machine, ARGUMENTS.pop, id(machine))
+            vars(machine)[ARGUMENTS] = Unsaved((args, kwargs))
         _fill(machine, cls, is_part=False)
         _record_types(machine, cls, is_complete=not getattr(cls, "__parameters__", ()))
         return machine
@@ -154,7 +153,7 @@ class Machine:
     def __getstate__(self) -> object:
         # With a copy of the cached generator, a copy of the machine would repeat its values.
         state = super().__getstate__()
-        if RUNNING.scope.source is self and RUNNING.scope.shared and isinstance(state, dict):
+        if RUNNING.scope.machine is self and RUNNING.scope.shared and isinstance(state, dict):
             return {name: value for name, value in state.items() if name != "random"}
         return state
 
@@ -239,6 +238,10 @@ class Machine:
 
         Every server calls it at the same position in the log. Afterwards, `wake_at` must return a later time, or None.
         """
+
+    def _txraft_has_delays(self) -> bool:
+        """Return whether a built-in part has a deadline in `elapsed` that `wake_at` doesn't show."""
+        return False
 
     def check(self) -> None:
         """
@@ -497,17 +500,17 @@ def _build(machine: Any, is_part: bool) -> Machine:
     return cast(Machine, made)
 
 
-class DeclaredType:
-    """A machine's class with its type arguments, or None. Unlike some annotations, this can be copied and pickled."""
+class Unsaved:
+    """Holds any value in a machine's `vars`, such as an annotation. A copy shares the value, and a pickle has None."""
 
-    def __init__(self, kind: Any = None) -> None:
-        self.kind = kind
+    def __init__(self, value: Any = None) -> None:
+        self.value = value
 
-    def __deepcopy__(self, memo: object) -> DeclaredType:
+    def __deepcopy__(self, memo: object) -> Unsaved:
         return self
 
     def __reduce__(self) -> tuple[type, tuple[()]]:
-        return DeclaredType, ()
+        return Unsaved, ()
 
 
 def _record_types(made: Machine, kind: Any, is_complete: bool = True) -> None:
@@ -517,7 +520,7 @@ def _record_types(made: Machine, kind: Any, is_complete: bool = True) -> None:
     :param is_complete: False for a plain object of a generic class, whose type arguments only a type checker may know.
     """
     if extends_builtin_part(type(made)) and (is_complete or not getattr(kind, "__parameters__", ())):
-        vars(made)[DECLARED_TYPE] = DeclaredType(kind)
+        vars(made)[DECLARED_TYPE] = Unsaved(kind)
     for name, inner in part_types(kind).items():
         _record_types(vars(made)[name], inner, is_complete)
 
@@ -540,7 +543,7 @@ def _fill(made: Machine, machine: Any, is_part: bool) -> None:
             if initial is not None and "random" in RUNNING.scope.shared:
                 from txraft.typed.model.redrawing import redraw
 
-                redraw(part, initial, kind)
+                redraw(part, kind)
             vars(made)[_HAS_DRAWN] = True
         for each in ENTRY_ATTRIBUTES:
             vars(part).pop(each, None)

@@ -10,21 +10,21 @@ from __future__ import annotations
 import copy
 from typing import Any
 
-from txraft.typed.model.machine import ARGUMENTS, Machine, attributes_of, part_types
+from txraft.typed.model.machine import ARGUMENTS, Machine, Unsaved, attributes_of, part_types
 from txraft.typed.model.scope import Scope, entered
 from txraft.typed.values.encoding import Codec
 
 
-def redraw(part: Machine, initial: Machine, kind: Any) -> None:
+def redraw(part: Machine, kind: Any) -> None:
     """
-    Give `part`, a copy of `initial`, the values that its `__init__` draws in the running `Scope`.
+    Give the copy `part` the values that its `__init__` draws in the running `Scope`.
 
     An attribute that the user's code changed after `__init__` stays as it is. `kind` is the part's annotation.
     """
-    args, kwargs = ARGUMENTS.get(id(initial), ((), {}))
+    args, kwargs = vars(part).get(ARGUMENTS, Unsaved()).value or ((), {})
     with entered(Scope()):
-        public = type(initial)(*args, **kwargs)
-    _replace_unchanged(part, public, type(initial)(*args, **kwargs), kind)
+        public = type(part)(*args, **kwargs)
+    _replace_unchanged(part, public, type(part)(*args, **kwargs), kind)
 
 
 def _replace_unchanged(part: Machine, before: Machine, after: Machine, kind: Any) -> None:

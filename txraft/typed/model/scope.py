@@ -22,12 +22,13 @@ class Scope(NamedTuple):
     The surroundings of the code that a thread is running. The defaults apply outside of any replica.
 
     :ivar level: the feature level that the cluster has logged.
-    :ivar shared: those of `now`, `elapsed` and `random` that all other machines read from `source`.
+    :ivar shared: those of `now`, `elapsed` and `random` that all machines except `machine` read from `source`.
     """
 
     level: int = CURRENT
     shared: tuple[str, ...] = ()
     source: object = None
+    machine: object = None
 
 
 class _Running(threading.local):

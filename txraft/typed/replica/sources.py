@@ -8,7 +8,7 @@ Where a replica's `now`, `elapsed` and `random` come from.
 | operator's SQL ("local")           |                    |                                                    |
 | `__init__`, for an upgrade entry   | 0                  | the operating system                               |
 
-A copy of the machine draws from the generator of the code that uses it; see `txraft.typed.model.scope`.
+A copy of the machine gets its random numbers from the code that uses it; see `txraft.typed.model.scope`.
 
 Only a node provides the present, and only a real server provides entropy. Without them, as in `InMemory` and `raftctl
 simulate`, local code sees the last entry's values, and the cluster has no secret. So those runs can be repeated.
@@ -21,7 +21,7 @@ from collections.abc import Callable
 from random import Random
 
 from txraft.core.levels import Feature
-from txraft.typed.model.machine import ENTRY_ATTRIBUTES, Machine
+from txraft.typed.model.machine import ENTRY_ATTRIBUTES, Machine, seed_of
 from txraft.typed.model.scope import Scope
 from txraft.typed.versions.schemas import ActiveVersion
 
@@ -35,7 +35,7 @@ class Sources:
     :ivar base: the position of the last entry that advanced the clocks, as `(index, time_ms, elapsed_ms)`.
     :ivar secret: the cluster's `ActiveVersion.secret`.
     :ivar present: see `MachineExtras.use_present`. `entropy` is that of `MachineExtras.use_entropy`.
-    :ivar scope: the scope of replicated code. `local_scope` is that of local code.
+    :ivar scope: the scope of commands. `timer_scope` is that of timers, and `local_scope` that of local code.
     :ivar was_read: whether local code has read a value, which the machine has then cached.
     """
 
@@ -44,14 +44,16 @@ class Sources:
         self.secret = b""
         self.present: Callable[[], tuple[int, int]] | None = None
         self.entropy: Callable[[int], bytes] | None = None
-        self.scope = self.local_scope = Scope()
+        self.scope = self.timer_scope = self.local_scope = Scope()
         self.was_read = False
 
     def follow(self, machine: Machine, active: ActiveVersion | None) -> None:
         """Adopt the machine that now holds the state, and the secret and the level of the cluster's active version."""
         self.secret, level = (active.secret, active.level) if active else (b"", 0)
-        self.scope = Scope(level, ("random",) if level >= Feature.SHARED_RANDOM else (), machine)
-        self.local_scope = Scope(level, ENTRY_ATTRIBUTES, machine)
+        shared = ("random",) if level >= Feature.SHARED_RANDOM else ()
+        self.scope = Scope(level, shared, _Others(self, machine, "others"), machine)
+        self.timer_scope = Scope(level, shared, _Others(self, machine, "others wake"), machine)
+        self.local_scope = Scope(level, ENTRY_ATTRIBUTES, machine, machine)
 
     def initial_random(self) -> Random | None:
         """Return a generator for initial values that only this server computes, or None if it has no entropy."""
@@ -68,3 +70,23 @@ class Sources:
             self.was_read = True
             return Random(self.entropy(SECRET_BYTES))
         return Random(hmac.digest(self.secret, seed.encode(), "sha256") if self.secret else seed)
+
+
+class _Others:
+    """
+    The generator that all other machine objects share during one command, or during the timers of one entry.
+
+    It isn't the machine's own, because an object that is built only once, as by an import in a command, would then
+    change the command's values on only some servers.
+    """
+
+    def __init__(self, sources: Sources, machine: Machine, purpose: str) -> None:
+        self._sources, self._machine, self._purpose = sources, machine, purpose
+        self._last: tuple[str, Random] | None = None
+
+    @property
+    def random(self) -> Random:
+        seed = f"{self._purpose} {seed_of(self._machine)}"
+        if self._last is None or self._last[0] != seed:
+            self._last = seed, self._sources.random(seed)
+        return self._last[1]

@@ -356,7 +356,8 @@ class Attempt:
             # `new` gets the same sequence from its replica.
             old.random = random(seed)
             return Scope(level)
-        kind = self._migration.new
+        # Without a cluster, as in `raftctl import`, all migrations have the position of the last command.
+        kind, seed = self._migration.new, f"migration {self._active.schema.version} {seed}"
         set_state(new, state_of(make(kind, random(f"init {seed}")), kind))
         clear_entry_cache(new)
         return drawing_from(random(seed))._replace(level=level)
