@@ -99,3 +99,8 @@ def test_a_later_query_at_another_server_is_no_copy(logs, shown, monkeypatch, so
     for name in ("n1", "n2"):
         logs.add(name, event(source, "warn", "no such account"))
     assert len(shown) == count
+
+
+def test_other_accounts_cant_read_a_log_file(tmp_path):
+    ServerLogs({"n1": str(tmp_path / "n1")}, print).add("n1", "a traceback with data")
+    assert (tmp_path / "n1").stat().st_mode & 0o777 == 0o600

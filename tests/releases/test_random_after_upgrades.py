@@ -1,4 +1,4 @@
-"""`self.random` gets secret seeds at the upgrades from the releases 0.13 and 0.14, and earlier entries keep their values."""
+"""`self.random` gets secret seeds at the upgrades from 0.13 and 0.14, and earlier entries keep their values."""
 
 import json
 from random import Random

@@ -358,6 +358,16 @@ plugin = Plugin()
 
 
 @pytest.mark.process
+def test_check_config_finds_a_plugins_tcp_server_for_other_machines(server: Server) -> None:
+    source = OPEN_PLUGIN.replace("strports import service", "internet import TCPServer")
+    source = source.replace("""service(f"tcp:{options['open_port']}:interface=0.0.0.0",""", "TCPServer(8901,")
+    (server.directory / "open_plugin.py").write_text(source)
+    (server.directory / "raft.conf").write_text("servers=127.0.0.1\nstate_machine=open_plugin:plugin\n")
+    done = run([*TWISTD, "raftcore", "--config", "raft.conf", "--check-config"], server.directory)
+    assert done.returncode == 1 and "state_machine: other hosts can connect to 0.0.0.0:8901" in done.stderr
+
+
+@pytest.mark.process
 def test_a_port_that_a_plugin_opens_for_other_machines_needs_encryption(server: Server) -> None:
     """The plugin has declared no address, so nothing can be said before the port is open."""
     (server.directory / "open_plugin.py").write_text(OPEN_PLUGIN)

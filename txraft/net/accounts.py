@@ -15,12 +15,13 @@ from collections.abc import Callable
 from contextlib import suppress
 from typing import Any
 
-from twisted.internet.interfaces import IAddress, IProtocolFactory
+from twisted.internet.interfaces import IAddress, ILoggingContext, IProtocolFactory
 from twisted.internet.protocol import Protocol
 from twisted.logger import Logger, LogLevel
 from twisted.protocols.policies import WrappingFactory
 
 from txraft.net.addresses import is_loopback
+from txraft.util import development
 from txraft.util.system import pwd
 
 # See sock_diag(7). Python has no names for these numbers.
@@ -113,7 +114,7 @@ class OwnAccountOnly(WrappingFactory):
 
     def _connect(self, addr: Any, transport: Any) -> None:
         own, protocol = transport.getHost(), None
-        # A Unix socket has no host. Its file's permissions protect it.
+        # A Unix socket has no host. The plugin chooses its file's permissions.
         uid = peer_uid(transport.getHandle(), (addr.host, addr.port)) if is_loopback(getattr(own, "host", "")) else 0
         # Read our uid each time, because `twistd --uid` changes it after the ports have opened.
         if uid not in (0, os.geteuid()):
@@ -130,7 +131,8 @@ class OwnAccountOnly(WrappingFactory):
         if protocol is not None:
             transport.protocol = protocol
             # Twisted's legacy log names the protocol in each line.
-            transport.logstr = transport.logstr.replace("Protocol", type(protocol).__name__, 1)
+            name = protocol.logPrefix() if ILoggingContext.providedBy(protocol) else type(protocol).__name__
+            transport.logstr = transport.logstr.replace("Protocol", name, 1)
             protocol.makeConnection(transport)
 
     def _refuse(self, uid: int | None, port: int) -> str:
@@ -140,9 +142,10 @@ class OwnAccountOnly(WrappingFactory):
             advice = f"Run as {own}, or {self._remedy}"
             if uid is None:
                 advice = "Keep the connection open until the server has answered, and connect from this host"
+            setting = "pass --set" if development.is_on else "set"
             self._refusals[uid] = text = (
                 f"{who} may not use port {port}, which serves only the server's account and root. {advice}. "
-                "To admit everybody, set accept_no_tls=yes"
+                f"To admit everybody, {setting} accept_no_tls=yes"
             )
             # A health check that only connects and closes is routine.
             _log.emit(LogLevel.info if uid is None else LogLevel.warn, "refused a caller: {text}", text=text)

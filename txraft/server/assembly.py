@@ -300,25 +300,30 @@ def _hosts(config: Config, machine: str, front_end: Any) -> list[tuple[str, str]
         ("manhole_ssh_bind_ip", config.manhole_ssh_bind_ip, config.manhole_ssh_port),
     ]
     found = [(key, host) for key, host, port in keyed if host and port is not None]
-    own_key = f"{machine}_interface" if f"{machine}_interface" in config.places else "state_machine"
-    found += [(own_key, host) for host in _hosts_of(front_end)]
+    found += [(_interface_key(config, machine), host) for host, _ in _addresses_of(front_end)]
     return [(f"{config.places[key]}: {key}" if key in config.places else key, host) for key, host in found]
 
 
-def _hosts_of(service: Any) -> Iterator[str]:
+def _interface_key(config: Config, machine: str) -> str:
+    """Return the key to blame for the address of a plugin's port."""
+    return key if (key := f"{machine}_interface") in config.places else "state_machine"
+
+
+def _addresses_of(service: Any) -> Iterator[tuple[str, int]]:
     """
     Yield the addresses on which a plugin's service and its children will listen, as far as they can be determined.
     """
     # This module is slow to load, so don't import it. A plugin with such a service has already done so.
     internet = sys.modules.get("twisted.application.internet")
     if hasattr(service, "listens_on"):
-        yield service.listens_on[0]
+        yield service.listens_on
     elif internet is not None and isinstance(service, internet.TCPServer):
-        # The arguments are those of `listenTCP`: port, factory, backlog, interface.
-        yield from service.args[3:4] or [service.kwargs.get("interface", "")]
+        # The arguments are those of `listenTCP`.
+        arguments = dict(zip(("port", "factory", "backlog", "interface"), service.args, strict=False)) | service.kwargs
+        yield arguments.get("interface", ""), arguments.get("port", 0)
     if isinstance(service, MultiService):
         for child in service:
-            yield from _hosts_of(child)
+            yield from _addresses_of(child)
 
 
 def make_operations(
@@ -437,6 +442,10 @@ def make_front_end(
     for port_key, address in ports:
         check_client_port(config, port_key, *address)
         plain.check(f"{plugin.name}_interface", *address)
+    # Check these now, so that `--check-config` fails too. A host name is checked once its port is open.
+    for interface, number in _addresses_of(service):
+        if not interface or is_ip_address(interface):
+            plain.check(_interface_key(config, plugin.name), interface or "0.0.0.0", number)
     return (service, *ports[0]) if ports else (service, key, None)
 
 

@@ -122,7 +122,7 @@ async def _list(client: AdminClient, screen: Screen) -> int:
 
 def _lines(answer: Answer) -> list[str]:
     if not answer["users"]:
-        return ["There are no users, so every client can do everything."]
+        return ["There are no users, so every client that a server admits can do everything."]
     rows = [
         (
             user["name"],
