@@ -21,6 +21,7 @@ import importlib
 import json
 import pathlib
 import shutil
+import sys
 
 import pytest
 
@@ -63,21 +64,25 @@ def test_a_backup_is_loaded_as_an_object(tmp_path):
 # -- real servers
 
 
-def serve(directory, stack, machine):
+TWISTD_IN_1970 = [sys.executable, "-c", "import time, twisted.scripts.twistd as it; time.time_ns = int; it.run()"]
+"""With the real date, the outage since the files were written would count, and their keys would have expired."""
+
+
+def serve(directory, stack, machine, twistd=TWISTD):
     """Start a server. Return its address for clients, and its `api_port`."""
     ports = dict(zip(["rpc_port", "http_server_port", "client_port", "api_port"], free_ports(4), strict=True))
     settings = {"server_id": "127.0.0.1:9341", "data_dir": "data", "state_machine": machine, **ports}
     (directory / "raft.conf").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
     for module in DATA.glob("*.py"):
         shutil.copy(module, directory)
-    stack.enter_context(started([*TWISTD, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], directory))
+    stack.enter_context(started([*twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], directory))
     return f"127.0.0.1:{ports['client_port']}", ports["api_port"]
 
 
 @pytest.mark.long
 def test_a_server_has_the_rows_the_jobs_and_the_keys_and_then_follows_the_new_rules(tmp_path, stack):
     unpack(DATA / "yard.tar.xz", tmp_path)
-    address, api_port = serve(tmp_path, stack, "yard:Yard")
+    address, api_port = serve(tmp_path, stack, "yard:Yard", TWISTD_IN_1970)
     machine = stack.enter_context(connect(module_of("yard").Yard, address, timeout=DEADLINE_S))
     assert machine.contents() == FACTS["yard"]["contents"]
     for key, order, status, answer in FACTS["yard"]["keys"]:

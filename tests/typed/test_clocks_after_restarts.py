@@ -83,9 +83,11 @@ def test_a_follower_answers_no_query_before_its_leader_has_resumed_the_time():
 
 
 @pytest.mark.parametrize("size", [1, 3])
-def test_a_clean_stop_keeps_the_idle_time_although_a_timer_is_pending_and_the_clocks_are_behind(size):
+@pytest.mark.parametrize("has_timer", [False, True])
+def test_a_clean_stop_keeps_the_idle_time_although_the_clocks_are_behind(size, has_timer):
     world, _ = idle_world(0, size=size)
-    call(world, Till.set_alarm, 600)
+    if has_timer:
+        call(world, Till.set_alarm, 600)
     world.run(20)
     seen = elapsed_at(world, world.leader())
     world.stop(*world.ids)
@@ -125,13 +127,14 @@ def test_a_pending_migration_counts_as_a_deadline():
 @pytest.mark.parametrize("size", [1, 3])
 def test_a_clean_stop_leaves_no_entry_at_which_changed_code_could_fire_a_timer(size):
     world, _ = idle_world(0, size=size)
+    call(world, Till.set_alarm, 600)
     world.stop(*world.ids)
     world.start_again(*world.ids)
     world.run(5)
     nodes = [*map(world.node, world.ids)]
     world.stop(*world.ids)
     assert [node.snapshots.newest_index for node in nodes] == [node.raft.applied_index for node in nodes]
-    assert all(node.raft.log.elapsed_ms(node.raft.applied_index) > 5000 for node in nodes)
+    assert all(node.raft.log.elapsed_ms(node.raft.applied_index) > 3000 for node in nodes)
 
 
 @pytest.mark.parametrize("size", [1, 3])

@@ -93,8 +93,8 @@ class Clocks:
         if raft is None or not isinstance(raft.role, Leader) or raft.holds.time:
             return
         if self._extras.clock_base is not None and raft.elapsed_ms > raft.log.last_elapsed_ms:
-            # Changed code may have a timer that is due at this entry. The stop saves a no-op, so it isn't replayed.
-            raft.role.append_time(EntryKind.NOOP if self._extras.has_wake else EntryKind.CHECK)
+            # With changed code, a pending timer may be due at this entry. The stop saves a no-op, so it isn't replayed.
+            raft.role.append_time(EntryKind.NOOP if self._extras.has_timer else EntryKind.CHECK)
             self._server.arm_flush()
 
     def _correct_base(self, leader: Leader) -> bool:
