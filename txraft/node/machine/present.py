@@ -50,7 +50,7 @@ class Clocks:
         self._has_correct_base = False
 
     def read(self) -> tuple[int, int]:
-        """Return a query's time of day and elapsed time. Neither is earlier than in a previous call."""
+        """Return a query's time of day and elapsed time. Neither goes back, except as `MAX_AHEAD_MS` describes."""
         raft = self._server.raft
         time_ms, elapsed_ms = present(raft, *(self._extras.clock_base or (0, 0)), self._floor_ms)
         if raft is not None and 0 < raft.elapsed_ms < self._seen_elapsed_ms - MAX_AHEAD_MS:
@@ -70,10 +70,11 @@ class Clocks:
 
     def resume(self, raft: Raft) -> None:
         """
-        On a leader whose `Raft.elapsed_ms` is unknown, continue it from the log, plus the time of day that has passed.
+        On a leader whose `Raft.elapsed_ms` is unknown, continue the elapsed time from the last entry.
 
-        Call this before commands are appended and before reads are answered. Only a typed class gets that addition, and
-        it requires the state, so the elapsed time stays unknown until this server has applied its log and may use it.
+        A typed class without pending deadlines also gets the time of day that has passed since that entry. Only the
+        state shows the deadlines, so this does nothing for a typed class until the server serves its applied log.
+        Call this before commands are appended and before reads are answered.
         """
         server = self._server
         if not isinstance(raft.role, Leader):

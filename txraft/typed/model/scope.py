@@ -36,7 +36,7 @@ class _Running(threading.local):
 
 
 RUNNING = _Running()
-"""Has each thread's `scope`."""
+"""`RUNNING.scope` is the `Scope` of the code that the current thread is running."""
 
 
 def drawing_from(generator: Random | None) -> Scope:
