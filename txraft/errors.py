@@ -11,7 +11,7 @@ These are the main kinds:
 
 from __future__ import annotations
 
-from typing import Any
+from typing import Any, Literal
 
 REMOVED = "this server was removed from the cluster"
 
@@ -298,7 +298,15 @@ class DatabaseError(TxraftError):
 
 
 class ConstraintError(DatabaseError):
-    """A statement would break a constraint, such as UNIQUE or CHECK. The message names it."""
+    """
+    A statement would break a constraint, such as UNIQUE or CHECK. The message names it.
+
+    :ivar kind: `"unique"` (also for a primary key), `"check"`, `"not_null"`, `"foreign_key"`, `"type"` (in a STRICT
+        table), `"trigger"` (for its RAISE) or `"other"`. A client gets None from a server with txraft 0.14.
+    """
+
+    # There is no default, because a command that runs beside release 0.14 must not find the attribute.
+    kind: Literal["unique", "check", "not_null", "foreign_key", "type", "trigger", "other"] | None
 
 
 class InvalidStatement(DatabaseError):

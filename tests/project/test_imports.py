@@ -61,11 +61,11 @@ RULES = {
     "typed.calls.wire": "errors formats.framing",
     "api": "errors frontend net.http_heads net.origins sessions.idempotency typed util.presence",
     "parts": "Machine before_sending command helper on_leader query client.Remote errors util.exports",
-    "parts.database": "Machine errors typed.versions.scripts util.breakpoints util.space util.system",
+    "parts.database": "Machine errors typed.calls.withheld typed.versions.scripts util.breakpoints util.space util.system",
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.database.sums": "errors machine_extras parts.database",
-    "parts.database.values": "errors parts.database.revision_rules typed.values util.fields",
+    "parts.database.values": "errors parts.database.revision_rules typed.calls.withheld typed.values util.fields",
     "parts.jobs": "Machine command helper query client.Remote core.levels errors parts typed.calls.narrowing "
     "typed.calls.round_trip typed.calls.untyped typed.model.hooks typed.model.machine typed.model.parts "
     "typed.model.revisions typed.values.encoding typed.values.records util.fields",

@@ -74,6 +74,16 @@ The pragmas that can be read as tables.
 JOIN or USING.
 """
 _WRITES = (apsw.SQLITE_INSERT, apsw.SQLITE_UPDATE, apsw.SQLITE_DELETE)
+_CONSTRAINT_KINDS = {
+    apsw.SQLITE_CONSTRAINT_UNIQUE: "unique",
+    apsw.SQLITE_CONSTRAINT_PRIMARYKEY: "unique",
+    apsw.SQLITE_CONSTRAINT_ROWID: "unique",
+    apsw.SQLITE_CONSTRAINT_CHECK: "check",
+    apsw.SQLITE_CONSTRAINT_NOTNULL: "not_null",
+    apsw.SQLITE_CONSTRAINT_FOREIGNKEY: "foreign_key",
+    apsw.SQLITE_CONSTRAINT_DATATYPE: "type",
+    apsw.SQLITE_CONSTRAINT_TRIGGER: "trigger",
+}
 _numbers = itertools.count()
 
 
@@ -362,13 +372,15 @@ class Connection:
         if self._files.is_in_memory and _is_out_of_memory(error):
             return MemoryError()
         if isinstance(error, apsw.ConstraintError):
-            return ConstraintError(str(error))
+            # SQLite implements a foreign key's RESTRICT as a trigger, so only its message identifies that case.
+            is_of_key = str(error) == "FOREIGN KEY constraint failed"
+            kind = "foreign_key" if is_of_key else _CONSTRAINT_KINDS.get(getattr(error, "extendedresult", 0), "other")
+            return violation(kind, str(error))
         if isinstance(error, apsw.FullError):
             # AUTOINCREMENT has run out of ids; a full disk would arrive as `DatabaseFailed`. Even a row that OR IGNORE
             # skips uses an id.
-            return ConstraintError(
-                f"AUTOINCREMENT has no id left; pass an id, or replace the table in a migration, in `{shown(self.sql)}`"
-            )
+            why = "AUTOINCREMENT has no id left; pass an id, or replace the table in a migration"
+            return violation("other", f"{why}, in `{shown(self.sql)}`")
         if isinstance(error, apsw.InterruptError):
             return Interrupted()
         if isinstance(error, KeyError):
@@ -496,6 +508,13 @@ class Connection:
         """
         statement = self.checked.get(self.sql)
         return self._fixed if statement is None or statement.writes else []
+
+
+def violation(kind: Any, message: str) -> ConstraintError:
+    """Return the error for a violated constraint. See `ConstraintError.kind`."""
+    error = ConstraintError(message)
+    error.kind = kind
+    return error
 
 
 def _is_out_of_memory(error: BaseException | None) -> bool:

@@ -3,7 +3,7 @@ Schema changes that need no migration.
 
 Each server makes these changes at the entry that activates the new version. A committed entry must succeed, so only
 changes that can't fail on any existing row are allowed. `plan` proves that from the two schemas alone, before a server
-starts with the new class.
+starts with the new class. A migration may leave the same additions to txraft; see `left_out`.
 
 Changing only the case of a column's name doesn't count as a schema change. The table keeps the old spelling, so a
 query's `into` still matches that spelling against the record's fields.
@@ -13,7 +13,7 @@ from __future__ import annotations
 
 import contextlib
 import functools
-from collections.abc import Iterator, Mapping
+from collections.abc import Iterator, Mapping, Set
 from typing import NamedTuple
 
 from txraft.errors import DatabaseError, DatabaseFailed
@@ -25,6 +25,9 @@ from txraft.parts.database.tokens import canonical, listed, lower, quoted, words
 
 _RULES = {"check": "CHECK", "references": "REFERENCES", "as": "a generated value"}
 """The clauses that a new column must not have: a description for error messages, by SQL keyword."""
+
+Columns = dict[str, set[str]]
+"""The names of each table's columns, by the table's name. All are in lower case."""
 
 
 class Plan(NamedTuple):
@@ -100,10 +103,43 @@ def elements(text: str) -> frozenset[str]:
     """
     with _empty(text) as connection:
         found = {name if name.startswith("table ") else sql for name, sql in schema.objects(connection).items()}
-        for table in (name for kind, name in _objects(connection) if kind == "table"):
-            columns = connection.own(f"PRAGMA table_xinfo({quoted(table)})")
-            found |= {f"column {table}.{lower(row[1])}" for row in columns}
+        found |= {f"column {table}.{name}" for table, names in columns_of(connection).items() for name in names}
     return frozenset(found)
+
+
+def columns_of(connection: Connection) -> Columns:
+    """Return the tables and columns that a database has."""
+    tables = (name for kind, name in _objects(connection) if kind == "table")
+    return {each: {lower(row[1]) for row in connection.own(f"PRAGMA table_xinfo({quoted(each)})")} for each in tables}
+
+
+def left_out(connection: Connection, new: str, old: Columns) -> tuple[str, ...]:
+    """
+    Return the statements that complete a migration to the schema `new`. Replays rely on the result.
+
+    Return none unless only simple additions are missing. Any other difference may be a forgotten conversion, such as
+    a renamed column that still has its old name. `old` has the columns from before the migration.
+    """
+    with _empty(new) as after:
+        has, wants = columns_of(connection), columns_of(after)
+    of_tables = [(old[name], has[name], wants[name]) for name in old.keys() & has.keys() & wants.keys()]
+    if any(_may_be_lost(*each) for each in [(old.keys(), has.keys(), wants.keys()), *of_tables]):
+        return ()
+    # Unlike `plan`, never drop an index, since an operator's script may have created it.
+    if any(name.startswith("index ") for name, _ in schema.objects(connection).items() - schema.declared(new).items()):
+        return ()
+    try:
+        found = plan(schema.text_of(connection), new)
+    except DatabaseError:
+        # The tables are no valid schema yet, as when a foreign key refers to a missing table.
+        return ()
+    return () if found.obstacles else found.statements
+
+
+def _may_be_lost(had: Set[str], has: Set[str], wants: Set[str]) -> bool:
+    """Return whether a missing table or column may be meant to hold the data of one that the migration has dropped."""
+    missing = wants - has
+    return bool(missing) and (len(has) < len(had) or not missing.isdisjoint(had))
 
 
 def extend(connection: Connection, found: Plan) -> None:

@@ -27,6 +27,9 @@ class Rules:
         self.has_sums = revision >= 9  # A table's digest is the sum of its rows' hashes; see `sums`.
 
         self.refuses_decimals = revision >= 13  # No parameter is a `Decimal`, and `into` makes none from a float.
+        self.converts_arrays = revision >= 13  # `into` accepts a named tuple, and a struct with `array_like`.
+        self.shows_details = revision >= 13  # A command sees an error's attributes, such as `ConstraintError.kind`.
+        self.completes_migrations = revision >= 13  # A migration may leave out simple additions; see `extending`.
 
 
 rules_of = functools.cache(Rules)

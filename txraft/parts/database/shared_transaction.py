@@ -5,9 +5,9 @@ Only `SharedTransaction` may end the transaction: `Connection.check` rejects ROL
 never interrupted. If the transaction ends anyway, this server stops.
 """
 
-from txraft.errors import ConstraintError, DatabaseError
+from txraft.errors import DatabaseError
 from txraft.parts.database import schema
-from txraft.parts.database.connection import CACHE_KIB, Connection
+from txraft.parts.database.connection import CACHE_KIB, Connection, violation
 from txraft.parts.database.engine import apsw
 from txraft.parts.database.pages import PAGE_BYTES, MemoryFile
 
@@ -90,7 +90,7 @@ class SharedTransaction:
                 and connection.has_foreign_key_violations
                 and not self._had_key_violations[self.savepoints]
             ):
-                raise ConstraintError("FOREIGN KEY constraint failed at the end of the command")
+                raise violation("foreign_key", "FOREIGN KEY constraint failed at the end of the command")
             must_count = self._has_deferred_keys or len(connection.pages.places) >= self._safe_pages
             used = self.require_space(connection) if must_count else 0
             if self.savepoints == 1:

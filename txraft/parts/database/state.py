@@ -3,12 +3,13 @@
 from __future__ import annotations
 
 from collections.abc import Iterable, Sequence
-from typing import TYPE_CHECKING, Any, TypeVar, overload
+from typing import TYPE_CHECKING, Any, TypeVar, cast, overload
 
 from txraft import Machine
-from txraft.errors import InvalidStatement
+from txraft.errors import DatabaseError, InvalidStatement
 from txraft.parts.database.revision_rules import rules_of
 from txraft.parts.database.values import converted
+from txraft.typed.calls.withheld import withhold
 
 if TYPE_CHECKING:
     from txraft.parts.database.store import Store
@@ -54,20 +55,28 @@ class Database(Machine):
 
         :param parameters: a tuple for `?`, or a dict for `:name`. Dates, times and UUIDs are converted to text, and
             enum members to their values. A `Decimal` is refused, so pass whole cents.
-        :param into: a dataclass, an attrs class or a struct. Each row is converted to an instance of it, with columns
-            matched to fields by name. A `Decimal` field accepts a text or an integer, but not a float.
-        :raises ConstraintError: the statement would violate a constraint.
+        :param into: a dataclass, an attrs class, a struct or a named tuple. Each row is converted to an instance of it,
+            with columns matched to fields by name. A `Decimal` field accepts a text or an integer, but not a float.
+        :raises ConstraintError: the statement would violate a constraint. Its `kind` says which kind.
         :raises InvalidStatement: the SQL or a parameter is invalid, or not allowed here.
         :raises DatabaseError: the statement has failed for another reason, or a query has taken too long.
         """
         if type(sql) is not str or type(parameters) is not tuple:
             sql, parameters = _plain(sql, parameters)
-        undo = self._txraft_undo
-        if undo.depth:
-            rows, statement = self.__dict__["txraft store"].execute(sql, parameters)
-        else:
-            rows, statement = self._outside(sql, parameters)
-        return rows if into is None else converted(rows, statement.columns, into, rules_of(self._txraft_revision))
+        undo: Any = self._txraft_undo
+        try:
+            if undo.depth and undo.direct is None:
+                rows, statement = self.__dict__["txraft store"].execute(sql, parameters)
+            else:
+                rows, statement = self._outside(sql, parameters)
+            if into is None:
+                return cast("list[Any]", rows)
+            rules = rules_of(self._txraft_revision)
+            return converted(rows, statement.columns, into, rules, rules.converts_arrays or not undo.is_replicated)
+        except DatabaseError as error:
+            if not rules_of(self._txraft_revision).shows_details and undo.is_replicated:
+                withhold(error)
+            raise
 
     def executemany(self, sql: str, parameters: Iterable[Sequence[object] | dict[str, Any]]) -> None:
         """Run one statement for each tuple or dict of parameters. See `execute`."""
@@ -77,7 +86,7 @@ class Database(Machine):
             self.execute(sql, each)
 
     def _outside(self, sql: str, parameters: Any) -> Any:
-        """Run a statement while no command is running. In a test without a server, it runs as its own transaction."""
+        """Run a statement that may be outside of any command. In a test, it then runs as its own transaction."""
         store = vars(self).get("txraft store")
         if store is None:
             raise TypeError("a Database works only as a part; write `db: Database = Database(...)` in a Machine")

@@ -67,6 +67,7 @@ class Store:
         self._sums = Sums()
         self._timer = QueryTimer()
         self._counters = Counters()
+        self._old_columns: extending.Columns = {}  # What the tables had before the running migration.
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Store:
         if self._depth or self._is_migrating:
@@ -285,6 +286,10 @@ class Store:
             with self._guarded():
                 self._transaction.limit(self.connection, self.max_bytes)
 
+    @property
+    def changed_rows(self) -> int:
+        return self.connection.raw.total_changes()
+
     def sizes(self) -> dict[str, float]:
         """
         Return the used `bytes`, the limit `max_bytes` and, outside of a command, the file size `file_bytes`.
@@ -439,6 +444,7 @@ class Store:
         connection = self._connection = Connection(old.pages.copy_to(file, alive) if old else Pages(file), self._part)
         if old is None:
             schema.create(connection, text)
+        self._old_columns = extending.columns_of(connection)
         # With foreign keys on, replacing a table would delete the rows that refer to it. They are checked at the end.
         connection.own("PRAGMA foreign_keys=OFF")
         connection.own("PRAGMA journal_mode=TRUNCATE")
@@ -454,6 +460,9 @@ class Store:
         if not connection.raw.in_transaction:
             raise ValueError("an error that the migration has caught has undone all statements before it")
         connection.is_late = show_life
+        if connection.rules.completes_migrations:
+            for sql in extending.left_out(connection, text, self._old_columns):
+                self.execute(sql, ())
         schema.require_migrated(connection, text)
         connection.own("COMMIT")
         self._is_migrating = False

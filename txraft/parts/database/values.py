@@ -8,7 +8,7 @@ import functools
 import struct
 from collections.abc import Sequence
 from decimal import Decimal
-from typing import Any, NamedTuple
+from typing import Any, NamedTuple, NotRequired, TypedDict, cast
 from uuid import UUID
 
 import msgspec
@@ -16,8 +16,10 @@ from msgspec import inspect as kinds
 
 from txraft.errors import DatabaseError, InvalidStatement
 from txraft.parts.database.revision_rules import Rules
+from txraft.typed.calls.withheld import NEEDS_VERSION
 from txraft.typed.values.encoding import type_info
 from txraft.typed.values.generics import class_of
+from txraft.typed.values.records import ROW, family_of, field_types
 from txraft.typed.values.stand_ins import Source, convert, has_attrs
 from txraft.util.fields import fields_of
 
@@ -105,15 +107,20 @@ def _stored(number: int, value: object) -> Any:
 # -- rows
 
 
-def converted(rows: list[Any], columns: tuple[str, ...], into: Any, rules: Rules) -> list[Any]:
+def converted(rows: list[Any], columns: tuple[str, ...], into: Any, rules: Rules, may_be_array: bool) -> list[Any]:
     """
     Convert each row to an instance of `into`, matching columns to fields by name.
 
     Depending on `rules`, this rejects texts that msgspec would misread: it would decode a text as Base64 for a bytes
     field, and `null` in any letter case as None. It also rejects a float for a `Decimal`, since SQLite has rounded it.
+
+    :param may_be_array: whether `into` may be a named tuple, or a struct with `array_like`.
     """
     if len({*columns}) < len(columns):
         raise InvalidStatement(f"the columns {', '.join(columns)} don't have distinct names; use AS")
+    if may_be_array and rows and _is_array(into):
+        kind = class_of(into)
+        return [kind(**fields) for fields in converted(rows, columns, _by_name(into), rules, False)]
     is_of_attrs = rules.converts_all_attrs and bool(rows) and _has_attrs(into)
     if is_of_attrs:
         columns = _without_aliases(into, columns)
@@ -137,7 +144,27 @@ def converted(rows: list[Any], columns: tuple[str, ...], into: Any, rules: Rules
         return [msgspec.convert(dict(zip(columns, row, strict=True)), into, strict=False) for row in rows]
     except msgspec.ValidationError as error:
         name = getattr(into, "__name__", into)
-        raise DatabaseError(f"a row with the columns {', '.join(columns)} is no {name}: {error}") from None
+        problem = DatabaseError(f"a row with the columns {', '.join(columns)} is no {name}: {error}")
+        if _is_array(into):
+            problem.add_note(NEEDS_VERSION.format(f"`into={name}`"))
+        raise problem from None
+
+
+@functools.lru_cache(maxsize=1024)
+def _is_array(into: Any) -> bool:
+    """Return whether msgspec reads the fields of `into` by position: it is a named tuple, or an array-like struct."""
+    if not isinstance(kind := class_of(into), type):
+        return False
+    return family_of(kind) == ROW or (issubclass(kind, msgspec.Struct) and kind.__struct_config__.array_like)
+
+
+@functools.lru_cache(maxsize=1024)
+def _by_name(into: Any) -> Any:
+    """Return a `TypedDict` with the fields of a type that `_is_array`. A field with a default is optional."""
+    kind = class_of(into)
+    optional = {*getattr(kind, "_field_defaults", ()), *(each.name for each in fields_of(kind) if each.has_default)}
+    fields = {name: NotRequired[each] if name in optional else each for name, each in field_types(into).items()}
+    return cast(Any, TypedDict)(kind.__name__, fields)
 
 
 @functools.lru_cache(maxsize=1024)

@@ -7,6 +7,7 @@ import threading
 import time
 import warnings
 from collections.abc import Callable, Iterator
+from random import Random
 from typing import Any
 
 from txraft.client.stale_queries import require_not_stale
@@ -46,7 +47,12 @@ class Replica:
         self._listeners: list[Callable[[], object]] = []
         while (entry := self.typed.next_upgrade(max(Level), True)) is not None:
             self._apply(entry)
-        self._settle()
+        self._direct_random = Random("direct")
+        self._is_serving = False
+        if self.typed.transactions is not None:
+            self.typed.transactions.direct = self._run_direct
+        with self._serving():
+            self._settle()
 
     def seconds(self) -> float:
         """
@@ -71,8 +77,38 @@ class Replica:
             require_not_stale(method)
         if len(request) > self._max_bytes:
             return CommandTooLarge(len(request), "max_command_bytes", self._max_bytes)
-        with self.lock:
+        with self._serving():
             return self._command(request) if is_command else self._query(request, seen)
+
+    @contextlib.contextmanager
+    def _serving(self) -> Iterator[None]:
+        """Run the machine as a server does. Outside of this block, a test may use it like an ordinary object."""
+        with self.lock:
+            if self._is_serving or (transactions := self.typed.transactions) is None:
+                yield
+                return
+            transactions.serve()
+            self._is_serving = True
+            try:
+                yield
+            finally:
+                self._is_serving = False
+                transactions.serve(False)
+
+    def _run_direct(self, function: Callable[[], Any]) -> Any:
+        """Run a statement or a command that the test may have called on the machine. See `Transactions.direct`."""
+        transactions: Any = self.typed.transactions
+        with self.lock:
+            if transactions.is_managed:
+                return function()
+            # The last entry's generator would repeat that entry's values, such as a random key.
+            self.typed.machine.random = self._direct_random
+            changed_rows = transactions.store.changed_rows
+            result = transactions.run(function)
+            if transactions.store.changed_rows != changed_rows:
+                # Timers, `on_leader` methods and watches may depend on the new rows.
+                self.advance(0)
+            return result
 
     def _command(self, request: bytes) -> bytes | Exception:
         with self.checking_variables():
@@ -112,14 +148,14 @@ class Replica:
 
     def until_timer_ms(self) -> int | None:
         """Return the milliseconds until the machine's next timer fires, or None if it has no timer."""
-        with self.lock:
+        with self._serving():
             by_elapsed, by_day = self.typed.next_timer_ms, self.typed.next_time_ms
             dues = [by_elapsed, None if by_day is None else by_day - self._began_ms]
             return min((due - self._elapsed_ms for due in dues if due is not None), default=None)
 
     def advance(self, duration_ms: int) -> None:
         """Advance the elapsed time and the time of day in one jump, and run whatever is due at that point."""
-        with self.lock:
+        with self._serving():
             self._elapsed_ms += duration_ms
             self._leader_ms += PROPOSAL_RETRY_MS
             self._settle(has_moved=True)

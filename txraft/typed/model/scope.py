@@ -30,6 +30,11 @@ class Scope(NamedTuple):
     source: object = None
     machine: object = None
 
+    @property
+    def is_local(self) -> bool:
+        """Whether the code runs on only one server, as a query does. Only such code shares the server's present."""
+        return "now" in self.shared
+
 
 class _Running(threading.local):
     scope = Scope()

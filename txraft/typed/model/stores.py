@@ -26,6 +26,7 @@ from txraft.errors import DatabaseError, DatabaseFailed
 from txraft.machine_extras import TableSums
 from txraft.typed.model.machine import BUILTIN_PARTS, ENTRY_ATTRIBUTES, NEW_STORE, Machine, has_store, make
 from txraft.typed.model.parts import Part, layout_of, parts_in
+from txraft.typed.model.scope import RUNNING
 from txraft.typed.model.transactions import Nested, Undo
 from txraft.typed.values.encoding import parts_of
 from txraft.typed.values.generics import class_of
@@ -133,6 +134,10 @@ class Store(Nested, Protocol):
         The caller must have checked that `obstacles` reports nothing.
         """
 
+    @property
+    def changed_rows(self) -> int:
+        """A counter that increases whenever a statement changes a row."""
+
     def sizes(self) -> dict[str, float]:
         """Return size metrics for monitoring, such as "bytes". The dict is empty while the store is unusable."""
 
@@ -223,6 +228,8 @@ class Store(Nested, Protocol):
         """
         Finish a migration, and return the description of its rows that `adopt` needs.
 
+        This also makes the simple additions of the SQL schema `text` that the migration's method has left out.
+
         :raises ValueError: the tables don't match the SQL schema `text`.
         """
 
@@ -235,14 +242,27 @@ class Transactions(Undo):
     Makes the commands of a machine with a `Database` atomic: a rollback restores both its rows and its attributes.
 
     :ivar path: the path of the part that is the `Database`.
+    :ivar direct: if set, `run_unless_served` passes each call to this function instead. `InMemory` sets it, because a
+        test shares its machine with the clients' threads.
     """
 
-    __slots__ = ("_is_reading", "_is_served", "_parts", "path", "store")
+    __slots__ = ("_is_reading", "_is_served", "_parts", "direct", "path", "store")
 
     def __init__(self, parts: Mapping[str, Machine], path: str, store: Store) -> None:
         super().__init__([*map(vars, parts.values())], ENTRY_ATTRIBUTES, store)
         self._parts, self.path, self.store = parts, path, store
         self._is_served = self._is_reading = False
+        self.direct: Callable[[Callable[[], Any]], Any] | None = None
+
+    @property
+    def is_managed(self) -> bool:
+        """Whether a server runs this machine, or a command or query is running, so that no transaction may begin."""
+        return bool(self._is_served or self._is_reading or self.depth)
+
+    @property
+    def is_replicated(self) -> bool:
+        """Whether the running code must have the same outcome on all servers and in replays, unlike a query."""
+        return self._is_served and not RUNNING.scope.is_local
 
     def __deepcopy__(self, memo: dict[int, Any]) -> Transactions:
         other = memo[id(self)] = object.__new__(Transactions)
@@ -262,12 +282,10 @@ class Transactions(Undo):
         return result
 
     def run_unless_served(self, function: Callable[..., R], /, *arguments: Any, **keywords: Any) -> R:
-        """
-        Call a function in a new transaction, unless transactions are already managed elsewhere.
-
-        If a server runs this machine, or a command or query is already running, just call the function.
-        """
-        if self._is_served or self._is_reading or self.depth:
+        """Call a function in a new transaction. If the machine `is_managed`, just call the function."""
+        if self.direct is not None:
+            return cast(R, self.direct(functools.partial(function, *arguments, **keywords)))
+        if self.is_managed:
             return function(*arguments, **keywords)
         return self.run(function, *arguments, **keywords)
 
