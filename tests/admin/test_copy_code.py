@@ -233,15 +233,15 @@ async def test_data_that_needs_a_removed_migration_is_not_opened(project):
         load_backup(third, max(project.data_dir.glob("snapshots/*.snapshot")))
 
 
-def test_a_copy_inside_of_a_package_can_also_be_imported_from_beside_it(project):
+def test_a_wheel_project_gets_nothing_but_the_copy_inside_of_its_package(project, capsys):
     files = {"pyproject.toml": "[tool.ruff]", "shop/__init__.py": "from shop.bank import Bank", "shop/bank.py": bank()}
     project.load("shop.bank:Bank", files)
+    before = {*project.directory.iterdir()}
     assert main(["copy-code", "shop.bank:Bank"]) == 0
-    top = "import shop_v1\nfrom shop_v1.shop.bank import Bank as Old\nfrom shop import bank_v1"
-    project.write({"shop/bank.py": converting(2, top, "shop_v1.Bank", "old.total")})
-    for first_import in ("shop_v1:Bank", "shop.bank_v1:Bank", "shop.bank:Old"):
-        old, new = project.load(first_import), sys.modules["shop.bank"]
-        assert old is new.Old is new.shop_v1.Bank is new.shop_v1.shop.bank.Bank is new.bank_v1.Bank
+    assert {*project.directory.iterdir()} == before
+    assert "from shop import bank_v1" in capsys.readouterr().out
+    project.write({"shop/bank.py": converting(2, "from shop import bank_v1", "bank_v1.Bank", "old.total")})
+    assert project.load("shop.bank_v1:Bank") is sys.modules["shop.bank"].bank_v1.Bank
 
 
 def test_the_copy_of_an_installed_wheel_lands_in_the_package_of_its_project(project, tmp_path, monkeypatch, capsys):

@@ -56,20 +56,6 @@ for form in fingerprinted(operator.attrgetter(attribute)(importlib.import_module
 for other in others.split():
     importlib.import_module(other)
 """
-_ALIAS = """\
-import sys
-
-# The package's `__init__.py` may import this module again, and must not find it half done.
-_alias = sys.modules.pop(__name__)
-import {name} as _copy
-from {name} import *
-from {name} import {attribute} as {attribute}
-
-sys.modules[__name__], __path__ = _alias, _copy.__path__
-for _name in [*sys.modules]:
-    if _name.startswith(_copy.__name__ + "."):
-        sys.modules[__name__ + _name.removeprefix(_copy.__name__)] = sys.modules[_name]
-"""
 _OTHER_FINGERPRINT = "it would have another fingerprint"
 _PROJECT_FILES = ("pyproject.toml", "setup.py", "setup.cfg")
 
@@ -187,7 +173,6 @@ def run(options: argparse.Namespace) -> int:
         active = find_active_code(options.machine, options.config) if options.config else None
         copy, modules, home = _from_files(options, active) or _from_archive(options, active)
         modules, obstacle = copy.make(modules)
-    name, attribute = copy.name, copy.attribute
     _say_copied(copy, sorted(modules))
     if active:
         _say_origin(active)
@@ -207,9 +192,7 @@ def run(options: argparse.Namespace) -> int:
             f"note: the copy runs {earlier[0].name} as long as {title_of(earlier[0].old)} exists. If you delete that "
             f"class, the copy refuses data of version {version_of(earlier[0].old)}, such as an old backup."
         )
-    if not options.name and "." in name:
-        print(_write_alias(f"{home.name.partition('.')[0]}_v{copy.version}", name, attribute, home))
-    print(*_hints(modules), *_hints_on_wheel(name, copy.directory), *_next_steps(copy, home), sep="\n")
+    print(*_hints(modules), *_hints_on_wheel(copy.name, copy.directory), *_next_steps(copy, home), sep="\n")
     return 0
 
 
@@ -300,22 +283,6 @@ def _stem_for(home: Module) -> str:
     if package and _project_files(package, _in_project(package, pathlib.Path(home.path).parent)):
         return f"{package}.{home.name.rpartition('.')[2]}"
     return home.name.partition(".")[0]
-
-
-def _write_alias(alias: str, name: str, attribute: str, home: Module) -> str:
-    """
-    Write a module such as `shop_v1.py` that re-exports `shop.bank_v1`, so that both imports work.
-
-    Return a note for the user. The alias is a single file, because setuptools refuses to build a project in which it
-    discovers a second top-level package.
-    """
-    try:
-        path = _directory_for(alias, home) / f"{alias}.py"
-        path.write_text(HEAD + _ALIAS.format(name=name, attribute=attribute.partition(".")[0]), "utf-8")
-    except (ValueError, OSError) as error:
-        why = error if isinstance(error, OSError) else "that name is taken"
-        return f"note: import the copy as {name}. {alias}.py wasn't written: {why}."
-    return f"note: {_shown(path)} lets `import {alias}` work without a wheel. Delete it if you don't use it."
 
 
 def _in_project(package: str, directory: pathlib.Path) -> pathlib.Path:
