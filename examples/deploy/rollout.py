@@ -73,6 +73,8 @@ def troubles_in(name: str, pod: Any, health: Any) -> Iterator[tuple[str, str]]:
         # This server may be cut off, in which case its view of the others is wrong.
         yield name, f"not ready; its own view is: {verdict['summary']}"
         return
+    if verdict["state"] == "healthy" and verdict.get("migration"):
+        yield NAME, verdict["migration"]
     is_ready = any(each["type"] == "Ready" and each["status"] == "True" for each in pod["status"].get("conditions", ()))
     for problem in verdict["problems"]:
         about = [*map(pod_of, problem["server_ids"])]

@@ -9,7 +9,13 @@ from tests.support.admin_stub import StubServers, refusal
 from txraft.admin.cli import connection, raftctl
 from txraft.admin.problems import NotFound
 
-PENDING = object()
+WAIT = ["--wait", "8s"]
+HEALTHY = 200, {"verdict": {"state": "healthy", "summary": "Healthy.", "problems": [], "migration": ""}}
+MIGRATING = 200, {"verdict": {"state": "healthy", "summary": "Migrating.", "problems": [], "migration": "It runs."}}
+
+
+def silent(now_s):
+    return None
 
 
 def verdict(state):
@@ -28,14 +34,16 @@ def health(monkeypatch, capsys):
         servers.pass_time(11)
         return ended[0]
 
-    def run(*replies):
+    def run(*replies, wait=()):
         named = dict(zip("abc", replies, strict=False))
         servers.handlers = {
-            f"{name}:29998": lambda *_, reply=reply: None if reply is PENDING else reply
+            f"{name}:29998": lambda *_, reply=reply: reply(servers.clock.seconds()) if callable(reply) else reply
             for name, reply in named.items()
             if reply
         }
-        return raftctl.main(["health", *(f"--server={name}" for name in named)]), capsys.readouterr().out
+        status = raftctl.main(["health", *wait, *(f"--server={name}" for name in named)])
+        shown = capsys.readouterr()
+        return (status, *shown) if wait else (status, shown.out)
 
     monkeypatch.setattr(connection, "run_reactor", run_reactor)
     monkeypatch.setattr(connection, "http_maker", lambda *_: lambda reactor: servers)
@@ -47,8 +55,30 @@ def test_the_exit_status_is_that_of_a_monitoring_plugin(health, state, status):
     assert health(verdict(state)) == (status, "The summary.\n  What to do: Do this.\nAlso: Second\\x1b.\n")
 
 
+def test_a_migration_fails_only_a_script_that_has_waited_for_it(health):
+    assert health(MIGRATING) == (0, "Migrating.\n")
+    assert health(MIGRATING, wait=WAIT) == (1, "Migrating.\n", "Migrating.\n")
+
+
+def test_the_wait_outlasts_a_restart_and_a_moment_of_health_before_the_migration(health):
+    def reply(now_s):
+        return verdict("degraded") if now_s < 2 else MIGRATING if 2.5 < now_s < 5 else HEALTHY
+
+    assert health(reply, wait=WAIT) == (0, "Healthy.\n", "The summary.\nMigrating.\n")
+
+
+def test_the_wait_for_a_server_that_stays_down_ends_as_unknown(health):
+    status, out, err = health(None, wait=WAIT)
+    assert (status, out, err.lower().count("cannot connect to a:29998")) == (3, "", 2)
+
+
+def test_the_wait_admits_that_an_older_server_reports_no_migration(health):
+    status, _, err = health(verdict("healthy"), wait=WAIT)
+    assert status == 0 and "too old to report a migration" in err
+
+
 def test_a_server_that_is_silent_may_be_in_a_long_command(health):
-    status, said = health(PENDING)
+    status, said = health(silent)
     assert status == 3 and said.startswith("Unknown: no answer from a:29998: timeout\n") and "long command" in said
 
 

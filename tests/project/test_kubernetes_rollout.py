@@ -17,7 +17,7 @@ class Pods(Kubectl):
     def __init__(self):
         super().__init__()
         self.unready, self.crashed, self.cut_off, self.down, self.learners = set(), set(), set(), set(), set()
-        self.problems = []
+        self.problems, self.migrates_until_s = [], 0
         self.replace = lambda name: None
 
     def is_ready(self, name):
@@ -38,7 +38,11 @@ class Pods(Kubectl):
             }
             for each in ALL
         ]
-        health = {"verdict": attrs.asdict(Verdict(state, state, "", 0, (*self.problems,))), "servers": servers}
+        migration = "It runs." if self.now_s < self.migrates_until_s else ""
+        health = {
+            "verdict": attrs.asdict(Verdict(state, state, "", 0, (*self.problems,), migration)),
+            "servers": servers,
+        }
         return CompletedProcess(command, int(state != HEALTHY), json.dumps(health), "")
 
 
@@ -109,6 +113,19 @@ def test_the_rollout_passes_standbys_that_are_not_ready_before_the_switch(pods):
     pods.replace = replace
     pods.roll_out()
     assert pods.deleted == ALL
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_the_rollout_neither_interrupts_a_migration_nor_ends_before_it(pods, count, capsys):
+    def replace(name):
+        assert pods.now_s >= pods.migrates_until_s
+        if len(pods.deleted) == count:
+            pods.migrates_until_s = pods.now_s + 300
+
+    pods.replace = replace
+    pods.roll_out()
+    assert pods.deleted == ALL and pods.now_s >= pods.migrates_until_s
+    assert "Waiting for txraft: It runs." in capsys.readouterr().out
 
 
 def test_a_warning_lets_new_code_in_but_the_end_must_be_healthy(pods):

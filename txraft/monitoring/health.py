@@ -182,7 +182,8 @@ class Health:
     def _judge(self, known: Mapping[str, ServerReport]) -> Verdict:
         node = self.node
         membership = node.raft.membership if node.raft else Membership("", ())
-        return judge(node.settings.server_id, membership, known, node.inspector.outlook)
+        verdict = judge(node.settings.server_id, membership, known, node.inspector.outlook)
+        return verdict.with_migration(node.migrations.progress)
 
     def regular_indexes(self) -> dict[str, int]:
         """Return the index of each server's newest regular snapshot, as of the last `look`, by server id."""

@@ -243,6 +243,9 @@ class Monitor(Periodic):
 
     def _log_verdict(self, health: ClusterHealth, now: float) -> None:
         verdict = health.verdict
+        if verdict.state == HEALTHY and verdict.migration:
+            # A migration logs its own messages. "Healthy" follows when it has ended.
+            return
         gist = verdict.state, {(problem.code, problem.server_ids) for problem in verdict.problems}
         is_overdue = self._routine_until is not None and now >= self._routine_until
         if gist == self._logged and not is_overdue:

@@ -17,7 +17,8 @@ let events = [];
 
 function showHealth() {
   const { verdict, servers, server_id } = health;
-  showState(verdict.state, capital(verdict.state), verdict.outlook || noOutlook(verdict));
+  const word = verdict.state === "healthy" && verdict.migration ? "Migrating" : capital(verdict.state);
+  showState(verdict.state, word, [verdict.migration, verdict.outlook || noOutlook(verdict)].filter(Boolean).join(" "));
   write(byId("seen-from"), `seen from ${server_id}`);
   write(byId("term"), servers.length ? `term ${number(health.term)} · ${REPLICAS[health.replicas]}` : "none yet");
   write(byId("machine"), servers.length ? activeOf(health.machine, servers) : "");
