@@ -17,11 +17,11 @@ from txraft.storage.files import Syncs
 from txraft.storage.peeking import Peeked
 from txraft.storage.stopped import ReadOnlyFiles
 from txraft.typed.model.stores import fingerprinted
-from txraft.typed.replica.offline_checks import active_schemas, active_version, require_fit
+from txraft.typed.replica.offline_checks import active_level, active_schemas, active_version, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
 from txraft.typed.versions.edits import lost_fields, require_sound_edit
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
-from txraft.typed.versions.schemas import Schema
+from txraft.typed.versions.schemas import Schema, changed_queries
 from txraft.typed.versions.stored_values import LINK, MAX_PROBLEMS, require_same_meaning, warnings_on_stored_values
 from txraft.user_code.fingerprint import Code, prune, tree_of
 
@@ -59,7 +59,8 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
         if schemas and not is_active:
             require_same_meaning(lineage_of(machine), schemas)
         if schemas and not (data.is_backup or wrong_copy):
-            require_sound_edit(lineage_of(machine), schemas, is_active)
+            level = active_level(data.first_chunk, data.entries(EntryKind.COMMAND))
+            require_sound_edit(lineage_of(machine), schemas, level, is_active)
     except WrongVersion as error:
         where = config.places.get("state_machine", config.file)
         facts = f". Version {version} is active{wrong_copy and ', and '}{wrong_copy}" if old else ""
@@ -75,7 +76,7 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
         )
     warnings = [script_warning] if script_warning else []
     warnings += _warnings_on_values(machine, schemas, is_active, data.is_backup) if schemas else ()
-    notes = [*(f"warning: {each}" for each in warnings), *_notes_on_version(machine, version)]
+    notes = [*(f"warning: {each}" for each in warnings), *(_notes_on_version(machine, schemas) if schemas else ())]
     return Fit(code, wrong_copy, notes)
 
 
@@ -117,11 +118,17 @@ def _migrations_in(sources: Iterable[bytes]) -> dict[str, str]:
     return {ast.dump(each): each.name for tree in trees for each in prune(tree) if isinstance(each, ast.FunctionDef)}
 
 
-def _notes_on_version(machine: Any, active: int) -> Iterator[str]:
-    if active and active < (own := version_of(machine)):
+def _notes_on_version(machine: Any, schemas: Mapping[str, Schema]) -> Iterator[str]:
+    lineage, active = lineage_of(machine), schemas[""].version
+    if active < (own := version_of(machine)):
         yield (
             f"note: version {active} is active, and this class has version {own}. After that switch, the old files "
             "can't be deployed again, so take a backup first; see docs/deploy.md#roll-back"
+        )
+    if names := changed_queries(schemas, lineage.schemas(lineage.class_for(schemas))):
+        yield (
+            f"note: these queries are removed or changed, so old clients' calls may fail after the switch: "
+            f"{', '.join(names)}; see docs/deploy.md#change-a-query"
         )
 
 

@@ -25,7 +25,7 @@ from txraft.typed.values.encoding import classes_in, parts_of, type_info
 from txraft.typed.values.records import RECORD, Classes, family_of, record_of
 from txraft.typed.versions.advice import Misfit, Need
 from txraft.typed.versions.migration import Migration, lineage_of
-from txraft.typed.versions.schemas import Schema
+from txraft.typed.versions.schemas import Schema, stored_types
 from txraft.util.fields import post_init_name
 
 TRIALS = 8
@@ -86,13 +86,7 @@ def _stored_records(machine: Any, active: Mapping[str, Schema]) -> Iterator[type
     for path, schema in active.items():
         part = layout_of(machine).parts[path]
         held = [kind for name, kind in part.attributes.items() if name in schema.attributes]
-        sent = [
-            kind
-            for name, method in schema.methods.items()
-            if method.is_command
-            for kind in signature_of(part.methods[name]).types[: len(method.parameters)]
-        ]
-        yield from (declared := _records_in([*held, *sent]))
+        yield from (declared := _records_in(stored_types(part, schema)))
         holds_any = any(isinstance(each, kinds.AnyType) for kind in held for each in parts_of(kind))
         others = Classes(part.machine, classes_in(types_in(part))).undeclared_records()
         yield from (kind for kind in sorted(others, key=repr) if holds_any or issubclass(kind, (*declared,)))

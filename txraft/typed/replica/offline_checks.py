@@ -7,11 +7,12 @@ from collections.abc import Iterable
 from typing import Any
 
 from txraft.errors import WrongVersion
+from txraft.typed.calls.prefixes import UPGRADE, is_upgrade
 from txraft.typed.model.machine import Machine
 from txraft.typed.replica.chunks import Head, heads
 from txraft.typed.versions.migration import lineage_of
 from txraft.typed.versions.migration_entries import changes_of_version, require_log_fit
-from txraft.typed.versions.schemas import Schema
+from txraft.typed.versions.schemas import Schema, upgrades
 from txraft.typed.versions.stored_values import require_no_late_migration
 
 
@@ -56,7 +57,7 @@ def active_schemas(machine: Any, first_chunk: bytes | None, log: Iterable[tuple[
 def _possible_schemas(
     machine: Any, first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]
 ) -> list[dict[str, Schema]]:
-    head = Head(0, 0, 0, None) if first_chunk is None else heads.decode(first_chunk)
+    head = _head_in(first_chunk)
     return require_log_fit(lineage_of(machine), head.in_force, head.switches, log)
 
 
@@ -66,7 +67,18 @@ def active_version(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) 
 
     This doesn't need the machine's class. See `require_fit` for the parameters.
     """
-    head = Head(0, 0, 0, None) if first_chunk is None else heads.decode(first_chunk)
+    head = _head_in(first_chunk)
     first = head.in_force.schemas if head.in_force else {}
     *_, last = first, *(schemas for schemas, _ in changes_of_version(first, head.switches, log))
     return last[""].version if last else 0
+
+
+def active_level(first_chunk: bytes | None, log: Iterable[tuple[int, bytes]]) -> int:
+    """Return the feature level that the log has reached, or 0 for a new cluster. See `require_fit`."""
+    active = _head_in(first_chunk).in_force
+    levels = (upgrades.decode(data[len(UPGRADE) :]).level for _, data in log if is_upgrade(data))
+    return int(max([active.level if active else 0, *levels]))
+
+
+def _head_in(first_chunk: bytes | None) -> Head:
+    return Head(0, 0, 0, None) if first_chunk is None else heads.decode(first_chunk)

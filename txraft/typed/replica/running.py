@@ -46,7 +46,16 @@ from txraft.typed.values.stand_ins import Source
 from txraft.typed.versions.additions import Added
 from txraft.typed.versions.migration import Lineage
 from txraft.typed.versions.run_migration import copy_as
-from txraft.typed.versions.schemas import PART, ActiveVersion, Schema, Upgrade, follow, upgrades, without_new_revision
+from txraft.typed.versions.schemas import (
+    PART,
+    ActiveVersion,
+    Schema,
+    Upgrade,
+    follow,
+    upgrades,
+    without_changed_queries,
+    without_new_revision,
+)
 from txraft.typed.versions.scripts import differences
 from txraft.typed.versions.stored_values import (
     record_for,
@@ -109,6 +118,8 @@ class RunningVersion:
     :ivar is_current: False while outcomes and snapshots must use the formats of release 0.2.
     :ivar waking: the timers of the parts, by path, in the order in which they fire.
     :ivar calls: decodes the clients' calls, whose tags are in `tags`. `leader_calls` decodes the leader's own calls.
+    :ivar unbound_tags: the tags of the active queries that this server's newer class has removed or changed. Clients
+        don't notice, because a standby forwards their queries.
     :ivar methods: for each struct type of a decoded call: its function, the part to call it on, its signature and its
         statistics.
     :ivar proposers: each `on_leader` method and its command, by name.
@@ -156,10 +167,12 @@ class RunningVersion:
     # -- calls
 
     def _bind_calls(self, now: ActiveVersion, earlier: Mapping[str, Count]) -> None:
-        self.tags = frozenset(tag for tag in now.calls if LEADER not in tag)
+        bound = without_changed_queries(now, self.running.schemas).calls
+        self.tags = frozenset(tag for tag in bound if LEADER not in tag)
+        self.unbound_tags = frozenset(now.calls).difference(bound)
         self.methods: dict[type, tuple[Callable[..., Any], Machine, Signature, Count]] = {}
         self.counts: dict[str, Count] = {}
-        kinds, self.calls, self.leader_calls = _call_codecs(self.running.kind, *now.calls)
+        kinds, self.calls, self.leader_calls = _call_codecs(self.running.kind, *bound)
         self._lenient: dict[str, Callable[[bytes], Any]] = {}
         for tag, kind in kinds.items():
             path, _, name = tag.partition("/")[0].rpartition(".")
@@ -206,8 +219,10 @@ class RunningVersion:
         )
 
     def refusal(self, tag: str) -> bytes:
-        """Return the encoded error for a call that the active version doesn't have."""
+        """Return the encoded error for a call that the active version doesn't have, or that is in `unbound_tags`."""
         machine, method = self.running.name, tag.partition("/")[0]
+        if tag in self.unbound_tags:
+            return f"?this server's class, which isn't active yet, doesn't have this {machine}.{method}".encode()
         path = method.rpartition(".")[0]
         if path not in self.parts:
             path = ""
@@ -390,7 +405,7 @@ def _added(schema: Schema, before: Schema | None) -> list[str]:
 
 
 class _NoCall(msgspec.Struct, array_like=True, tag=""):
-    """A placeholder in the codec of the leader's calls, if a machine has no `on_leader` method."""
+    """A placeholder in a codec without calls, such as the leader's if a machine has no `on_leader` method."""
 
 
 # The codecs are cached, because building them takes longer than all the rest of creating a replica, and each of an
@@ -409,7 +424,7 @@ def _call_codecs(machine: Any, *tags: str) -> tuple[Mapping[str, type], Codec, C
         path, _, name = tag.partition("/")[0].rpartition(".")
         about = signature_of(layout_of(machine).parts[path].methods[name])
         kinds[tag] = call_type(tag, about.names, about.types)
-    of_clients = tuple(kind for tag, kind in kinds.items() if LEADER not in tag)
+    of_clients = tuple(kind for tag, kind in kinds.items() if LEADER not in tag) or (_NoCall,)
     of_leader = tuple(kind for tag, kind in kinds.items() if LEADER in tag) or (_NoCall,)
     return kinds, Codec(Union[of_clients], Source.CALL), Codec(Union[of_leader], Source.CALL)  # noqa: UP007
 

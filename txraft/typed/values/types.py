@@ -60,6 +60,20 @@ def _describe_class(kind: Any, outer: tuple[type, ...]) -> Description:
     return ["row" if is_row else "record", name, *fields]
 
 
+def records_in(kind: Description) -> Iterator[tuple[str, str, list[str]]]:
+    """Yield `("record" or "row", class name, field names)` for each record and named tuple in a type description."""
+    match kind:
+        case ["one of", *_]:
+            pass
+        case ["record" | "row" as family, name, *fields]:
+            yield family, name.partition(" ")[0], [key for key, _, _ in fields]
+            for _, inner, _ in fields:
+                yield from records_in(inner)
+        case [_, *inners]:
+            for inner in inners:
+                yield from records_in(inner)
+
+
 def is_inexact(step: float) -> bool:
     """Return whether a float only approximates its decimal literal: True for 0.01, and False for 0.25."""
     return Decimal(step) != Decimal(repr(step))

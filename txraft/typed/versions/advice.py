@@ -27,6 +27,11 @@ class Need(Enum):
     CONSTANT_DEFAULT = auto()
     REMOVAL = auto()
     MIGRATION = auto()
+    MIGRATION_IF_DIRECT = auto()
+    """
+    A migration, if the class directly succeeds the active code, because the clients of a query could be misunderstood.
+    A replay or a restore needs nothing, since a version in between may have removed that query.
+    """
 
 
 class Misfit(NamedTuple):
@@ -68,7 +73,7 @@ def refusal(misfits: Sequence[Misfit], reference: str, version: int) -> WrongVer
 
     `reference` names the class as `MODULE:CLASS`, and `version` is the active version.
     """
-    needs = {each.need for each in misfits}
+    needs: set[Need] = {Need.MIGRATION if each.need is Need.MIGRATION_IF_DIRECT else each.need for each in misfits}
     # A migration needs a higher version anyway, so don't list that separately.
     shown = [each for each in dict.fromkeys(misfits) if each.need is not Need.VERSION or Need.MIGRATION not in needs]
     groups = groupby(shown, lambda each: each.heading)

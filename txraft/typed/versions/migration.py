@@ -185,7 +185,7 @@ class Lineage:
                 )
         obstacles = _obstacles_of(machine) if with_tables else None
         try:
-            if any(misfits(self.newest.__name__, self._schemas[machine], active, obstacles)):
+            if any(each.need is not Need.MIGRATION_IF_DIRECT for each in self.misfits(machine, active, obstacles)):
                 raise self.refusal(machine, active)
         except WrongVersion as error:
             following = self.following(machine)
@@ -203,6 +203,10 @@ class Lineage:
                 error.args = (f"the data has version {version}, and {older[-1]} is older; {error.args[0]}",)
             raise
         return machine
+
+    def misfits(self, machine: Any, active: Mapping[str, Schema], obstacles: Obstacles | None) -> Iterator[Misfit]:
+        """Yield each incompatibility between one of these classes and data with the schemas `active`."""
+        return misfits(self.newest.__name__, self._schemas[machine], active, obstacles, machine)
 
     def require_nothing_revived(self, active: Mapping[str, Schema]) -> None:
         """
@@ -227,7 +231,7 @@ class Lineage:
         """
         from txraft.typed.lint.new_fields import varying_fields
 
-        found = [*misfits(self.newest.__name__, self._schemas[machine], active, _obstacles_of(machine))]
+        found = [*self.misfits(machine, active, _obstacles_of(machine))]
         found += self._revived(machine, active)
         if all(each.need is not Need.MIGRATION for each in found):
             found += varying_fields(machine, active)

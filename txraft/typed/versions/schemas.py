@@ -5,6 +5,9 @@ The active version is part of the replicated state. All servers change it at the
 the new class. Until then, a server with the new class behaves like one with the old class: it refuses calls that aren't
 in the active version, and keeps its new attributes out of snapshots and digests.
 
+A version must read the commands of its predecessors, because the log stores them. It may remove or change any query,
+and the calls of such a query stop being valid when it is activated. See `without_changed_queries`.
+
 Each part of a machine has its own version and schema. In its owner's schema, the part appears as an attribute of the
 type `PART`, so a server whose class doesn't have the part stops, even if its release doesn't support parts. One entry
 activates the versions of all parts.
@@ -13,6 +16,7 @@ activates the versions of all parts.
 from __future__ import annotations
 
 import contextlib
+import enum
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from typing import Any
 
@@ -30,8 +34,9 @@ from txraft.typed.model.revisions import ADDED_METHODS, OF_0_5, OF_0_11, OF_0_14
 from txraft.typed.model.stores import MAX_BYTES, SQL, constants_of, is_of_store
 from txraft.typed.snapshots.digest import outline_of
 from txraft.typed.values.encoding import Codec, classes_in, parts_of, why_unencodable
+from txraft.typed.values.meanings import Meanings, moves
 from txraft.typed.values.records import Classes
-from txraft.typed.values.types import Description, Notation, change, describe, reads
+from txraft.typed.values.types import Description, Notation, change, describe, reads, records_in
 from txraft.typed.versions.advice import Misfit, Need, UnfitClass
 from txraft.typed.versions.scripts import has_had_tables, objects_in, scripted_in, sql_in
 
@@ -142,7 +147,7 @@ class ActiveVersion(msgspec.Struct, frozen=True, omit_defaults=True):
     The replicated record of the version that the cluster runs: its schemas, and the calls that it accepts.
 
     :ivar calls: the tags of the calls that the servers accept; see `txraft.typed.calls.methods`. The tags of earlier
-        versions are included, because old clients still use them.
+        versions are included, because old clients still use them, except for those of a changed query.
     :ivar level: the `Level` that determines the formats of calls, outcomes and snapshots.
     :ivar parts: the schema of each part, by path. Their calls are in `calls`.
     :ivar marks: for each method with a renumbered enum, by full name, the version that renumbered it. See
@@ -267,13 +272,36 @@ def follow(
     )
 
 
+def changed_queries(old: Mapping[str, Schema], new: Mapping[str, Schema]) -> list[str]:
+    """Return the full names of the queries of `old` that `new` doesn't have, or whose calls it might misread."""
+    return [
+        full_name(path, name)
+        for path, schema in old.items()
+        for name, before in schema.methods.items()
+        if not before.is_command and (after := new[path].methods.get(name)) != before
+        if after is None or not _reads_calls(after, before)
+    ]
+
+
+def without_changed_queries(active: ActiveVersion, new: Mapping[str, Schema]) -> ActiveVersion:
+    """
+    Return `active` with only those calls that a class with the schemas `new` can decode.
+
+    Arguments are decoded by position, so an old tag must not reach a query that now has different parameters.
+    """
+    changed = changed_queries(active.schemas, new)
+    calls = [tag for tag in active.calls if tag.partition("/")[0] not in changed] if changed else active.calls
+    return msgspec.structs.replace(active, calls=calls)
+
+
 def misfits(
-    name: str, own: Mapping[str, Schema], active: Mapping[str, Schema], obstacles: Obstacles | None
+    name: str, own: Mapping[str, Schema], active: Mapping[str, Schema], obstacles: Obstacles | None, machine: Any = None
 ) -> Iterator[Misfit]:
     """
     Yield each incompatibility between a class with the schemas `own` and data with the schemas `active`, both by path.
 
     :param obstacles: returns the table changes that a higher version can't make. If None, the tables aren't compared.
+    :param machine: the class, which shows the types that only queries use. If None, any type counts as stored.
     :raises WrongVersion: the class or txraft is older than the data.
     """
     # A missing part is reported as a missing attribute of its owner.
@@ -282,12 +310,18 @@ def misfits(
         owners = [".".join(steps[:count]) for count in range(len(steps))]
         # An owner chooses its part's class and type arguments, so a new version of the owner may change the part.
         may_differ = any(own[each].has_newer_version(active[each]) for each in [*owners, path])
-        title = ".".join([name, *steps])
-        yield from _misfits_of_part(title, own[path], active[path], may_differ, obstacles, active[""].version)
+        title, part = ".".join([name, *steps]), layout_of(machine).parts[path] if machine else None
+        yield from _misfits_of_part(title, own[path], active[path], may_differ, obstacles, active[""].version, part)
 
 
 def _misfits_of_part(
-    name: str, own: Schema, active: Schema, may_differ: bool, obstacles: Obstacles | None, machine_version: int
+    name: str,
+    own: Schema,
+    active: Schema,
+    may_differ: bool,
+    obstacles: Obstacles | None,
+    machine_version: int,
+    part: Part | None,
 ) -> Iterator[Misfit]:
     old, new = active.version, own.version
     if new < old:
@@ -310,51 +344,78 @@ def _misfits_of_part(
     # A revision may add to a built-in part, but only the user declares a `Database`. However, release 0.11 activated
     # `Database` changes together with a revision, so a replay, which has no `obstacles`, must accept them.
     may_differ |= own.has_newer_revision(active) and (SQL not in own.constants or obstacles is None)
-    for need, found in (
-        (Need.MIGRATION, _changes(active, own)),
-        (Need.SCRIPT, _changes_of_tables(active, own, obstacles)),
-    ):
-        for text, is_compatible in found:
-            if not is_compatible:
-                yield Misfit(need, what, text)
-            elif not may_differ:
-                lesser = Need.VERSION_OR_SCRIPT if need is Need.SCRIPT else Need.VERSION
-                yield Misfit(lesser, f"{name} has changed, but {whose} is still {machine_version}", text)
+    for text, need in (*_changes(active, own, part), *_changes_of_tables(active, own, obstacles)):
+        if need not in (Need.VERSION, Need.VERSION_OR_SCRIPT):
+            # No version lies between two equal ones.
+            yield Misfit(Need.MIGRATION if need is Need.MIGRATION_IF_DIRECT and not may_differ else need, what, text)
+        elif not may_differ:
+            yield Misfit(need, f"{name} has changed, but {whose} is still {machine_version}", text)
 
 
-def _changes(old: Schema, new: Schema) -> Iterator[tuple[str, bool]]:
-    """
-    Yield `(description, is_compatible)` for each difference: compatible if `new` can read the old calls and state.
-    """
+def _changes(old: Schema, new: Schema, part: Part | None) -> Iterator[tuple[str, Need]]:
+    """Yield the description of each difference, and what it needs. `part` is the class that `new` describes."""
     for name in sorted(old.methods | new.methods):
         before, after = old.methods.get(name), new.methods.get(name)
         if before != after:
-            can_read = not before or (after is not None and _reads_calls(after, before))
-            yield from ((text, can_read) for text in _contrast(old, new, name, _show_method))
+            need = _need_of_method(before, after)
+            yield from ((text, need) for text in _contrast(old, new, name, _show_method))
     for name in sorted(old.attributes | new.attributes):
         was, now = old.attributes.get(name), new.attributes.get(name)
         if was != now:
-            can_read = was is None or (now is not None and reads(now, was))
-            yield from ((text, can_read) for text in _contrast(old, new, name, _show_attribute))
+            need = Need.VERSION if was is None or (now is not None and reads(now, was)) else Need.MIGRATION
+            yield from ((text, need) for text in _contrast(old, new, name, _show_attribute))
     for name in sorted(old.constants.keys() & new.constants):
         if old.constants[name] != new.constants[name] and not is_of_store(name) and name != REVISION:
-            yield change(*(f"{name} = {_any.decode(each.constants[name])!r}" for each in (old, new))), False
+            need = _need_of_constant(name.partition(".")[0], old, part) if part else Need.MIGRATION
+            yield change(*(f"{name} = {_any.decode(each.constants[name])!r}" for each in (old, new))), need
     limits = [f"max_bytes={_any.decode(it.constants[MAX_BYTES])}" for it in (old, new) if MAX_BYTES in it.constants]
     if len(limits) == 1:
-        yield change(*("Database" if SQL in each.constants else None for each in (old, new))), False
+        yield change(*("Database" if SQL in each.constants else None for each in (old, new))), Need.MIGRATION
     elif len({*limits}) == 2:
-        yield change(*limits), True
+        yield change(*limits), Need.VERSION
     if old.wakes != new.wakes:
-        yield change(*("wake()" if each.wakes else None for each in (old, new))), new.wakes
+        need = Need.VERSION if new.wakes else Need.MIGRATION
+        yield change(*("wake()" if each.wakes else None for each in (old, new))), need
 
 
-def _changes_of_tables(old: Schema, new: Schema, obstacles: Obstacles | None) -> Iterator[tuple[str, bool]]:
+def _need_of_method(before: Method | None, after: Method | None) -> Need:
+    if before is None or (after is not None and _reads_calls(after, before)):
+        return Need.VERSION
+    if before.is_command:
+        return Need.MIGRATION
+    # HTTP has no tags. An old client's query would run the command, or its array would fill the wrong fields.
+    is_misread = after is not None and (after.is_command or any(moves(_rows_of(before), _rows_of(after))))
+    return Need.MIGRATION_IF_DIRECT if is_misread else Need.VERSION
+
+
+def _rows_of(method: Method) -> Meanings:
+    return {name: keys for each in method.parameters for family, name, keys in records_in(each.type) if family == "row"}
+
+
+def _need_of_constant(owner: str, old: Schema, part: Part) -> Need:
+    """Return what it needs to change an enum's value or a field's default in the class that is named `owner`."""
+    if any(kind.__name__ == owner for kind in classes_in(stored_types(part, old))):
+        return Need.MIGRATION
+    is_enum = any(kind.__name__ == owner and issubclass(kind, enum.Enum) for kind in classes_in(types_in(part)))
+    return Need.MIGRATION_IF_DIRECT if is_enum else Need.VERSION
+
+
+def stored_types(part: Part, active: Schema) -> list[Any]:
+    """Return a part's annotations for the data that `active` may have stored: its attributes, and logged commands."""
+    commands = {name: it for name, it in active.methods.items() if it.is_command and name in part.methods}
+    sent = (
+        kind for name, it in commands.items() for kind in signature_of(part.methods[name]).types[: len(it.parameters)]
+    )
+    return [*(kind for name, kind in part.attributes.items() if name in active.attributes), *sent]
+
+
+def _changes_of_tables(old: Schema, new: Schema, obstacles: Obstacles | None) -> Iterator[tuple[str, Need]]:
     if obstacles is None or SQL not in old.constants.keys() & new.constants or has_had_tables(old, new):
         return
     was, now = objects_in(old), objects_in(new)
     tables = [change(was.get(name), now.get(name)) for name in sorted(was | now) if was.get(name) != now.get(name)]
     problems = obstacles(sql_in(old), sql_in(new), scripted_in(old).declared)
-    yield from ((text, not problems) for text in problems or tables)
+    yield from ((text, Need.SCRIPT if problems else Need.VERSION_OR_SCRIPT) for text in problems or tables)
 
 
 def _reads_calls(new: Method, old: Method) -> bool:
