@@ -35,7 +35,7 @@ from typing import Any
 import attrs
 import msgspec
 
-from txraft.errors import CommandFailed, DatabaseFailed, UpgradePending, reduce_error
+from txraft.errors import CommandFailed, ConstraintError, DatabaseFailed, UpgradePending, reduce_error
 from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, require_unchanged
 from txraft.typed.calls.untyped import LOSSES, Check, Lost, argument_check, result_check
 from txraft.typed.values.encoding import (
@@ -429,6 +429,8 @@ def _decode_error(method: Method, data: bytes) -> Exception:
     name, arguments, attributes = _ERROR.decode_exactly(data)
     attributes.pop(AS_JSON, None)
     kind = _find(method, name.split("."))
+    if kind is ConstraintError:
+        attributes.setdefault("kind", None)  # Release 0.14 doesn't send it.
     if isinstance(kind, type) and issubclass(kind, Exception) and not _means_cancelled(kind):
         # The class may refuse these arguments.
         error = result_or(None, lambda: _new_error(kind, arguments, attributes))
