@@ -4,6 +4,7 @@ import pytest
 
 from tests.support.typed_log import Log
 from txraft import Machine, command, migration, query
+from txraft.core.levels import CURRENT, Level
 from txraft.errors import WrongVersion
 from txraft.parts import Database, DatabaseError, InvalidStatement
 from txraft.parts.database import pages
@@ -185,6 +186,56 @@ def test_a_migration_that_fails_leaves_the_old_rows(step, why):
     assert why in log.migrate()
     log.call(Hotel.run, "INSERT INTO guests VALUES (2, 'cleo')")
     assert log.ask(Hotel.rows, "guests") == [[1, "ann"], [2, "cleo"]]
+
+
+RENAMED = SCHEMA.replace("name", "title")
+AGE = SCHEMA.replace("TEXT,", "TEXT, age DEFAULT 7,")
+RENAME = "ALTER TABLE guests RENAME name TO title"
+ADDED = """
+    CREATE TABLE rooms (id INTEGER PRIMARY KEY AUTOINCREMENT, day UNIQUE DEFAULT CURRENT_DATE);
+    CREATE INDEX by_day ON rooms (date(day, '+1 day'));
+    CREATE INDEX by_age ON guests (age);
+    CREATE VIEW ages AS SELECT age FROM guests;
+    CREATE TRIGGER settle AFTER INSERT ON guests BEGIN INSERT INTO rooms (day) VALUES ('2030-01-01'); END;
+"""
+
+
+@pytest.mark.parametrize("made", [[], ["ALTER TABLE guests ADD age DEFAULT 7", "CREATE INDEX by_age ON guests (age)"]])
+def test_txraft_makes_the_simple_additions_that_a_migration_leaves_out(made):
+    new = hotel(AGE.replace("name", "title") + ADDED, steps=[RENAME, *made])
+    log = Log.of_level(Level.V0_14, new, Hotel)
+    log.call(Hotel.run, "INSERT INTO guests VALUES (1, 'ann')")
+    assert "needs 0.15 or later on all members" in log.migrate(Level.V0_14)
+    assert log.migrate(CURRENT) == ""
+    log.call(Hotel.run, "INSERT INTO guests VALUES (2, 'bob', 8)")
+    assert (log.ask(Hotel.rows, "ages"), log.ask(Hotel.rows, "rooms")) == ([[7], [8]], [[1, "2030-01-01"]])
+    assert digest(log.replayed(new)) == digest(log.replica)
+
+
+VISITS = SCHEMA.replace("stays", "visits")
+
+
+@pytest.mark.parametrize(
+    ("schema", "steps", "why"),
+    [
+        (RENAMED, [], "name text"),
+        (VISITS, [], "it still has `create table stays"),
+        (VISITS, ["DROP TABLE stays"], "it lacks `create table visits"),
+        (SCHEMA + "CREATE TABLE t (v)", ["DROP TABLE stays", "CREATE TABLE t (v)"], "it lacks `create table stays"),
+        (
+            SCHEMA.replace("name TEXT, UNIQUE (name)", "title TEXT"),
+            ["CREATE TABLE new (id INTEGER PRIMARY KEY)", "INSERT INTO new SELECT id FROM guests", *REBUILT[2:]],
+            "title text",
+        ),
+        (AGE, ["CREATE INDEX other ON guests (name)"], "it still has `create index other"),
+        (AGE + "CREATE UNIQUE INDEX i ON stays (guest)", [], "it lacks `create unique index i"),
+        (AGE, ["CREATE VIEW broken AS SELECT * FROM absent"], "it still has `create view broken"),
+    ],
+)
+def test_a_migration_that_may_have_forgotten_a_conversion_gets_no_additions(schema, steps, why):
+    log = booked(hotel(schema, steps=steps))
+    assert why in log.migrate(CURRENT)
+    assert log.ask(Hotel.rows, "guests") == [[1, "ann"]]
 
 
 def test_a_migration_that_uses_up_autoincrement_fails_even_if_it_catches_that():

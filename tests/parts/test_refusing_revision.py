@@ -11,7 +11,6 @@ from txraft import Machine, command, migration, query
 from txraft.core.levels import CURRENT, Level
 from txraft.parts import Database, DatabaseError, Failed, InvalidStatement, Jobs, Locks, on_failed
 from txraft.testing import InMemory
-from txraft.typed.state_machine import TypedStateMachine
 
 PRICE = Decimal("9.50")
 OF_0_14 = {"": 1, "db": 9, "mails": 12, "locks": 2}
@@ -63,9 +62,7 @@ class MigratedWithDecimal(Shop):
 
 def log_of_0_14(machine=Shop):
     """Return a log in which release 0.14 has stored Decimals, and which a server with this class has replayed."""
-    log = Log(Shop)
-    log.replica, log.entries = TypedStateMachine(Shop), []
-    log.append(log.replica.versions_entry(Level.V0_14))
+    log = Log.of_level(Level.V0_14, Shop)
     assert refusals(log) == []
     log.replica = log.replayed(machine)
     return log
@@ -115,9 +112,7 @@ def test_an_upgrade_of_txraft_alone_begins_no_refusal():
 
 
 def test_an_older_revision_is_raised_only_to_that_of_0_14():
-    log = Log(Shop)
-    log.replica, log.entries = TypedStateMachine(Shop), []
-    log.append(log.replica.versions_entry(Level.V0_8))
+    log = Log.of_level(Level.V0_8, Shop)
     assert revisions(log) == OF_0_14 | {"db": 4, "mails": 3}
     log.append(log.replica.next_upgrade(CURRENT, True))
     assert log.replica.upgrade is None

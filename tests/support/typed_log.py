@@ -11,6 +11,14 @@ class Log:
         self.replica, self.entries = TypedStateMachine(machine), []
         self.append(TypedStateMachine(first or machine).upgrade)
 
+    @classmethod
+    def of_level(cls, level, machine, first=None):
+        """Return a log that began with the release of this level, and so with its revision of the parts."""
+        log = cls(machine)
+        log.replica, log.entries = TypedStateMachine(machine), []
+        log.append(TypedStateMachine(first or machine).versions_entry(level))
+        return log
+
     def append(self, entry):
         self.entries.append(entry)
         return self.replica.apply(len(self.entries), [entry], 1000)[0]

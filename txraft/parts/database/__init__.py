@@ -21,7 +21,7 @@ is anonymous and is never synced, so a restarted server can't find it, let alone
 | `values` | converts Python values to parameters, and rows to objects |
 | `counters` | preserves AUTOINCREMENT counters across a migration |
 | `schema` | creates the tables, and checks that they match the declared schema |
-| `extending` | the schema changes that a higher version may make without a migration |
+| `extending` | the schema changes that a higher version may make without a migration, or that a migration leaves out |
 | `scripts`, `trial` | an operator's SQL script, and its dry run before it is proposed |
 | `doubts` | warnings about a schema |
 | `blanking` | zeroes unused bytes, to keep deleted data out of snapshots |

@@ -460,9 +460,14 @@ class Store:
         if not connection.raw.in_transaction:
             raise ValueError("an error that the migration has caught has undone all statements before it")
         connection.is_late = show_life
-        if connection.rules.completes_migrations:
-            for sql in extending.left_out(connection, text, self._old_columns):
-                self.execute(sql, ())
+        additions = extending.left_out(connection, text, self._old_columns)
+        if additions and not connection.rules.completes_migrations:
+            raise ValueError(
+                "the migration leaves simple additions to txraft, which needs 0.15 or later on all members; upgrade "
+                "them and run `raftctl migrate`, or create the new tables, columns and indexes in the method"
+            )
+        for sql in additions:
+            self.execute(sql, ())
         schema.require_migrated(connection, text)
         connection.own("COMMIT")
         self._is_migrating = False
