@@ -8,7 +8,8 @@ from twisted.internet.task import Clock
 from twisted.python.failure import Failure
 
 from txraft.dev.cluster import LEADER_TIMEOUT_S
-from txraft.dev.command import DevCluster, find_checked, plan_servers
+from txraft.dev.command import DevCluster, find_checked
+from txraft.dev.ports import plan_servers
 from txraft.errors import ConfigError, TxraftError
 
 

@@ -12,30 +12,63 @@ import socket
 import sys
 import tempfile
 import textwrap
+from types import SimpleNamespace
 
 import pytest
 import redis
 from twisted.trial.unittest import SynchronousTestCase
 
+from tests.support.plugin_rollouts import ask as ask_shop
+from tests.support.plugin_rollouts import plugin_shop
 from tests.support.processes import RAFTCTL, ROOT, ask, free_base_port, leads, run, started, terminate, wait_until
 from txraft.admin.cli.raftctl import main
 from txraft.config.reading import parse_config
-from txraft.dev.command import config_text, find_checked, plan_servers, with_api_ports, write_configurations
+from txraft.dev.command import config_text, find_checked, write_configurations
+from txraft.dev.ports import plan_servers, with_api_ports, with_plugin_ports
+from txraft.frontend import Plugin
+from txraft.frontend.options import TEXT, Key
 from txraft.net.client_tls import make_context
 
 KV = find_checked("kv")
 
 
 def test_each_server_gets_the_next_api_port_that_is_free(monkeypatch):
-    monkeypatch.setattr("txraft.dev.command.why_taken", lambda port: "in use" if port in (8081, 9300) else "")
+    monkeypatch.setattr("txraft.dev.ports.why_taken", lambda port: "in use" if port in (8081, 9300) else "")
 
     def ports(base_port, *settings):
-        return [server.api_port for server in with_api_ports(plan_servers("d", 3, base_port), settings)]
+        return [each.ports.get("api_port", 0) for each in with_api_ports(plan_servers("d", 3, base_port), settings)]
 
     assert (ports(8877), ports(9000)) == ([8080, 8082, 8083], [9301, 9302, 9303])
     assert (ports(8877, "api_port=8876"), ports(8877, "api_port=off")) == ([8876, 8880, 8881], [0, 0, 0])
     with pytest.raises(ValueError, match="api_port=8081 is in use"):
         ports(8877, "api_port=8081")
+
+
+def zone_ports(*settings, shared=(), count=3, **defaults):
+    plugin = Plugin()
+    plugin.name = "zone"
+    plugin.keys = {name: Key(TEXT, default, "") for name, default in defaults.items()} or None
+    servers = with_plugin_ports(plan_servers("d", count, 8877), plugin, settings, shared)
+    return {title: [each.columns[title] for each in servers] for title in [*servers[0].columns][:-2]}
+
+
+def test_each_port_key_of_a_plugin_counts_up_unless_it_is_shared(monkeypatch):
+    monkeypatch.setattr("txraft.dev.ports.why_taken", lambda port: "in use" if port in (83, 5432) else "")
+    clients = {"clients": [8877, 8878, 8879]}
+    others = "zone_limit=80", "zone_old_port=off", "metrics_port=90", "zone_db_port=5432"
+    assert zone_ports("zone_a_port=80", "zone_b_port = 81", *others, shared=["ZONE_DB_PORT"]) == clients | {
+        "zone_a_port": [80, 82, 84],
+        "zone_b_port": [81, 85, 86],
+    }
+    declared = {"zone_port": "53", "zone_a_port": "70", "zone_b_port": None}
+    assert zone_ports(**declared) == clients | {"zone_a_port": [70, 71, 72]}
+    assert zone_ports("zone_port=8878", "ZONE_A_PORT=off", **declared) == {"zone_port": [8878, 8879, 8880]}
+    assert zone_ports(zone_a_port="70") == {"zone_a_port": [70, 71, 72]}
+    assert zone_ports("zone_db_port=5432", count=1) == {"clients": [8877], "zone_db_port": [5432]}
+    with pytest.raises(ValueError, match=r"zone_db_port=5432: in use; .* add --shared-port zone_db_port"):
+        zone_ports("zone_db_port=5432")
+    with pytest.raises(ValueError, match=r"--shared-port db_port .*; use zone_db_port"):
+        zone_ports("zone_db_port=5432", shared=["db_port"])
 
 
 class PlanTests(SynchronousTestCase):
@@ -230,3 +263,22 @@ def test_a_command_that_reads_the_clock_is_refused_with_its_line(
         capsys.readouterr().err,
     )
     assert not (tmp_path / "cluster").exists()
+
+
+@pytest.mark.long
+@pytest.mark.process
+def test_a_plugin_with_two_ports_serves_on_those_in_the_table(tmp_path):
+    second = """
+    def front_end(self, host, machine, options):
+        for key in "shop_port", "shop_web_port":
+            port(host, machine, {"shop_port": options[key]}).setServiceParent(host)
+    """
+    (tmp_path / "shop.py").write_text(plugin_shop(members='service_keys = {"shop_web_port"}', ports=second.rstrip()))
+    more = "--machine", "shop:Shop", "--set", f"shop_web_port={free_base_port()}"
+    with started(command(free_base_port(), 2, *more), tmp_path) as raftctl:
+        wait_until(lambda: "The cluster is ready" in output(tmp_path), "the table")
+        assert re.search("role +clients +shop_web_port +servers", output(tmp_path))
+        ports = re.findall(r"(?m)^n\d +\w+ +\S+ +127.0.0.1:(\d+)", output(tmp_path))
+        answers = [ask_shop(SimpleNamespace(client_port=int(port)), f"order {port}") for port in ports]
+        assert answers == [[1, "3"], [2, "3"]]
+        terminate(raftctl)

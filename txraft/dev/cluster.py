@@ -9,7 +9,7 @@ import secrets
 import shlex
 import socket
 import sys
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Mapping, Sequence
 from typing import Any
 
 import attrs
@@ -21,7 +21,7 @@ from twisted.python.failure import Failure
 
 from txraft import reason_codes
 from txraft.admin.client.asking import Answer, Asker
-from txraft.config.sources import PREFIX
+from txraft.config.sources import PREFIX, plain_name
 from txraft.dev import server_logs
 from txraft.dev.channel import Carried, Message, Step
 from txraft.dev.terminal import Terminal
@@ -68,14 +68,25 @@ class NotServing(Exception):
 
 @attrs.frozen
 class Server:
-    """One server of the cluster. All of its ports are on 127.0.0.1. `api_port` is 0 if it has none."""
+    """
+    One server of the cluster. All of its ports are on 127.0.0.1.
+
+    :ivar client_port: 0 if a plugin's clients only use `ports`.
+    :ivar ports: the further ports by key, such as `api_port`. They may differ from run to run.
+    """
 
     name: str
     config_path: str
     client_port: int
     rpc_port: int
     http_port: int
-    api_port: int = 0
+    ports: Mapping[str, int] = attrs.Factory(dict)
+
+    @property
+    def columns(self) -> dict[str, int]:
+        """The ports for the table of servers, by heading. A typed class's `api_port` has its own paragraph."""
+        ports = {"clients": self.client_port, **self.ports, "servers": self.rpc_port, "raftctl": self.http_port}
+        return {title: port for title, port in ports.items() if port and title != "api_port"}
 
     @property
     def log_path(self) -> str:
@@ -233,7 +244,7 @@ class DevCluster:
         self._terminal = terminal
         self._may_prompt = True
         self._afresh, self._port_advice = afresh, port_advice
-        self._settings = [word for setting in settings for word in ("--set", setting)]
+        self._settings = settings
         self._may_kill = False
         self._final_lines: list[str] = []
         self.exit_status = 0
@@ -323,8 +334,10 @@ class DevCluster:
     def _arguments(self, process: ServerProcess) -> list[str]:
         server = process.server
         # Not in raft.conf, which must stay the same from run to run.
-        api_port = ["--set", f"api_port={server.api_port}"] if server.api_port else []
-        return ["-n", "--pidfile=", "raftcore", "--config", server.config_path, *self._settings, *api_port]
+        own = {plain_name(name): f"{name}={port}" for name, port in server.ports.items()}
+        common = [each for each in self._settings if plain_name(each.partition("=")[0].strip()) not in own]
+        settings = [word for setting in (*common, *own.values()) for word in ("--set", setting)]
+        return ["-n", "--pidfile=", "raftcore", "--config", server.config_path, *settings]
 
     async def _until_serving(self, gives_up: Callable[[], bool] = bool) -> list[Answer]:
         """
@@ -386,12 +399,12 @@ class DevCluster:
 
     def _show_table(self, answers: Sequence[Answer]) -> None:
         self._has_leader = True
-        self._say(f"{'':4}{'role':10}{'clients':17}{'servers':17}{'raftctl':17}{'pid':>7}")
+        widths = {title: max(17, len(title) + 2) for title in self._processes[0].server.columns}
+        self._say(f"{'':4}{'role':10}{''.join(map(str.ljust, widths, widths.values()))}{'pid':>7}")
         for process, answer in zip(self._processes, answers, strict=True):
             server = process.server
             role = "leader" if answer["role"] == "leader" else "follower"
-            ports = (server.client_port, server.rpc_port, server.http_port)
-            addresses = "".join(f"{f'127.0.0.1:{port}':17}" for port in ports)
+            addresses = "".join(f"127.0.0.1:{port}".ljust(widths[title]) for title, port in server.columns.items())
             self._say(f"{server.name:4}{role:10}{addresses}{process.transport.pid:>7}")
         self._say(self._advice)
         self._logs.release(is_serving=True)

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 import argparse
 import functools
-import itertools
 import os
 import pathlib
 import shlex
@@ -13,7 +12,6 @@ import sys
 from collections.abc import Callable, Sequence
 from typing import Any
 
-import attrs
 from twisted.logger import globalLogBeginner
 
 from txraft.admin.cli import connection
@@ -23,9 +21,9 @@ from txraft.admin.private_files import read_token
 from txraft.config.keys import KEYS, REPLAY_HINT
 from txraft.config.plugins import declared_keys, find_state_machine
 from txraft.config.reading import load_config
-from txraft.config.sources import plain_name
 from txraft.dev import server_logs
-from txraft.dev.cluster import DevCluster, Server, afresh_advice, why_taken
+from txraft.dev.cluster import DevCluster, Server, afresh_advice
+from txraft.dev.ports import BASE_PORT, check_ports, plan_servers, with_api_ports, with_plugin_ports
 from txraft.dev.reloading import ReloadingCluster
 from txraft.dev.terminal import Terminal
 from txraft.errors import ConfigError
@@ -39,8 +37,6 @@ from txraft.typed.versions.schemas import methods_of
 from txraft.util.clock import use_monotonic_clock
 from txraft.util.working_directory import StartDirectory
 
-LAST_PORT = 65535
-BASE_PORT, API_PORT = 8877, 8080
 OPERATOR = "operator"
 """The name in the certificate that `raftctl dev --tls` creates for clients and operators."""
 
@@ -66,15 +62,7 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
         default=connection.DEV_DIR,
         help="directory for the servers' raft.conf files and their data (default: raft-dev)",
     )
-    parser.add_argument(
-        "--base-port",
-        type=int,
-        default=BASE_PORT,
-        metavar="PORT",
-        help="the first server's client port (default: 8877); the other servers count up from it. RPC ports are 100 "
-        "higher, admin ports 200 higher. A typed class's HTTP ports are the first free ones from 8080, or from "
-        "PORT + 300 if you change PORT; --set api_port= sets a different first port, or off",
-    )
+    _add_port_arguments(parser)
     parser.add_argument(
         "--tls",
         action="store_true",
@@ -96,6 +84,27 @@ def add_arguments(parser: argparse.ArgumentParser) -> None:
     )
 
 
+def _add_port_arguments(parser: argparse.ArgumentParser) -> None:
+    parser.add_argument(
+        "--base-port",
+        type=int,
+        default=BASE_PORT,
+        metavar="PORT",
+        help="the first server's client port (default: 8877); the other servers count up from it. RPC ports are 100 "
+        "higher, admin ports 200 higher. A typed class's HTTP ports are the first free ones from 8080, or from "
+        "PORT + 300 if you change PORT; --set api_port= sets a different first port, or off",
+    )
+    parser.add_argument(
+        "--shared-port",
+        action="append",
+        default=[],
+        metavar="KEY",
+        help="give all servers the same value for this key of a plugin, because it is another service's port. For any "
+        "other key NAME_..._port with a default or a value in --set, the first server gets that port, and the others "
+        "the next free ones. Can be repeated",
+    )
+
+
 def run(options: argparse.Namespace) -> int:
     """Run a cluster until Ctrl-C. Return the exit status: 1 if a server ended by itself, or no leader was elected."""
     # Log rotation scripts send this signal. The servers handle it themselves.
@@ -107,15 +116,14 @@ def run(options: argparse.Namespace) -> int:
         raise ConfigError(f"--reload has no files to watch for {options.machine}; add --machine module:Class")
     try:
         plugin = find_checked(options.machine)
-        ports = _port_advice(plugin)
-        servers = plan_servers(options.dir, options.nodes, options.base_port)
+        planned, settings = plan_servers(options.dir, options.nodes, options.base_port), options.set
+        servers = with_plugin_ports(planned, plugin, settings, options.shared_port)
+        ports = _port_advice(plugin, servers[0])
         check_ports(servers)
-        settings = options.set
         if isinstance(plugin, TypedPlugin):
             servers = with_api_ports(servers, settings)
-            settings = [each for each in settings if not _names_api_port(each)]
         is_used = any(os.path.exists(server.config_path) for server in servers)
-        write_configurations(options.dir, servers, options.machine, plugin, options.tls)
+        write_configurations(options.dir, planned, options.machine, plugin, options.tls)
         tls_dir = os.path.join(options.dir, "certs", OPERATOR) if options.tls else None
         make_http = connection.http_maker(tls_dir)
     except ValueError as error:
@@ -137,20 +145,29 @@ def run(options: argparse.Namespace) -> int:
     return cluster.exit_status
 
 
-def _port_advice(plugin: IStateMachinePlugin) -> str:
+def _port_advice(plugin: IStateMachinePlugin, server: Server) -> str:
     """
     Return advice for port conflicts, naming the raft.conf key from which a user's plugin must read its port. Return ""
     for a built-in state machine.
 
-    :raises ConfigError: the plugin declares its keys, but not that one.
+    :raises ConfigError: the plugin declares its keys, but none for a port.
     """
     if type(plugin).__module__.startswith("txraft."):
         return ""
-    key, keys = f"{plugin.name}_port", declared_keys(plugin)
+    key = f"{plugin.name}_port"
     advice = f"all servers share this host, so `raftctl dev` gives each its own port in the key {key}"
-    if keys is not None and key not in {*keys, *KEYS}:
+    if server.client_port and not _accepts(plugin, key):
         raise ConfigError(f"{advice}. Add that key to the plugin's `keys`")
-    return f"{advice}. Let the plugin listen only on that port, or use --nodes 1"
+    return (
+        f"{advice}. For a further port, let the plugin read a key such as {plugin.name}_web_port, and pass the first "
+        f"server's value: --set {plugin.name}_web_port=8080. Or use --nodes 1"
+    )
+
+
+def _accepts(plugin: IStateMachinePlugin, key: str) -> bool:
+    """Return whether a raft.conf for this plugin may contain `key`."""
+    keys = declared_keys(plugin)
+    return keys is None or key in {*keys, *KEYS}
 
 
 def _admin_token(server: Server, settings: Sequence[str]) -> str:
@@ -202,8 +219,9 @@ def how_to_connect(
         ]
     elif tls_dir is not None and plugin.name == "kv":
         certificate, key, authority = map(shlex.quote, own_files(tls_dir))
+        port = next(iter(servers[0].columns.values()))
         texts.append(
-            f"Clients need a certificate, as in this command:\n\n    redis-cli -p {servers[0].client_port} --tls "
+            f"Clients need a certificate, as in this command:\n\n    redis-cli -p {port} --tls "
             f"--cacert {authority} --cert {certificate} --key {key}\n"
         )
     elif tls_dir is not None:
@@ -239,15 +257,15 @@ def how_to_call(
 
 def how_to_call_over_http(plugin: TypedPlugin, servers: Sequence[Server], tls_dir: str | None) -> list[str]:
     """Return a list with one text that shows how to call the class over HTTP, or an empty list if `api_port` is off."""
-    if not servers[0].api_port:
+    if "api_port" not in servers[0].ports:
         return []
-    url = f"127.0.0.1:{servers[0].api_port}"
+    url = f"127.0.0.1:{servers[0].ports['api_port']}"
     if tls_dir is not None:
         certificate, key, authority = map(shlex.quote, own_files(tls_dir))
         url = f"--cacert {authority} --cert {certificate} --key {key} https://{url}"
     own = [method for method in methods_of(plugin.machine) if "." not in method.__name__]
     path = f"/call/{max(own, key=is_command).__name__} --json '{{...}}'" if own else "/openapi.json"
-    ports = ", ".join(str(server.api_port) for server in servers)
+    ports = ", ".join(str(server.ports["api_port"]) for server in servers)
     return [f"Call it over HTTP, on any of the ports {ports}. /openapi.json has the methods.\n\n    curl {url}{path}\n"]
 
 
@@ -273,48 +291,6 @@ def stop_with_terminal(reactor: Any) -> None:
 # -- configuration
 
 
-def plan_servers(directory: str, count: int, base_port: int) -> list[Server]:
-    """
-    Return `count` servers, named n1, n2 and so on.
-
-    Clients connect to `base_port` and up, other servers to 100 ports above that, operators to 200 ports above.
-
-    :raises ValueError: `count` is out of range, or there aren't enough ports.
-    """
-    if not 1 <= count <= 99:
-        raise ValueError(f"--nodes {count} is out of range; use 1 to 99")
-    if not 1 <= base_port <= LAST_PORT - 200 - count:
-        raise ValueError(f"--base-port {base_port} is out of range; use 1 to {LAST_PORT - 200 - count}")
-    return [
-        Server(f"n{number}", os.path.join(directory, f"n{number}", "raft.conf"), port, port + 100, port + 200)
-        for number, port in enumerate(range(base_port, base_port + count), start=1)
-    ]
-
-
-def with_api_ports(servers: Sequence[Server], settings: Sequence[str]) -> list[Server]:
-    """
-    Return the servers with a free `api_port` each. Port 8080 is popular, so the ports may differ from run to run.
-
-    :param settings: `key=value`. If `api_port` is among them, the first server gets that port.
-    :raises ValueError: that port is in use, or there aren't enough free ports.
-    """
-    base_port = servers[0].client_port
-    first = API_PORT if base_port == BASE_PORT else min(base_port + 300, LAST_PORT - 1000)
-    chosen = [each.partition("=")[2].strip() for each in settings if _names_api_port(each)]
-    if chosen and not (first := KEYS["api_port"].parse("api_port", chosen[-1] or "off")):
-        return [*servers]
-    own = {port for server in servers for port in (server.client_port, server.rpc_port, server.http_port)}
-    free = (port for port in range(first, LAST_PORT + 1) if port not in own and not why_taken(port))
-    ports = [*itertools.islice(free, len(servers))]
-    if len(ports) < len(servers) or (chosen and ports[0] != first):
-        raise ValueError(f"api_port={first} is in use, or too high; choose another one with --set api_port=PORT")
-    return [attrs.evolve(server, api_port=port) for server, port in zip(servers, ports, strict=True)]
-
-
-def _names_api_port(setting: str) -> bool:
-    return plain_name(setting.partition("=")[0].strip()) == "api_port"
-
-
 def config_text(
     server: Server,
     servers: Sequence[Server],
@@ -333,6 +309,7 @@ def config_text(
     if encrypts and not clients_too:
         encryption += "accept_no_tls=yes\n"
     port_key = "client_port" if isinstance(plugin, TypedPlugin) else f"{plugin.name}_port"
+    clients = f"{port_key}={server.client_port}\n" if _accepts(plugin, port_key) else ""
     members = ",".join(f"127.0.0.1:{member.rpc_port}" for member in servers)
     return (
         "# Written by raftctl dev. `twistd raftcore --list-keys` explains every key.\n"
@@ -340,7 +317,7 @@ def config_text(
         f"rpc_port={server.rpc_port}\n"
         f"http_server_port={server.http_port}\n"
         f"state_machine={machine}\n"
-        f"{port_key}={server.client_port}\n"
+        f"{clients}"
         f"{encryption}"
         f"{REPLAY_HINT}"
     )
@@ -395,15 +372,3 @@ def write_configurations(
             os.makedirs(os.path.dirname(path), exist_ok=True)
             with open(path, "x", encoding="utf-8") as file:
                 file.write(text)
-
-
-def check_ports(servers: Sequence[Server]) -> None:
-    """
-    Check that all ports are free. Otherwise `raftctl dev` could mistake another cluster's answers for its own.
-
-    :raises ValueError: a port is in use.
-    """
-    for server in servers:
-        for port in (server.client_port, server.rpc_port, server.http_port):
-            if reason := why_taken(port):
-                raise ValueError(f"port {port}, for {server.name}: {reason}; free it, or choose another --base-port")

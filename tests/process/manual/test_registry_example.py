@@ -104,7 +104,7 @@ def test_the_page_runs_it(tmp_path):
 
 
 @pytest.mark.parametrize(
-    ("base", "advice"), [("", "listen only on that port"), ("Plugin", "Add that key")], ids=["plain", "with keys"]
+    ("base", "advice"), [("", "--set registry_web_port="), ("Plugin", "Add that key")], ids=["plain", "with keys"]
 )
 def test_raftctl_dev_names_the_key_for_the_port(tmp_path, base, advice):
     port = free_base_port()
