@@ -15,6 +15,7 @@ from typing import TYPE_CHECKING, Any
 import attrs
 from twisted.application.service import MultiService, Service
 from twisted.internet.defer import Deferred
+from twisted.internet.error import CannotListenError
 from twisted.internet.interfaces import IProtocolFactory, IStreamClientEndpoint
 from twisted.internet.threads import deferToThreadPool
 
@@ -56,6 +57,7 @@ from txraft.server.history.service import HistoryService, make_history
 from txraft.server.machine_files import HoldingForker, IndexCheck, MachineFiles, files_of
 from txraft.server.plain_ports import FOR_OPERATORS, FOR_SERVERS, PlainPorts
 from txraft.server.plan import Plan, slow_checksums
+from txraft.server.port_keys import interface_key, port_key
 from txraft.server.renewal import Renewal
 from txraft.server.secret_values import hiding, secrets_of
 from txraft.server.service import (
@@ -300,13 +302,8 @@ def _hosts(config: Config, machine: str, front_end: Any) -> list[tuple[str, str]
         ("manhole_ssh_bind_ip", config.manhole_ssh_bind_ip, config.manhole_ssh_port),
     ]
     found = [(key, host) for key, host, port in keyed if host and port is not None]
-    found += [(_interface_key(config, machine), host) for host, _ in _addresses_of(front_end)]
+    found += [(interface_key(config, machine, host, port), host) for host, port in _addresses_of(front_end)]
     return [(f"{config.places[key]}: {key}" if key in config.places else key, host) for key, host in found]
-
-
-def _interface_key(config: Config, machine: str) -> str:
-    """Return the key to blame for the address of a plugin's port."""
-    return key if (key := f"{machine}_interface") in config.places else "state_machine"
 
 
 def _addresses_of(service: Any) -> Iterator[tuple[str, int]]:
@@ -390,8 +387,10 @@ def front_end_maker(
             return tls.client_listener(factory, lambda: node.sessions.users.stranger is None, silence_s=silence_s)
         return tls.client_listener(factory, silence_s=silence_s)
 
-    # The plugin may open ports that it hasn't declared.
-    check = functools.partial(plain.check, "state_machine")
+    def check(host: str, port: int) -> None:
+        # The plugin may open ports that it hasn't declared.
+        plain.check(interface_key(plan.config, plan.plugin.name, host, port), host, port)
+
     return lambda where: FrontEnd(
         where, reactor, node, secure, check, secrets_of(plan.plugin, plan.config.machine_options)
     )
@@ -409,9 +408,27 @@ def _parts(
             where = config.places.get(key, key)
             parts.append(make_front(where) if service is front_end else Part(where))
             service.setServiceParent(parts[-1])
-            if service is front_end and config.api_port is not None:
-                parts[-1].places[config.api_port] = config.places.get("api_port", "api_port")
+            if service is front_end:
+                parts[-1].place_of = functools.partial(_place_of, config, front_end, key)
     return parts
+
+
+def _place_of(config: Config, front_end: Any, usual_key: str, error: Exception) -> str:
+    """Return the line to blame if the state machine's service can't start. For a default value, return its key."""
+    if isinstance(error, ConfigError):
+        return config.located(error).where or "state_machine"
+    key = "state_machine"
+    if isinstance(error, CannotListenError):
+        key = _key_of_port(config, front_end, usual_key, error.port)
+    return config.places.get(key, key)
+
+
+def _key_of_port(config: Config, front_end: Any, usual_key: str, port: Any) -> str:
+    """Return the key that sets one of the state machine's ports. `usual_key` is the key of its first port."""
+    keys = {each.listens_on[1]: each.key for each in front_end.ports} if isinstance(front_end, Host) else {}
+    first = next((number for _, number in _addresses_of(front_end)), port)
+    has_default = port == first and usual_key not in config.places
+    return keys.get(port) or port_key(config, port) or (usual_key if has_default else "state_machine")
 
 
 def make_front_end(
@@ -439,13 +456,12 @@ def make_front_end(
     ports = [(port.key or key, port.listens_on) for port in service.ports] if isinstance(service, Host) else []
     if hasattr(service, "listens_on"):
         ports.append((key, service.listens_on))
-    for port_key, address in ports:
-        check_client_port(config, port_key, *address)
-        plain.check(f"{plugin.name}_interface", *address)
-    # Check these now, so that `--check-config` fails too. A host name is checked once its port is open.
+    # Check these now, so that `--check-config` fails too. A `TCPServer`'s host name is checked once its port is open.
     for interface, number in _addresses_of(service):
-        if not interface or is_ip_address(interface):
-            plain.check(_interface_key(config, plugin.name), interface or "0.0.0.0", number)
+        named = _key_of_port(config, service, key, number)
+        check_client_port(config, "port" if named == "state_machine" else named, interface or "0.0.0.0", number)
+        if not interface or is_ip_address(interface) or any(each == (interface, number) for _, each in ports):
+            plain.check(interface_key(config, plugin.name, interface, number), interface or "0.0.0.0", number)
     return (service, *ports[0]) if ports else (service, key, None)
 
 

@@ -123,15 +123,17 @@ class ServerService(MultiService):
         return outcome
 
     def _failed(self, error: FatalError) -> None:
-        log.critical("this server has failed and stops: {error}{advice}", error=str(error), advice=_advice(error))
+        log.critical("this server has failed and stops: {error}", error=describe_failure(error))
         self._on_failure()
 
 
-def _advice(error: FatalError) -> str:
-    """Return advice to append to a fatal error's message; empty if the message already includes advice."""
+def describe_failure(error: FatalError) -> str:
+    """Return a fatal error's message, followed by advice unless the message already includes some."""
     if str(error).startswith(RESTORE_FAILED):
-        return ". No data is lost. Start the code that wrote the snapshot, or make `restore` read that format, too"
-    return f". {SKIP_ADVICE}" if isinstance(error, MachineError) else ""
+        return (
+            f"{error}. No data is lost. Start the code that wrote the snapshot, or make `restore` read that format, too"
+        )
+    return f"{error}. {SKIP_ADVICE}" if isinstance(error, MachineError) else str(error)
 
 
 class ServerProcess(ServerService):
@@ -212,7 +214,7 @@ class ServerProcess(ServerService):
 
     def _report_failure(self, error: FatalError, daemon: DaemonStart) -> None:
         cause = f"\nThe cause: {type(error.__cause__).__name__}: {error.__cause__}" if error.__cause__ else ""
-        daemon.tell("failed", f"cannot start: {error}{_advice(error)}{cause}")
+        daemon.tell("failed", f"cannot start: {describe_failure(error)}{cause}")
 
     def stopService(self) -> Deferred[Any]:
         notify("STOPPING=1")
@@ -242,13 +244,12 @@ class Part(MultiService):
     A group of the server's services. If one of them can't start, `CannotStart` names the responsible setting.
 
     :param where: the line of raft.conf that the error names, such as that of a port. For a default value, its key.
-    :ivar places: the lines to name instead if specific ports can't be bound, by port number.
+    :ivar place_of: returns the line that an error names. Replace it if the services have several settings.
     """
 
     def __init__(self, where: str) -> None:
         super().__init__()
-        self._where = where
-        self.places: dict[int | None, str] = {}
+        self.place_of: Callable[[Exception], str] = lambda error: where
 
     def privilegedStartService(self) -> None:
         """Bind the ports that need privileges."""
@@ -261,8 +262,7 @@ class Part(MultiService):
         try:
             start()
         except (TxraftError, OSError, CannotListenError) as error:
-            where = self.places.get(error.port, self._where) if isinstance(error, CannotListenError) else self._where
-            raise CannotStart(f"{where}: {error}") from error
+            raise CannotStart(f"{self.place_of(error)}: {error}") from error
 
 
 class FrontEnd(Part):
