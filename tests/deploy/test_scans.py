@@ -402,7 +402,7 @@ def test_the_replay_of_a_backup_reads_the_rows_once(monkeypatch):
         yield child.Kind.DIGEST, b""
 
     monkeypatch.setattr(child, "first_state", lambda *_: state)
-    child._Child._follow(mock.Mock(_frames=frames, _send=lambda kind, data: sent.append(data)), None, None)
+    child.ReplayChild._follow(mock.Mock(_frames=frames, _send=lambda kind, data: sent.append(data)), None, None)
     assert trusted != sent[0] == sent[1]
 
 

@@ -16,7 +16,7 @@ from twisted.logger import capturedLogs, formatEvent
 from tests.support.plugin_rollouts import plugin_shop
 from tests.support.projects import bank, entry_of, in_asyncio, outcome
 from txraft.deploy.source_archive import archives
-from txraft.deploy.source_archive.child import _Child
+from txraft.deploy.source_archive.child import ReplayChild
 from txraft.deploy.source_archive.collecting import collect
 from txraft.deploy.source_archive.late_imports import LateImports
 from txraft.deploy.source_archive.old_files import OldFiles
@@ -233,7 +233,7 @@ def test_a_child_unpacks_no_copy_with_another_fingerprint(project, tmp_path):
     (tmp_path / "copy.zip").write_bytes(archives.pack(manifest, [edited]))
     ours, theirs = socket.socketpair()
     with ours, theirs, pytest.raises(ChildFailed, match="its files have been changed"):
-        _Child(ours, tmp_path / "copy.zip", str(tmp_path / "scratch"))._unpack(code_of(machine).fingerprint)
+        ReplayChild(ours, tmp_path / "copy.zip", str(tmp_path / "scratch"))._unpack(code_of(machine).fingerprint)
     assert not (tmp_path / "scratch").exists()
 
 

@@ -93,7 +93,7 @@ def test_a_class_that_cannot_reach_a_file_starts_no_process(project, monkeypatch
 def test_an_import_trace_avoids_a_full_disk(tmp_path, monkeypatch):
     usage, full = shutil.disk_usage(tmp_path), tempfile.gettempdir()
     monkeypatch.setattr(shutil, "disk_usage", lambda path: usage._replace(free=4096 if path == full else 1 << 30))
-    with import_trace._scratch(str(tmp_path)) as scratch:
+    with import_trace.scratch_directory(str(tmp_path)) as scratch:
         assert pathlib.Path(scratch).parent == tmp_path
 
 

@@ -9,10 +9,10 @@ from txraft.config.keys import Config
 from txraft.config.plugins import counted_values
 from txraft.config_values import plain_key, service_keys_of
 from txraft.core.log import EntryKind
-from txraft.deploy.rules.own_code import id_of, wants_protection
-from txraft.deploy.source_archive.collecting import codes_of
+from txraft.deploy.rules.own_code import difference_from, id_of, wants_protection
+from txraft.deploy.source_archive.collecting import codes_of, keyed_code
 from txraft.deploy.texts import NEEDS_OPT_IN, changes
-from txraft.errors import StorageError
+from txraft.errors import CannotStart, StorageError
 from txraft.interfaces import IStateMachine
 from txraft.machine_extras import ClassPlugin
 from txraft.server.plan import Plan
@@ -21,17 +21,20 @@ from txraft.sessions.comparisons import ComparisonTable
 from txraft.sessions.table import comparisons_after
 from txraft.storage.peeking import Peeked, peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
+from txraft.user_code.dependencies import with_keys
 from txraft.user_code.fingerprint import Code, code_of
 
 
-def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
+def check_fit(plan: Plan, machine: IStateMachine, tries_restore: bool = False) -> list[str]:
     """
     Check the installed code against the stored data, and return the lines to print for the operator.
 
     These are notes on changed code, keys or versions, or a warning if the data can't be read. This runs no command, no
     migration and no code from a source archive.
 
+    :param tries_restore: whether to also restore the newest snapshot with a plugin's changed code.
     :raises ConfigError: the server would refuse to start with this class.
+    :raises CannotStart: the server would stop, because the plugin's `restore` fails.
     """
     config, plugin = plan.config, plan.plugin
     code = None if isinstance(plugin, ClassPlugin) else code_of(type(machine))
@@ -51,9 +54,12 @@ def check_fit(plan: Plan, machine: IStateMachine) -> list[str]:
     if wrong_copy:
         return [wrong_copy]
     has_past = data.first_chunk is not None or any(chain(*map(data.entries, (EntryKind.COMMAND, EntryKind.SESSION))))
+    # A typed class's snapshots have txraft's own format, and `check_class` has compared their schemas.
+    tries_restore = tries_restore and has_past and not isinstance(plugin, ClassPlugin)
+    on_restore = [*_notes_on_restore(plan, machine, code, data, active)] if tries_restore and code else []
     if has_past and not (active or table.no_code) and wants_protection(plugin, machine) is None:
-        return [f"warning: {NEEDS_OPT_IN}"]
-    return [*_notes_on_code(code, active), *_notes_on_keys(plan, code, active), *on_version]
+        return [f"warning: {NEEDS_OPT_IN}", *on_restore]
+    return [*_notes_on_code(code, active), *_notes_on_keys(plan, code, active), *on_version, *on_restore]
 
 
 def is_active(plan: Plan, machine: IStateMachine) -> bool:
@@ -72,6 +78,32 @@ def _read(config: Config) -> tuple[Peeked, ComparisonTable]:
     return data, comparisons_after(data.sessions, data.entries(EntryKind.CHECK))
 
 
+def _notes_on_restore(
+    plan: Plan, machine: IStateMachine, code: Code, data: Peeked, active: Activate | None
+) -> Iterator[str]:
+    """Try a plugin's `restore`, unless the installed code is the active code, and has written the snapshot."""
+    writer = comparisons_after(data.sessions, ()).code if data.first_chunk else active
+    keyed = keyed_code(plan.plugin, codes_of(plan.plugin, machine), plan.config.machine_options)
+    if all(each and not difference_from(each, id_of(keyed, each)) for each in (writer, active)):
+        return
+    advice = "Run `raftctl snapshot` on this server, and check again"
+    if not data.first_chunk:
+        yield f"note: `restore` wasn't checked: this server has no snapshot of its state yet. {advice}"
+        return
+    # Imported only if needed, because it starts the replay's child.
+    from txraft.server.check_restore import check_restore
+
+    # A server writes another snapshot when it stops, and the installed code starts from that one.
+    is_outdated = active and writer and writer.fingerprint != active.fingerprint
+    notes = [f"note: the snapshot predates the active code, whose format may differ. {advice}"] if is_outdated else []
+    try:
+        yield check_restore(plan, machine, code.modules, bool(writer and not code.has_fingerprint(writer.fingerprint)))
+    except CannotStart as error:
+        raise CannotStart("\n".join([str(error), *notes])) from None
+    if active and not code.has_fingerprint(active.fingerprint):
+        yield from notes
+
+
 def _notes_on_code(code: Code | None, active: Activate | None) -> Iterator[str]:
     if active and code and ((where := changes(code, active)) or not code.has_fingerprint(active.fingerprint)):
         yield f"note: the code has changed{where}, so starting it is a deployment; see docs/deploy.md"
@@ -81,9 +113,6 @@ def _notes_on_keys(plan: Plan, code: Code | None, active: Activate | None) -> It
     # The hashes of keys are salted with the source, so they can't be compared if the code has changed.
     if not (active and code and code.has_fingerprint(active.fingerprint)):
         return
-    # Only a user's plugin needs these modules.
-    from txraft.user_code.dependencies import with_keys
-
     keyed = with_keys(code, counted_values(plan.plugin, plan.config.machine_options))
     for name in active.differing_keys(id_of(keyed, active)):
         if plain_key(name) in service_keys_of(plan.plugin):

@@ -118,7 +118,7 @@ def trace_import(request: TraceRequest) -> ImportTrace:
     """
     sys.audit(NESTED)
     try:
-        with _scratch(request.data_dir) as scratch:
+        with scratch_directory(request.data_dir) as scratch:
             pathlib.Path(scratch, "request").write_bytes(msgspec.msgpack.encode(request))
             status = _run(child_command(_PROGRAM, [scratch], search_path()))
             early = _read(scratch, "early")
@@ -141,7 +141,8 @@ def _read(scratch: str, name: str) -> ImportTrace | None:
         return None
 
 
-def _scratch(data_dir: str) -> tempfile.TemporaryDirectory[str]:
+def scratch_directory(data_dir: str) -> tempfile.TemporaryDirectory[str]:
+    """Return a new temporary directory for a child process's overlay. :raises OSError: none can be created."""
     # Try several directories, since a container's root may be read-only, and a disk may be full. A failed import trace
     # would look like a code change.
     for wanted_bytes, place in product((2 * MAX_BYTES, 0), (None, data_dir, "/dev/shm")):

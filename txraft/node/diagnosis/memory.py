@@ -8,6 +8,7 @@ from __future__ import annotations
 
 import functools
 import os
+import re
 import sys
 import time
 from collections.abc import Iterator
@@ -74,15 +75,37 @@ def _limits(root: Path) -> Iterator[tuple[int, int, str]]:
     yield usage[_SIZE], resource.getrlimit(resource.RLIMIT_AS)[0], "`ulimit -v`"
     yield usage[_DATA], resource.getrlimit(resource.RLIMIT_DATA)[0], "`ulimit -d`"
     yield usage[_RESIDENT], os.sysconf("SC_PHYS_PAGES") * resource.getpagesize(), "the host"
+    for _, limit in _cgroups(root):
+        yield usage[_RESIDENT], limit, "its container or cgroup"
+
+
+def available_bytes(root: Path = Path("/")) -> int:
+    """Return how much more memory the host and this process's cgroups can provide. Only Linux reports a limit."""
+    found = [_number_after("MemAvailable:", root / "proc/meminfo") << 10 or sys.maxsize]
+    for directory, limit in _cgroups(root):
+        # Count only what the kernel can't reclaim. The second name is that of cgroup version 1.
+        used = _number_after("(?:anon|total_rss)", directory / "memory.stat")
+        found += [max(0, limit - used)] if limit else []
+    return min(found)
+
+
+def _number_after(label: str, path: Path) -> int:
+    match = re.search(rf"(?m)^{label} +(\d+)", _read(path))
+    return int(match[1]) if match else 0
+
+
+def _cgroups(root: Path) -> Iterator[tuple[Path, int]]:
+    """Yield the directory and the memory limit of each cgroup that this process is in. 0 means no limit."""
     for line in _read(root / "proc/self/cgroup").splitlines():
         _, controllers, group = line.split(":", 2)
         if controllers and "memory" not in controllers.split(","):
             continue
         name = "memory.limit_in_bytes" if controllers else "memory.max"
         # The limits of parent cgroups apply, too. In a container, only the top directory may exist.
-        for directory in (Path(group), *Path(group).parents):
-            text = _read(root / "sys/fs/cgroup" / controllers / str(directory).lstrip("/") / name).strip()
-            yield usage[_RESIDENT], int(text) if text.isdecimal() else 0, "its container or cgroup"
+        for each in (Path(group), *Path(group).parents):
+            directory = root / "sys/fs/cgroup" / controllers / str(each).lstrip("/")
+            text = _read(directory / name).strip()
+            yield directory, int(text) if text.isdecimal() else 0
 
 
 def _usage(root: Path) -> list[int]:

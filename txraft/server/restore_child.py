@@ -1,0 +1,169 @@
+"""
+The child process in which `--check-config` restores a snapshot with a plugin's installed code. See `check_restore`.
+
+It is the replay's child, with the installed files instead of an archive. The overlay redirects Python's writes, and the
+kernel denies all others. So `restore` may fail here although it would work in a server, and `Outcome` says when.
+"""
+
+from __future__ import annotations
+
+import os
+import sys
+import traceback
+from collections.abc import Iterator
+from pathlib import Path
+from typing import Any, NoReturn
+
+import msgspec
+
+from txraft.config.plugins import plugin_of
+from txraft.config_values import build_with
+from txraft.deploy.replay.control_run import Setup, lacked_setup
+from txraft.deploy.source_archive import channel, child
+from txraft.deploy.source_archive.channel import Kind
+from txraft.errors import ChildFailed, FatalError, MachineError
+from txraft.interfaces import IStateMachine
+from txraft.node.machine.state import RESTORE_FAILED, Restoring, State, snapshot_of
+from txraft.seams import Snapshot
+from txraft.server.service import describe_failure
+from txraft.user_code.overlay import Overlay
+from txraft.user_code.ownership import is_platform_frame
+from txraft.user_code.redaction import redacted
+from txraft.user_code.references import Reference, resolve
+from txraft.util.confinement import confine
+from txraft.util.system import resource
+
+NO_MEMORY = "it needs more than half of the available memory"
+
+_LEAVING_PYTHON = {
+    *("ctypes.dlopen", "socket.__new__", "os.kill", "os.killpg"),
+    *("subprocess.Popen", "os.system", "os.posix_spawn", "os.fork"),
+}
+"""The audit events after which the kernel may have denied something, without an `OSError` that shows it."""
+
+
+class Skipped(ChildFailed):
+    """The trial can't run here. That says nothing about the plugin."""
+
+
+class Trial(msgspec.Struct, frozen=True):
+    """
+    The child's job: build the plugin's machine with `options`, and restore the snapshot whose chunks follow.
+
+    :ivar setup: the result of `setup_of` after the plugin's `service` has been called, which the child doesn't do.
+    :ivar is_control: whether to restore the new machine's own snapshot instead.
+    """
+
+    plugin: Reference
+    options: dict[str, str]
+    setup: Setup
+    snapshot: Snapshot
+    max_memory_bytes: int
+    is_control: bool = False
+
+
+class Outcome(msgspec.Struct, frozen=True):
+    """
+    The result of a `Trial`, which the child sends in its `END` frame.
+
+    :ivar message: the message with which a server would stop; empty if the snapshot was restored.
+    :ivar cause: the exception of the user's code, and its location.
+    :ivar needs_control: whether the child's restrictions may be the reason. A control trial then fails, too.
+    """
+
+    message: str = ""
+    cause: str = ""
+    needs_control: bool = False
+
+
+def main() -> NoReturn:
+    """Run the child process, and exit."""
+    child.main(_RestoreChild)
+
+
+class _RestoreChild(child.ReplayChild):
+    _has_left_python = False
+
+    def work(self) -> None:
+        trial = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Trial)
+        self._isolate(trial.max_memory_bytes)
+        self._begin("it was imported")
+        machine = build_with(plugin_of(resolve(trial.plugin), trial.plugin.attribute), trial.options)
+        lacked = lacked_setup(machine, trial.setup)
+        self._begin("it restored the snapshot")
+        try:
+            self._restore(machine, trial)
+            outcome = Outcome()
+        except FatalError as error:
+            outcome = self._judge(error, lacked)
+        self._send(Kind.END, msgspec.msgpack.encode(outcome))
+
+    def _isolate(self, max_memory_bytes: int) -> None:
+        os.mkdir(self._scratch, 0o700)
+        os.environ["TMPDIR"] = self._scratch
+        try:
+            # If memory runs out anyway, the kernel must kill this process, and not the server.
+            Path("/proc/self/oom_score_adj").write_text("1000")
+            confine(self._scratch)
+        except OSError as error:
+            raise Skipped(
+                f"this system can't keep its writes from the server's files ({error.strerror}); that needs Linux with "
+                "Landlock, on x86-64 or ARM64"
+            ) from None
+        limit, ceiling = resource.getrlimit(resource.RLIMIT_DATA)
+        if not 0 <= limit < max_memory_bytes:
+            resource.setrlimit(resource.RLIMIT_DATA, (max_memory_bytes, ceiling))
+        Overlay(self._scratch).install()
+        sys.addaudithook(self._audit)
+
+    def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
+        # Only the import of an extension module has a path. Of Python's own, only the dbm modules open files unnoticed.
+        if event == "import" and arguments[1]:
+            self._has_left_python |= arguments[0] not in sys.stdlib_module_names or arguments[0].endswith("dbm")
+        self._has_left_python |= event in _LEAVING_PYTHON
+
+    def _restore(self, machine: IStateMachine, trial: Trial) -> None:
+        chunks = snapshot_of(machine) if trial.is_control else self._pieces()
+        restoring = Restoring(State(machine), trial.snapshot)
+        try:
+            for chunk in chunks:
+                restoring.add(chunk)
+            restoring.finish()
+        except SystemExit as error:
+            raise MachineError(f"{RESTORE_FAILED} at entry {trial.snapshot.meta.last_index}") from error
+
+    def _judge(self, error: FatalError, lacked: tuple[str, ...]) -> Outcome:
+        """
+        Describe a failed restore.
+
+        :param lacked: the variables that the plugin's service would have set up in a server.
+        :raises ChildFailed: the failure says nothing about a server, which has fewer restrictions.
+        """
+        causes, raised = [*_chain_of(error)], error.__cause__ or error
+        if any(isinstance(each, MemoryError) for each in causes):
+            self.give_up(NO_MEMORY, Skipped.__name__)
+        place = redacted(raised).partition(" at ")[2]
+        cause = f"{type(raised).__name__}: {raised}{place and f' (at {place})'}"
+        if any(isinstance(each, OSError) and each.errno for each in causes):
+            raise ChildFailed(f"it raised {cause}, but the check denies some access to files and the network")
+        frames = [frame for each in causes for frame, _ in traceback.walk_tb(each.__traceback__)]
+        used = {name for frame in frames if not is_platform_frame(frame) for name in frame.f_code.co_names}
+        if names := ", ".join(sorted(used.intersection(lacked))):
+            raise ChildFailed(f"it raised {cause}, but it uses {names}, which only the plugin's service sets up")
+        # The overlay opens a large SQLite file read-only. And `startService` may set further attributes.
+        is_doubtful = any(type(each).__module__ == "sqlite3" or isinstance(each, AttributeError) for each in causes)
+        return Outcome(describe_failure(error), cause, self._has_left_python or is_doubtful)
+
+    def explain(self, error: BaseException) -> str:
+        if isinstance(error, ChildFailed):
+            return str(error)
+        return NO_MEMORY if isinstance(error, MemoryError) else super().explain(error)
+
+
+def _chain_of(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception, and those that have led to it."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__
