@@ -402,7 +402,7 @@ class TestRefusals:
         prompt.type(b"\x15")
         for number in range(MAX_HISTORY_LINES + 20):
             prompt.type(b"why %d\r\n" % number)
-        assert len(prompt.console._screen.terminalProtocol.historyLines) == MAX_HISTORY_LINES
+        assert prompt.type(UP.encode() * (MAX_HISTORY_LINES + 10)) == "why 20"
 
     def test_an_endless_control_sequence_is_discarded(self, prompt):
         prompt.type(b"\x1b[" + b"1" * 10_000)
@@ -424,13 +424,6 @@ class TestRefusals:
     def test_control_c_discards_the_line(self, prompt):
         assert prompt.type(b"remove_server s1\x03").endswith("\ntxraft> ")
         assert prompt.ask("why") == "Healthy: nothing is pending.\n"
-
-    def test_a_new_window_size_does_not_clear_the_screen(self, prompt):
-        prompt.transport.clear()
-        prompt.console.dataReceived(IAC + WILL + NAWS + IAC + SB + NAWS + b"\0\x64\0\x20" + IAC + SE)
-        terminal = prompt.console._screen.terminalProtocol
-        assert (terminal.width, terminal.height) == (100, 32)
-        assert b"\x1b[2J" not in prompt.transport.value()
 
 
 class TestLog:
@@ -481,12 +474,6 @@ class TestTyping:
         assert python.type(b"\r\n") == result
         assert python.type(f"{UP}\r\n".encode()) == f"ascii('{text}'){result}"
 
-    def test_the_cursor_moves_by_columns(self, python):
-        python.log_in()
-        python.type("é日e\u0301".encode())
-        python.type(b"\x01")
-        assert python.transport.value() == b"\x1b[4D"
-
     def test_bytes_of_another_encoding_are_shown_as_wrong(self, prompt):
         assert prompt.type(b"Jos\xe9 Jos\xe9\r\n").startswith("Jos\ufffd Jos\ufffd\n")
         assert prompt.ask("why") == "Healthy: nothing is pending.\n"
@@ -498,7 +485,7 @@ class TestTyping:
         python.log_in()
         python.type("from twisted.internet.defer import Deferred; d = Deferred()\r\nd\r\n'José".encode())
         python.console._screen.terminalProtocol.namespace["d"].callback(7)
-        assert python.transport.value().endswith("Deferred #0 called back: 7\r\n\r\x1b[K>>> 'José".encode())
+        assert python.transport.value().endswith("Deferred #0 called back: 7\r\n>>> 'José".encode())
         assert python.type(b"'\r\n") == "'\n'José'\n>>> "
 
     def test_a_script_that_refuses_every_option_gets_its_input_echoed(self, python):

@@ -209,6 +209,40 @@ class TestSsh:
             assert "'leaderleader'" in shown and f"{server.server_id}  leader" in shown, result
             assert self.ssh(server, "node.raft").returncode == 1, "without a terminal, only commands run"
 
+    @pytest.mark.long
+    @pytest.mark.parametrize("client", ["ssh", "telnet"])
+    def test_tmux_shows_the_line_that_runs(self, server: Server, client: str) -> None:
+        if not (shutil.which("tmux") and shutil.which(client)):
+            pytest.skip(f"tmux or {client} is not installed")
+        write_password(str(server.directory / "passwords"), USER, PASSWORD.encode())
+        ssh_options = "-F none -i alice -o StrictHostKeyChecking=accept-new -o UserKnownHostsFile=known"
+        commands = {
+            "ssh": f"ssh {ssh_options} -p {server.ssh_port} 127.0.0.1",
+            "telnet": f"telnet 127.0.0.1 {server.telnet_port}",
+        }
+
+        def tmux(*words: str) -> str:
+            return run(["tmux", "-u", "-f", "/dev/null", "-S", "tmux", *words], server.directory).stdout
+
+        def expect(end: str) -> None:
+            wait_until(lambda: tmux("capture-pane", "-pJ", "-S-").rstrip().endswith(end), repr(end))
+
+        settings = f"manhole_port={server.telnet_port}", "manhole_password_file=passwords", "manhole_mode=python"
+        with self.running(server, *settings), contextlib.ExitStack() as stack:
+            tmux("new-session", "-d", "-x", "30", "-y", "20", commands[client])
+            stack.callback(tmux, "kill-server")
+            if client == "telnet":
+                expect("user:")
+                tmux("send-keys", USER, "Enter", PASSWORD, "Enter")
+            expect("quit.\n>>>")
+            tmux("send-keys", "a" * 70, *["Left"] * 45, "BSpace", "DC", "b", "Home", "'", "End", "'")
+            line = f"'{'a' * 24}b{'a' * 44}'"
+            expect(f"quit.\n>>> {line}")
+            tmux("send-keys", "Enter", "Up", "Up", "Down", "Up", "Left", "c")
+            expect(f"quit.\n>>> {line}\n{line}\n>>> {line[:-1]}c'")
+            tmux("send-keys", "C-u", "if False:", "Enter", "Tab", "print(1)", "Enter", "Enter", "2")
+            expect("print(1)\n... \n>>> 2")
+
     def test_unknown_keys_forwarding_and_subsystems_are_refused(self, server: Server) -> None:
         with self.running(server):
             stranger = self.ssh(server, "members", key="mallory")

@@ -72,6 +72,7 @@ def parse(line: str) -> Call | None:
     """
     if len(line) > MAX_LINE_CHARACTERS:
         raise BadRequest(f"the line is longer than {MAX_LINE_CHARACTERS} characters")
+    line = line.replace("\t", " ")
     if not line.isprintable():
         raise _not_printable()
     words = line.replace(",", " ").split()

@@ -7,7 +7,7 @@ import sys
 import traceback
 from typing import Any
 
-from twisted.conch.manhole import Manhole, ManholeInterpreter
+from twisted.conch.manhole import ManholeInterpreter
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
@@ -107,32 +107,37 @@ def _copy_of(waiting: Deferred[Any]) -> Deferred[Any]:
     return other
 
 
-class PythonTerminal(BoundedTerminal, Manhole):
+class PythonTerminal(BoundedTerminal):
     """A Python prompt. Its user can do everything that the server can."""
 
-    ps = (b">>> ", b"... ")
     max_line_characters = 4096
 
     def __init__(self, user: User, commands: Commands, clock: IReactorTime) -> None:
         super().__init__(user, commands, clock)
         self.namespace: dict[str, Any] = namespace(self.runner)
-
-    def connectionMade(self) -> None:
-        super().connectionMade()
         self.interpreter = Interpreter(self, self.namespace)
 
+    @property
+    def prompt(self) -> str:
+        return "... " if self.interpreter.buffer else ">>> "
+
     def addOutput(self, data: str, isAsync: bool | None = None) -> None:
-        # conch's own code for preserving the line that is being typed raises an exception, so use ours.
+        """Show the interpreter's output. `isAsync` marks the result of a Deferred."""
         if isAsync:
             self.say(data)
         else:
-            super().addOutput(data)
+            self.write(data)
 
-    def lineReceived(self, line: bytes) -> None:
-        if line.decode().strip() in QUIT and not self.interpreter.buffer:
+    def run_line(self, line: str) -> None:
+        if line.strip() in QUIT and not self.interpreter.buffer:
             self.quit()
         else:
-            super().lineReceived(line)
+            self.interpreter.push(line.encode())
+
+    def interrupt(self) -> None:
+        super().interrupt()
+        self.interpreter.resetBuffer()
+        self.print(["KeyboardInterrupt"])
 
 
 def namespace(runner: CommandRunner) -> dict[str, Any]:

@@ -348,17 +348,18 @@ class Session:
     def windowChanged(self, windowSize: tuple[int, int, int, int]) -> None:
         rows, columns = windowSize[:2]
         if self._screen is not None:
-            self._screen.terminalProtocol.terminalSize(columns, rows)
+            self._screen.resize(columns, rows)
+        elif self._size is not None:
+            self._size = (columns, rows)
 
     def openShell(self, processProtocol: session.SSHSessionProcessProtocol) -> None:
         if self._size is None:
             lines = self._take_lines(processProtocol)
             processProtocol.makeConnection(Pipe(lines.receive, self.closed))
             return
-        screen = self._screen = Screen(self._avatar.context.make_terminal, self._avatar.user)
+        screen = self._screen = Screen(self._avatar.context.make_terminal, self._avatar.user, self._size)
         processProtocol.makeConnection(Pipe(screen.dataReceived, self.closed))
         screen.makeConnection(Pipe(processProtocol.write, lambda: _end(processProtocol, 0)))
-        screen.terminalProtocol.terminalSize(*self._size)
 
     def execCommand(self, processProtocol: session.SSHSessionProcessProtocol, line: bytes) -> None:
         lines = self._take_lines(processProtocol)

@@ -57,6 +57,7 @@ class TelnetConsole(Telnet):
         self._make_terminal = make_terminal
         self._clock = clock
         self._screen: Screen | None = None
+        self._size = 0, 0
         # Whether the client wants us to echo its input. None if it has never agreed to that. Scripts never do, but
         # still expect the echo at the prompt.
         self._echoes: bool | None = None
@@ -127,9 +128,10 @@ class TelnetConsole(Telnet):
         """Telnet requires this method; there is nothing to undo."""
 
     def _window_size(self, data: list[bytes]) -> None:
-        if len(data) == 4 and self._screen is not None:
-            width, height = struct.unpack("!HH", b"".join(data))
-            self._screen.terminalProtocol.terminalSize(width, height)
+        if len(data) == 4:
+            self._size = struct.unpack("!HH", b"".join(data))
+            if self._screen is not None:
+                self._screen.resize(*self._size)
 
     # -- to the network
 
@@ -186,7 +188,7 @@ class TelnetConsole(Telnet):
             return
         typed_ahead = self._typed_ahead
         self._stop_login()
-        self._screen = Screen(self._make_terminal, User(user, "telnet", self._peer))
+        self._screen = Screen(self._make_terminal, User(user, "telnet", self._peer), self._size)
         self._screen.makeConnection(self)
         if typed_ahead:
             self.applicationDataReceived(typed_ahead)
