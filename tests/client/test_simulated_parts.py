@@ -8,13 +8,14 @@ import pytest
 
 from tests.support.parts import Alarms, Leases, Leases2, Mail, Queue, Shop
 from tests.support.simulated_clients import Network
-from txraft import Machine
+from txraft import Machine, query
 from txraft.client.driver import Driver, result_of
 from txraft.config.plugins import id_of
 from txraft.core.change import Change
-from txraft.errors import OutcomeUnknown, UpgradePending
+from txraft.errors import OutcomeUnknown, Unavailable, UpgradePending
 from txraft.testing import simulate
 from txraft.testing.world.cluster import Cluster
+from txraft.typed.calls.wire import digest
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.state_machine import TypedStateMachine
 
@@ -103,6 +104,70 @@ def test_servers_are_upgraded_one_by_one_while_clients_call(
     assert len({tuple(replica.snapshot()) for replica in world.replicas()}) == 1
     assert world.replicas()[0].machine.locks.ends == {}
     cluster.check_replay()
+
+
+class Counted(Leases):
+    @query
+    def counted(self) -> int:
+        return len(self.ends)
+
+
+class Counted2(Counted):
+    version = 2
+
+
+def hall(locks: Any, version: int = 1) -> Any:
+    annotations = {"notes": Queue[int], "locks": locks}
+    return type("Hall", (Machine,), {"__annotations__": annotations, "version": version, "__module__": __name__})
+
+
+def watching(world: World, client: Driver, machine: Any, seen: bytes = b"") -> list[bytes | Exception]:
+    """Watch a query that the cluster doesn't have, and return the outcomes after five seconds."""
+    outcomes: list[bytes | Exception] = []
+    client.call(machine.locks.counted, (), {}, outcomes.append, seen)
+    world.cluster.run(5)
+    return outcomes
+
+
+@pytest.mark.parametrize("new", [hall(Counted, version=2)], ids=["of the machine"])
+def test_watches_wait_for_a_higher_version_with_one_warning(new: Any, caplog: Any) -> None:
+    world = World(Old, new)
+    world.cluster.start()
+    client = world.network.client(2, new)
+    first, second = watching(world, client, new), watching(world, client, new)
+    for server_id in world.cluster.ids:
+        assert first == second == []
+        world.network.crash(server_id)
+        world.install(server_id, new)
+        world.cluster.start(server_id)
+        world.cluster.run(3)
+    assert [result_of(new.locks.counted, each) for each in first + second] == [0, 0]
+    [warning] = [each.getMessage() for each in caplog.records if each.name == "txraft.client"]
+    assert "waiting for the switch" in warning and "Hall.locks.counted" in warning
+
+
+@pytest.mark.parametrize(
+    ("served", "own", "seen"),
+    [(2, 2, b""), (2, 1, b""), (1, 2, digest(b"=0"))],
+    ids=["misspelt", "removed", "was seen"],
+)
+def test_a_watch_fails_unless_it_is_new_and_has_a_higher_version(served: int, own: int, seen: bytes) -> None:
+    world, machine = World(hall(Leases, served)), hall(Counted, own)
+    world.cluster.start()
+    [outcome] = watching(world, world.network.client(machine=machine), machine, seen)
+    with pytest.raises(UpgradePending):
+        result_of(machine.locks.counted, outcome)
+
+
+def test_a_watch_that_waits_for_the_switch_still_notices_an_outage() -> None:
+    world, new = World(Old), hall(Counted, version=2)
+    world.cluster.start()
+    outcomes = watching(world, world.network.client(2, new), new)
+    assert not outcomes
+    for server_id in world.cluster.ids:
+        world.network.crash(server_id)
+    world.cluster.run(4)
+    assert [*map(type, outcomes)] == [Unavailable]
 
 
 def test_a_new_server_with_an_earlier_part_gets_no_vote() -> None:

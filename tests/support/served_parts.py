@@ -7,6 +7,7 @@ import contextlib
 import pathlib
 import threading
 from collections.abc import Awaitable, Callable, Iterator
+from concurrent.futures import Future
 from dataclasses import dataclass
 from datetime import timedelta
 from typing import Any
@@ -94,10 +95,10 @@ class Server:
         self.address = f"127.0.0.1:{client_port}"
         self._settings = {"data_dir": directory, "rpc_port": rpc_port, "client_port": client_port}
 
-    def start(self) -> None:
+    def start(self, machine: Any = Shop) -> None:
         async def run() -> None:
-            async with serve(Shop, http_server_port=None, **self._settings) as self.embedded:
-                await self.embedded.call(Shop.locks.size)
+            async with serve(machine, http_server_port=None, **self._settings) as self.embedded:
+                await self.embedded.call(machine.locks.size)
                 self.loop, self._stopping = asyncio.get_running_loop(), asyncio.Event()
                 is_up.set()
                 await self._stopping.wait()
@@ -127,6 +128,20 @@ class Server:
 
 
 Run = Callable[[Callable[[Any], Awaitable[Any]]], Any]
+
+
+def in_thread(work: Callable[[], object]) -> Future[object]:
+    """Run `work` in a daemon thread, so that a wait that never ends only fails its test."""
+    outcome: Future[object] = Future()
+
+    def run() -> None:
+        try:
+            outcome.set_result(work())
+        except Exception as error:
+            outcome.set_exception(error)
+
+    threading.Thread(target=run, daemon=True).start()
+    return outcome
 
 
 def fill(shop: Shop, queue: str, count: int, **options: Any) -> None:

@@ -127,6 +127,8 @@ class AsyncClient(Generic[M]):
         query raises an exception, so does this generator. `Unavailable` means that for `timeout` seconds, no server
         could tell whether the result had changed. Either error ends the watch.
 
+        If this client's class has a higher `version` that adds the query, the watch first waits for the switch.
+
         :param method: such as `Bank.balance`.
         """
         method, seen = self._methods[method], b""

@@ -15,6 +15,7 @@ executed.
 from __future__ import annotations
 
 import copy
+import logging
 import random
 from collections import deque
 from collections.abc import Callable, Container, Iterable
@@ -26,7 +27,7 @@ import attrs
 
 from txraft.client.calls import COMMAND, MAX_MARGIN_S, OPEN, QUERY, WATCH, Call, Margin, Narrow, Session, request_of
 from txraft.client.packing import CallCosts, close_pack, exhaust, make_pack, must_unpack, rest_of, unpack
-from txraft.client.server_choice import pause_s
+from txraft.client.server_choice import MAX_PAUSE_S, pause_s
 from txraft.errors import (
     AnswerNotKept,
     CommandTooLarge,
@@ -72,6 +73,8 @@ _NOT_AGAIN = (
     "no answer in time, and another server hasn't answered this query either. It isn't sent a third time, because a "
     "slow query would block each server in turn"
 )
+
+_log = logging.getLogger("txraft.client")
 
 
 @attrs.define
@@ -430,7 +433,7 @@ class CallTable:
                 in_flight.remove(call)
                 return
             in_flight.remove(call)
-            if not (reply.methods and self._send_narrowed(call, reply, now)):
+            if not (reply.methods and (self._send_narrowed(call, reply, now) or self._await_switch(call, reply, now))):
                 self._end(call, reply.outcome)
         elif isinstance(reply, Refused):
             in_flight.remove(call)
@@ -495,6 +498,25 @@ class CallTable:
         self._send_again([call])
         return True
 
+    def _await_switch(self, call: Call, refusal: Result, now: float) -> bool:
+        """
+        Keep retrying a new watch that the active version has rejected, while the client's class has a higher version.
+
+        Workers and locks wait for a new part in the same way, by watching one of its queries. Return False if the call
+        must fail instead. Without a higher version, no switch will add the query: it was removed, or is misspelt.
+        """
+        numbering, is_new_watch = self.numbering, call.kind is WATCH and not (call.seen or call.is_over)
+        if not (is_new_watch and numbering.is_ahead_of({"": refusal.version} | (refusal.parts or {}))):
+            return False
+        if (name := name_of_call(call.body)) not in numbering.awaited:
+            numbering.awaited |= {name}
+            _log.warning("waiting for the switch to this program's class: %s", refusal.outcome[1:].decode())
+        # A watch's timeout only limits how long no server answers.
+        call.deadline = now + MAX_PAUSE_S + call.timeout_s
+        self._repeats.discard(call.id)
+        self._retry_later(call, now)
+        return True
+
     def _take_refusal(self, call: Call, refused: Refused, now: float) -> None:
         if refused.reason is Reason.NOT_LEADER:
             return  # `send_all_again` follows.
@@ -515,10 +537,7 @@ class CallTable:
                 self._session = None
             call.may_have_run |= refused.reason is Reason.OUTCOME_UNKNOWN
             self.problem = refused.text
-            if not self.refused:
-                self.retry_at = now + pause_s(self._rng, call.refusals)
-            call.refusals += 1
-            self.refused.append(call)
+            self._retry_later(call, now)
 
     # -- types that the servers number differently
 
@@ -553,6 +572,14 @@ class CallTable:
                 each.body = packs.encode_pack([call.body for call in each.members])
 
     # -- sending again
+
+    def _retry_later(self, call: Call, now: float) -> None:
+        """Schedule a refused call for `retry`. The first of the refused calls sets the pause for all of them."""
+        # But a watch that is waiting for the switch must not hold up other calls.
+        if not self.refused or self.refused[-1].kind is WATCH:
+            self.retry_at = min(self.retry_at, now + pause_s(self._rng, call.refusals))
+        call.refusals += 1
+        self.refused.append(call)
 
     def retry(self) -> None:
         """Requeue the calls that a server has refused transiently."""

@@ -156,6 +156,8 @@ class Remote:
         """
         Watch a query, and return its first result for which `is_wanted` is true.
 
+        Like every watch, this also waits for the switch to a higher `version` that adds the query.
+
         :raises TimeoutError: the time limit set by `within` has expired.
         :raises Unavailable: as for `txraft.client.watch`.
         """

@@ -7,7 +7,6 @@ import subprocess
 import sys
 import threading
 from collections.abc import Callable
-from concurrent.futures import Future
 from functools import partial
 from pathlib import Path
 from typing import Any
@@ -17,7 +16,7 @@ import pytest
 import txraft
 from tests.support.lone_parts import seconds
 from tests.support.processes import DEADLINE_S, free_ports, wait_until
-from tests.support.served_parts import Server, Shop
+from tests.support.served_parts import Server, Shop, in_thread
 from txraft.client import AsyncClient, connect, watch
 from txraft.testing import InMemory
 
@@ -27,20 +26,6 @@ Connect = Callable[[], Any]
 @pytest.fixture(params=["real", "in memory"])
 def new_client(request: pytest.FixtureRequest, server: Server) -> Connect:
     return partial(connect, Shop, server.address) if request.param == "real" else InMemory(Shop).connect
-
-
-def in_thread(work: Callable[[], object]) -> Future[object]:
-    """Run `work` in a daemon thread, so that a wait that never ends only fails its test."""
-    outcome: Future[object] = Future()
-
-    def run() -> None:
-        try:
-            outcome.set_result(work())
-        except Exception as error:
-            outcome.set_exception(error)
-
-    threading.Thread(target=run, daemon=True).start()
-    return outcome
 
 
 def test_a_running_watch_outlives_its_client(new_client: Connect, name: str) -> None:

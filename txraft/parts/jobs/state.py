@@ -357,7 +357,8 @@ class Jobs(Machine, Generic[T]):
                 with job:
                     send(job.payload, key=job.id)
 
-        The loop waits for jobs, and also for the cluster while it is down. A background thread renews each job's lease.
+        The loop waits for jobs, for the cluster while it is down, and for the switch to a `version` that adds this
+        part. A background thread renews each job's lease.
 
         :param lease: if this worker dies, its attempt ends within this time, so that another worker can get the job.
         :param batch: as long as jobs are short, claim and finish up to this many in one entry, which is much faster.

@@ -243,6 +243,7 @@ class _Loop(Generic[T]):
         # duration.
         self._began, self._ended, self._pace_s = 0.0, 0, math.inf
         self._is_new_batch = True
+        self._has_seen_part = False
         self._may_have_job = False  # Whether the servers may have assigned a job to this loop.
         self._is_idle = False  # Whether the last claim got no job, so that the loop must wait for its turn.
         # Whether the last claim got no job because the active class has a different payload type.
@@ -330,6 +331,10 @@ class _Loop(Generic[T]):
         may_wait = not self.remote._ends_idle_workers
         while not self._worker._is_stopped:
             try:
+                if not self._has_seen_part:
+                    # Unlike a claim, a watch waits for the switch to a class that adds this part.
+                    await self.remote.wait(lambda _: True, self._jobs.turn, self._batch.name, self._queue)
+                    self._has_seen_part = True
                 if self._is_idle and may_wait:
                     await self._wait_for_turn()
                 # If this claim also reports finished jobs, it doesn't start a job that is on its last attempt. An empty

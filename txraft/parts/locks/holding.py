@@ -16,7 +16,7 @@ from math import inf
 from typing import TYPE_CHECKING, Any, Self
 
 from txraft.client import Remote
-from txraft.errors import LockLost, LockTimeout
+from txraft.errors import LockLost, LockTimeout, UpgradePending
 from txraft.parts import leases
 from txraft.parts.leases import FRESH_FRACTION, RENEW_FRACTION, TRANSIENT_ERRORS, TRUSTED_FRACTION, Keeper, Lease, clock
 from txraft.parts.statements import watched
@@ -57,7 +57,7 @@ class Hold:
         self._owner = owner
         self._count = count
         self._on_lost = on_lost
-        self._is_entered = False
+        self._is_entered = self._has_seen_part = False
         self._claim = ""
         self._lease = Lease(lease, -inf)
         self._is_over = False
@@ -171,14 +171,26 @@ class Hold:
     async def _acquire(self, remote: Remote, asked: float, end: float) -> bool:
         """Acquire the lock, or renew this waiter's place in its queue. Return whether the `with` body may start."""
         arguments = self._name, self._claim, self._duration, self._owner, self._count, asked < end
-        token = await remote.within(None if end == inf else max(end - asked, MIN_CALL_S)).call(
-            self._locks.acquire, *arguments
-        )
+        try:
+            token = await _until(remote, end, MIN_CALL_S).call(self._locks.acquire, *arguments)
+        except UpgradePending as error:
+            if self._has_seen_part or clock() >= end:
+                raise
+            await self._wait_for_part(remote, end, error)
+            return await self._acquire(remote, clock(), end)
+        self._has_seen_part = True
         lease = Lease(self._duration, asked)
         if token is None or lease.until(FRESH_FRACTION) <= 0:
             return False
         self.token, self._lease = token, lease
         return True
+
+    async def _wait_for_part(self, remote: Remote, end: float, refusal: UpgradePending) -> None:
+        """Wait for the switch to a class that adds this part, by watching one of its queries."""
+        query, arguments = self._locks.token, (self._name, self._claim)
+        if await _until(remote, end)._wait(lambda _: True, query, arguments, {}, if_late=refusal) is refusal:
+            raise LockTimeout(self._name, self._timeout_s) from refusal
+        self._has_seen_part = True
 
     async def _wait_for_turn(self, remote: Remote, limit_s: float) -> None:
         if limit_s > 0:
@@ -254,3 +266,8 @@ class Hold:
         if self._lease.problem is not None:
             why += f" ({self._lease.problem})"
         return LockLost(f"the lock {self._name!r} was lost, and another program may have held it: {why}")
+
+
+def _until(remote: Remote, end: float, least_s: float = 0.0) -> Remote:
+    """Return a remote that times out at the `clock` time `end`, which may be infinite, but not within `least_s`."""
+    return remote.within(None if end == inf else max(end - clock(), least_s))

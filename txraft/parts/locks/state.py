@@ -168,7 +168,7 @@ class Locks(Machine):
 
         :param lease: if this program dies, the lock passes to the next waiter within this time.
         :param timeout: how long to wait before raising `LockTimeout`. None waits forever, even while the cluster is
-            down.
+            down, or hasn't switched to a `version` that adds this part.
         :param owner: a human-readable name, which `Locks.owner` returns. The default is the host name and the process
             id.
         :param count: how many may hold the lock at once. All callers must pass the same number.

@@ -235,7 +235,8 @@ class Result(_Message, tag=2, omit_defaults=True):
 
     If the active version doesn't have the call, `methods` describes the active methods; see
     `txraft.typed.calls.narrowing`. From release 0.5 on, the server then also sends the active `version` and its
-    `marks`, and from release 0.14 on, its class's `meanings`; see `txraft.typed.model.numbering`.
+    `marks`, and from release 0.14 on, its class's `meanings`; see `txraft.typed.model.numbering`. From release 0.15 on,
+    `parts` has each part's active version, by path.
     """
 
     id: int
@@ -244,6 +245,7 @@ class Result(_Message, tag=2, omit_defaults=True):
     version: int = 0
     marks: dict[str, int] | None = None
     meanings: bytes = b""
+    parts: dict[str, int] | None = None
 
 
 class Reason(IntEnum):

@@ -202,12 +202,14 @@ class Numbering:
     :ivar own: each method's mark according to the migrations of the client's class.
     :ivar marks: the marks to send, by method. They start as `own`, so servers that haven't migrated refuse these calls.
     :ivar machine: the client's class, or None. Pickles of release 0.13 don't have it, so it needs a class attribute.
+    :ivar awaited: the queries for which the client has logged that it is waiting for the switch to its class.
     """
 
     version: int | None = None
     own: Mapping[str, int] = dataclasses.field(default_factory=dict, hash=False)
     marks: Mapping[str, int] = dataclasses.field(default_factory=dict, compare=False)
     machine: Any = None
+    awaited: frozenset[str] = dataclasses.field(default=frozenset(), compare=False)
 
     @classmethod
     def of(cls, machine: Any) -> Numbering:
@@ -215,6 +217,12 @@ class Numbering:
         if machine is Machine or not is_machine(machine):
             return cls()
         return cls(class_of(machine).version, _marks_of(machine), _marks_of(machine), machine)
+
+    def is_ahead_of(self, active: Mapping[str, int]) -> bool:
+        """Return whether the client's class or one of its parts has a higher version than in `active`, by path."""
+        parts = result_or({}, lambda: layout_of(self.machine).parts)
+        own = {path: part.machine.version for path, part in parts.items()} | {"": self.version or 0}
+        return any(own.get(path, 0) > version for path, version in active.items())
 
     def mark_of(self, call: bytes) -> int:
         """Return the mark that `call` must carry: the version that last renumbered a type of its method, or 0."""
