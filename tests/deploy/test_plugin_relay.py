@@ -30,6 +30,7 @@ from txraft.frontend import Host
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
 from txraft.node.requests.tunnels import Tunnel
+from txraft.sessions.idempotency import KeyReused
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.model.stores import fingerprinted
@@ -175,6 +176,32 @@ def test_each_kind_of_call_gets_the_old_result():
     assert type(get(host.propose_in_session("1-00000000", 1, b"g", 1))) is SessionExpired
     assert type(get(host.propose(bytes(2 << 20)))) is CommandTooLarge
     assert get(host.propose(b"h", forward=False)).leader_id == world.c
+
+
+@pytest.mark.parametrize("timeout", [None, 5])
+def test_a_command_with_a_key_runs_once_on_a_standby_and_across_the_switch(timeout):
+    world = Rollout()
+    node, get = world.standby(), world.outcome
+    assert get(node.propose(b"all", key="one", timeout=timeout)) == {"all": 1}
+    assert get(node.propose(b"all", key="one", timeout=timeout)) == {"all": 1}
+    assert type(get(node.propose(b"other", key="one", timeout=timeout))) is KeyReused
+    world.standby(world.b)
+    world.stop(world.c)
+    assert get(node.propose(b"next", key="two", timeout=timeout)) == 1001
+    assert get(node.propose(b"all", key="one", timeout=timeout)) == {"all": 1}
+
+
+def test_a_server_is_not_read_before_it_has_what_its_forwarded_reads_have_seen():
+    world = Rollout()
+    node = world.cluster.node(world.a)
+    node._diversion._needs_leader = lambda raft: True
+    node.deployments.evaluate(node.raft)
+    world.cluster.servers[world.a].disk_seconds = lambda: 1
+    world.outcome(world.leader.propose(b"a"))
+    assert (world.outcome(node.read(b"")), node.query(b"")) == (1, 0)
+    del node._diversion._needs_leader
+    world.wait(lambda: node.may_read_machine)
+    assert node.query(b"") == 1
 
 
 def test_a_call_fires_when_the_standby_has_applied_it_with_the_result_of_its_time():
@@ -380,7 +407,7 @@ def test_a_failing_standby_says_which_commands_may_have_run():
     world = Rollout()
     node = world.standby()
     sent = node.propose(b"a")
-    world.wait(lambda: node._protection.relay._sent)
+    world.wait(lambda: node._diversion._sent)
     calls, errors = [sent, node.propose(b"b")], []
     node.fail_with(FatalError("disk"))
     for call in calls:

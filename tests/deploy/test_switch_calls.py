@@ -4,7 +4,7 @@ from datetime import timedelta
 
 import pytest
 
-from tests.support.machine_kinds import HASHED, SELL
+from tests.support.machine_kinds import SELL
 from tests.support.nodes import Outcome
 from tests.support.simulated_api import Ports
 from tests.support.simulated_deployments import visible_code  # noqa: F401
@@ -169,16 +169,6 @@ def test_an_http_command_that_skips_the_queue_also_waits_for_the_new_code():
     selling = ports.connect("s3").begin("POST", "/call/sell", {"number": 9, "amount": LARGE_SALE})
     selling.connection.readConnectionLost()
     assert selling.wait(10).json == 1003
-
-
-def test_a_plugins_queries_wait_with_its_commands():
-    world = signal(before_switch(rollout_world(HASHED)))
-    assert not world.node("s3").may_read_machine
-    reading = Outcome(world.node("s3").read(b""))
-    world.run(2)
-    assert not reading.fired
-    world.wait(lambda: reading.fired, 5)
-    assert reading.value == 3
 
 
 def test_a_command_that_was_appended_before_the_signal_is_in_the_copy():

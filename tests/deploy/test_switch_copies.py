@@ -289,8 +289,7 @@ def test_a_typed_class_answers_queries_throughout_a_long_restore():
     finish_switch(world)
 
 
-def test_a_plugins_server_does_not_stay_for_a_long_restore():
+def test_a_plugins_server_stays_for_a_long_restore():
     world = signal(before_switch(rollout_world(HASHED), digest_s=16, restore_s=22))
-    assert wait_for_exit(world) < 19
-    world.wait(lambda: world.serves("s1"), 10)
+    assert 22 < wait_for_exit(world) < 25
     finish_switch(world)

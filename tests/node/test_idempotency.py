@@ -225,7 +225,7 @@ def test_a_key_outlives_a_deployment_of_changed_code(monkeypatch):
 def add(table, key, elapsed_ms=0, age_ms=1000, user="", result=b"=", values_hash=b""):
     entry = KeyedCommand(user, hash_of(key), bytes(16), age_ms, 1000, b"", values_hash)
     assert decode_entry(entry.encode()) == entry
-    return table.idempotency.apply(entry, elapsed_ms, lambda command: result)
+    return table.idempotency.apply(entry, elapsed_ms, lambda command: result, None)
 
 
 def test_a_table_that_has_never_had_a_key_has_no_record():

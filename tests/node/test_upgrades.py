@@ -5,9 +5,11 @@ from __future__ import annotations
 import attrs
 import pytest
 
+from tests.support.nodes import Outcome
 from txraft import Machine
 from txraft.core.change import Change
 from txraft.core.levels import CURRENT, OLDEST_PEER
+from txraft.errors import UpgradePending
 from txraft.formats.codec import decode_hello, encode_hello
 from txraft.kv.store.entries import pack_set
 from txraft.kv.store.machine import KeyValueMachine
@@ -113,6 +115,35 @@ def previous(monkeypatch):
 
     monkeypatch.setattr(SimulatedTransport, "hello_to", hello)
     return server_ids
+
+
+@pytest.mark.parametrize("timeout", [None, 2])
+def test_a_plugins_key_waits_until_each_member_has_this_release(previous, timeout):
+    def propose(name):
+        outcome = Outcome(cluster.node(name).propose(b"x", key="one", timeout=timeout))
+        assert cluster.run_until(lambda: bool(outcome.fired))
+        return outcome.value
+
+    previous.add("s3")
+    cluster = Cluster()
+    cluster.start()
+    cluster.elect()
+    for error in map(propose, ("s1", "s2")):
+        assert (type(error), "on s3;" in str(error)) == (UpgradePending, True)
+    assert not any(node.raft.log.has_commands() for node in cluster.running())
+    cluster.crash("s3")
+    previous.clear()
+    cluster.start("s3")
+    first = propose("s3")
+    assert not isinstance(first, Exception)
+    # The first key has settled the question, also for a server that hasn't met a member since its start.
+    cluster.crash("s3"), cluster.crash("s1")
+    cluster.start("s1")
+    assert propose("s1") == first
+    previous.add("s3")
+    cluster.start("s3")
+    cluster.run(2)
+    assert cluster.node("s3").raft.leader_id is None
 
 
 def test_only_the_leader_knows_when_the_last_member_has_this_release(previous):

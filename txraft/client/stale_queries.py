@@ -17,12 +17,10 @@ import attrs
 
 from txraft.client.deadlines import Timed
 from txraft.typed.model.parts import original
+from txraft.util.durations import max_age_ms_of
 
 F = TypeVar("F", bound=Callable[..., Any])
 Method = Callable[..., Any]
-
-UNLIMITED_MS = 10**15
-"""The maximum age that represents `max_age=None`, meaning no limit."""
 
 
 def stale(query: F, max_age: float | timedelta | None = None) -> F:
@@ -101,14 +99,7 @@ def _no_query(query: object) -> TypeError:
 
 
 def _milliseconds(max_age: object) -> int:
-    if max_age is None:
-        return UNLIMITED_MS
-    seconds = max_age.total_seconds() if isinstance(max_age, timedelta) else max_age
-    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
-        raise TypeError(f"max_age is {max_age!r}; pass seconds, a timedelta or None")
-    if not seconds >= 0.001:
-        raise ValueError(f"max_age is {max_age!r}; pass at least 0.001 s. For the newest state, leave out `stale`")
-    exact: int = round(min(seconds * 1000, UNLIMITED_MS))
+    exact = max_age_ms_of(max_age)
     # Each distinct bound has its own function and codecs, which are cached forever. Round down to three significant
     # digits, so that a program which computes its bounds creates only a few of them.
     step: int = 10 ** max(0, len(str(exact)) - 3)

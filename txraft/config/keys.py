@@ -444,14 +444,15 @@ class Config:
     idempotency_age: int = key(
         milliseconds(365 * 86_400_000, 1000),
         "24h",
-        "How long the answer to a call with an Idempotency-Key is kept, at least. After that, a repeated call may run "
-        "again. If the servers set this key differently, the server that receives the first call decides.",
+        "How long the answer to a call with an Idempotency-Key, or to a plugin's command with a key, is kept, at "
+        "least. After that, a repeated call may run again. If the servers set this key differently, the server that "
+        "receives the first call decides.",
     )
     max_idempotency_keys: int = key(
         whole(1, 10**8),
         "1000000",
-        "How many idempotency keys each user may have. At this limit, a call with a new key is refused until old ones "
-        "expire.",
+        "How many idempotency keys each user, or a plugin, may have. At this limit, a call with a new key is refused "
+        "until old ones expire.",
     )
     max_idempotency_bytes: int = key(
         size(1024),

@@ -4,7 +4,6 @@ from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable, Mapping
 from contextlib import ExitStack
-from typing import TYPE_CHECKING
 
 from twisted.internet.defer import Deferred
 
@@ -39,9 +38,6 @@ from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, Snapshot
 from txraft.sessions.active_code import Activate
 
-if TYPE_CHECKING:
-    from txraft.deploy.switch.plugin_relay import PluginRelay
-
 _CHECK = EntryKind.CHECK
 _CONFIGURATION = EntryKind.CONFIGURATION
 _RUNNING = hand_over.State.RUNNING
@@ -50,9 +46,6 @@ _RUNNING = hand_over.State.RUNNING
 class Protection(Extension):
     """
     The node's hooks that keep clients from seeing a wrong state, after a code change or when replicas diverge.
-
-    :ivar relay: forwards a plugin's calls during standby; None for other machines. `RaftNode` sets it, because the
-        relay needs the node's request path, which is built later.
     """
 
     unsavable = rows.UNSAVABLE
@@ -77,7 +70,6 @@ class Protection(Extension):
         self.deployments = deployments
         self.replicas = replicas = deployments.replicas
         self.verifier = deployments.verifier
-        self.relay: PluginRelay | None = None
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
         self._gate = TimedSnapshotGate(server, state, deployments)
         self.reporter = Reporter(server, state, deployments)
@@ -103,8 +95,6 @@ class Protection(Extension):
             self.deployments.evaluate(raft)
         self.replicas.tick(raft)
         if (facts := self.deployments.tick(raft)) is not None:
-            if self.relay is not None:
-                self.relay.reconsider(raft)
             self.reporter.announce(raft, facts)
         if self._replay.probation is not None:
             self._gate.tick(raft, self._replay.probation)

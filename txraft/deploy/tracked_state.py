@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 from collections.abc import Callable, Collection, Iterable
+from typing import Any
 
 from txraft.deploy.replay.checksums import ResultChecksums
 from txraft.deploy.rules import own_code
@@ -14,6 +15,7 @@ from txraft.node.machine.state import State
 from txraft.seams import Snapshot
 from txraft.sessions.active_code import Activate, CodeId
 from txraft.sessions.comparisons import Point
+from txraft.sessions.results import NotKeepable
 from txraft.sessions.table import SessionTable
 from txraft.user_code.fingerprint import Code
 from txraft.util.extra_records import extra_records
@@ -197,6 +199,23 @@ class TrackedState(State):
         self.checksums.restored(self.origin)
         if additions and own_code.may_lack_writes(active, self.has_inactive_code, additions.lacked_fields):
             self.verification.applied_unconfirmed(self.origin, Unconfirmed.SOURCE)
+
+    def pack_result(self, result: object) -> object:
+        # Imported lazily, since txraft's own state machines don't need this module.
+        from txraft.deploy.switch.result_codec import CannotTravel, encode_result
+
+        try:
+            return encode_result(result)
+        except CannotTravel as error:
+            raise NotKeepable(f"its result can't be stored: {error}") from None
+
+    def unpack_result(self, answer: Any) -> object:
+        from txraft.deploy.switch.result_codec import CannotTravel, decode_result
+
+        try:
+            return decode_result(answer, self.code)
+        except CannotTravel as error:
+            raise NotKeepable(f"this server's code can't read its stored result: {error}") from None
 
     def _before_change(self, first_index: int) -> None:
         if self.has_inactive_code:

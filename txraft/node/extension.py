@@ -185,6 +185,10 @@ class Diversion(Protocol):
     def is_busy(self) -> bool:
         """Whether diverted calls are still pending, which a stopping server must wait for."""
 
+    @property
+    def commands_began(self) -> float:
+        """When the oldest diverted command that is still pending arrived; infinity if there is none."""
+
     def submit(self, kind: EntryKind | None, items: Sequence[bytes], is_many: bool, waiter: Waiter) -> None:
         """
         Accept a client's commands, or queries if `kind` is None. Either raise a `Refusal`, or call `waiter` later.

@@ -14,12 +14,16 @@ same answer differently.
     "i"  16 bytes hash of the key, 16 hash of the arguments, 8 age in ms, 4 max_keys, 1 length of the user's name; then
          the name, which is empty for a client that hasn't logged in, and the command
     "j"  the same, from `Level.V0_5` on, with 16 bytes hash of the values before the name
+    "k"  as "i", from `Level.V0_15` on, for a plugin's command. The name is `PLUGIN`, and the arguments are the command
 
 The hash of the arguments covers what the client sent, and the hash of the values covers what the method receives. A
 retry must match at least one of them. Neither is sufficient alone: for example, a default such as `uuid4` produces
 different values for each request.
 
 If the command's result is bytes that begin with `?`, the machine has refused it and done nothing. Its key stays unused.
+
+A plugin checks its callers' rights itself, and chooses its own results. So an entry "k" needs no user, and always uses
+its key. Its answer is stored as the bytes that `PluginResults` makes of the result.
 
 **The table in a snapshot.** The least recently active user comes first. Each is followed by its keys:
 
@@ -28,6 +32,7 @@ If the command's result is bytes that begin with `?`, the machine has refused it
     "i"  a key: 16 bytes hash, 4 length; then 8 bytes expiry, 4 generation, 16 hash of the arguments, and the answer
     "J"  instead of "I": the cluster has had an entry "j"
     "j"  a key of such an entry: as "i", with 16 bytes hash of the values before the answer
+    "K"  instead of "I" or "J": the cluster has had an entry "k"
 """
 
 from __future__ import annotations
@@ -37,18 +42,22 @@ import heapq
 import struct
 from collections import OrderedDict
 from collections.abc import Callable, Iterable, Iterator
+from typing import Protocol
 
 import msgspec
 from twisted.python.failure import Failure
 
-from txraft.errors import AnswerNotKept, NotAllowed, Refusal
+from txraft.errors import AnswerNotKept, NotAllowed, Overloaded, Refusal
 from txraft.sessions.results import NotKeepable, decode_answer, encode_answer, encode_refusal
 from txraft.sessions.users import DEFAULT, UserTable
 
-LETTER, WITH_VALUES = b"i", b"j"
-_USED, _USED_WITH_VALUES, _USER = b"I", b"J", b"U"
-LETTERS = (LETTER, WITH_VALUES, _USED, _USED_WITH_VALUES, _USER)
+ENTRY_LETTERS = LETTER, WITH_VALUES, _OF_PLUGIN = b"i", b"j", b"k"
+_MARKS, _USER = (b"I", b"J", b"K"), b"U"
+LETTERS = (LETTER, WITH_VALUES, *_MARKS, _USER)
 """The first bytes that identify this table's records in a snapshot."""
+
+PLUGIN = "(plugin)"
+"""The account of a plugin's keys. No user can have this name."""
 
 PART = "idempotency keys"
 """The name under which this table appears in replica comparisons."""
@@ -80,24 +89,37 @@ class KeyReused(Refusal):
 
     def __init__(self) -> None:
         super().__init__(
-            "the first command with this idempotency key has run, with another method or other arguments. To get its "
-            "answer, send that request again. Use a new key only if you mean a further command"
+            "a different command with this idempotency key has already run. To get its answer, send that request "
+            "again. Use a new key only if you mean a further command"
         )
 
 
-class TooManyKeys(Refusal):
+class TooManyKeys(Overloaded):
     """
     The user has reached the limit for stored idempotency keys. Nothing was done.
 
     :ivar wait_ms: the time until the user's next key expires.
     """
 
+    bound, limit = "max_idempotency_keys", 0
+
     def __init__(self, wait_ms: int) -> None:
-        super().__init__(
-            "this user has as many idempotency keys as max_idempotency_keys or max_idempotency_bytes allows; wait "
-            "until some have expired, or raise the limit"
+        Refusal.__init__(
+            self,
+            "this user or plugin has as many idempotency keys as max_idempotency_keys or max_idempotency_bytes allows; "
+            "wait until some have expired, or raise the limit",
         )
         self.wait_ms = wait_ms
+
+
+class PluginResults(Protocol):
+    """Converts a plugin's result to a value that `txraft.sessions.results` can store, and back."""
+
+    def pack_result(self, result: object) -> object:
+        """:raises NotKeepable: the result can't be converted."""
+
+    def unpack_result(self, answer: object) -> object:
+        """:raises NotKeepable: the result can't be rebuilt, for example because its class is gone."""
 
 
 def hash_of(data: bytes) -> bytes:
@@ -123,9 +145,13 @@ class KeyedCommand(msgspec.Struct, frozen=True, gc=False):
     command: bytes
     values_hash: bytes = b""
 
+    @property
+    def letter(self) -> bytes:
+        return _OF_PLUGIN if self.user == PLUGIN else WITH_VALUES if self.values_hash else LETTER
+
     def encode(self) -> bytes:
-        letter, name = WITH_VALUES if self.values_hash else LETTER, self.user.encode()
-        head = _ENTRY.pack(letter, self.key_hash, self.arguments_hash, self.age_ms, self.max_keys, len(name))
+        name = self.user.encode()
+        head = _ENTRY.pack(self.letter, self.key_hash, self.arguments_hash, self.age_ms, self.max_keys, len(name))
         return head + self.values_hash + name + self.command
 
     @classmethod
@@ -179,17 +205,21 @@ class KeyTable:
     """
     All idempotency keys of a cluster at one index of the log. `len()` returns their number.
 
-    :ivar is_used: whether the cluster has ever had an entry with a key.
-    :ivar has_values: whether any of those entries had a hash of the values.
+    :ivar mark: the newest kind of entry that the cluster has ever had, as its letter in upper case; empty without any.
     """
 
     def __init__(self, users: UserTable) -> None:
-        self.is_used = self.has_values = False
+        self.mark = b""
         self._users = users
         self._accounts: OrderedDict[str, _Account] = OrderedDict()  # least recently active first
 
     def __len__(self) -> int:
         return sum(len(account.records) for account in self._accounts.values())
+
+    @property
+    def has_plugin_keys(self) -> bool:
+        """Whether a plugin has ever used a key, which shows that all members support that."""
+        return self.mark == _MARKS[-1]
 
     def size_of(self, user: str) -> int:
         """Return about how many bytes a user's keys and answers take. This may differ between servers."""
@@ -209,30 +239,31 @@ class KeyTable:
 
     # -- log entries
 
-    def apply(self, entry: KeyedCommand, elapsed_ms: int, execute: Callable[[bytes], object]) -> object:
+    def apply(
+        self, entry: KeyedCommand, elapsed_ms: int, execute: Callable[[bytes], object], results: PluginResults
+    ) -> object:
         """
         Apply an entry. Return what the client gets: a result, or a `Failure`.
 
         :param execute: gives a new command to the state machine, and returns its result.
         """
-        self.is_used = True
-        if entry.values_hash:
-            self.has_values = True
+        self.mark = max(self.mark, entry.letter.upper())
+        is_plugin = entry.user == PLUGIN
         # Check again, because the server that received the request may have had an outdated user table.
         user = self._users.get(entry.user) if entry.user else self._users.stranger
-        if user is None or not user.may_write:
+        if not is_plugin and (user is None or not user.may_write):
             return Failure(NotAllowed("the user was removed, or may no longer write"))
         account = self._use(entry.user or DEFAULT, elapsed_ms)
         record = account.records.get(entry.key_hash)
         if record is not None:
-            return _repeat(entry, record, account.generation)
+            return _repeat(entry, record, account.generation, results)
         if len(account.records) >= entry.max_keys:
             return Failure(TooManyKeys(account.wait_ms(elapsed_ms)))
         result = execute(entry.command)
-        if not (isinstance(result, bytes) and result[:1] == b"?"):
+        if is_plugin or not (isinstance(result, bytes) and result[:1] == b"?"):
             hashes = entry.arguments_hash, entry.values_hash or _NO_HASH
             head = _HEAD.pack(elapsed_ms + entry.age_ms, account.generation, *hashes)
-            account.add(entry.key_hash, head + _kept(result))
+            account.add(entry.key_hash, head + _kept(entry, result, results))
         return result
 
     def _use(self, name: str, elapsed_ms: int) -> _Account:
@@ -275,6 +306,20 @@ class KeyTable:
                 hashed.update(key_hash + record[: _HEAD.size].removesuffix(_NO_HASH))
         return hashed.digest()
 
+    def plugin_digest(self, progress: Callable[[int], None]) -> bytes:
+        """
+        Return a hash of a plugin's keys with their answers; empty if it has none.
+
+        Changed code may compute the same state but different results, and a repetition must still get the first one.
+        """
+        if (account := self._accounts.get(PLUGIN)) is None:
+            return b""
+        hashed = hashlib.blake2b(digest_size=16)
+        for record in account.records.values():
+            progress(1)
+            hashed.update(record)
+        return hashed.digest()
+
     # -- snapshots
 
     def records(self, is_image: bool) -> Iterator[bytes]:
@@ -286,7 +331,7 @@ class KeyTable:
             (name, account.generation, account.records.copy() if is_image else account.records)
             for name, account in self._accounts.items()
         ]
-        return _records(accounts, self.has_values) if self.is_used else iter(())
+        return _records(accounts, self.mark) if self.mark else iter(())
 
     def read(self, chunk: bytes, at: int) -> int:
         """
@@ -294,9 +339,8 @@ class KeyTable:
 
         :raises ValueError: the record is damaged. `struct.error` may be raised for the same reason.
         """
-        self.is_used, letter = True, chunk[at : at + 1]
-        self.has_values |= letter == _USED_WITH_VALUES
-        if letter in (_USED, _USED_WITH_VALUES):
+        if (letter := chunk[at : at + 1]) in _MARKS:
+            self.mark = letter
             return at + 1
         layout = _ACCOUNT if letter == _USER else _RECORD
         _, field, length = layout.unpack_from(chunk, at)
@@ -317,35 +361,37 @@ class KeyTable:
 
     def become(self, other: KeyTable) -> None:
         """Take over the keys of `other`, which must not be used after this."""
-        self._accounts, self.is_used, self.has_values = other._accounts, other.is_used, other.has_values
+        self._accounts, self.mark = other._accounts, other.mark
 
 
-def _kept(result: object) -> bytes:
+def _kept(entry: KeyedCommand, result: object, results: PluginResults) -> bytes:
     try:
-        return encode_answer(result)
+        return encode_answer(results.pack_result(result) if entry.user == PLUGIN else result)
     except NotKeepable as error:
         return encode_refusal(error)
 
 
-def _repeat(entry: KeyedCommand, record: bytes, present_generation: int) -> object:
+def _repeat(entry: KeyedCommand, record: bytes, present_generation: int, results: PluginResults) -> object:
     """Return the response to a command whose key is already stored: the stored answer, or a `Failure`."""
     _, generation, arguments_hash, values_hash = _HEAD.unpack_from(record)
     if arguments_hash != entry.arguments_hash and values_hash != entry.values_hash:
         return Failure(KeyReused())
     if generation != present_generation:
         return Failure(AnswerNotKept("the command was executed, but its user has been removed since"))
-    answer = decode_answer(record[_HEAD.size :])
-    if isinstance(answer, NotKeepable):
-        return Failure(AnswerNotKept(f"the command was executed, but {answer}"))
-    return answer
+    try:
+        if isinstance(answer := decode_answer(record[_HEAD.size :]), NotKeepable):
+            raise answer
+        return results.unpack_result(answer) if entry.user == PLUGIN else answer
+    except NotKeepable as why:
+        return Failure(AnswerNotKept(f"the command was executed, but {why}"))
 
 
 def _account_record(name: str, generation: int) -> bytes:
     return _ACCOUNT.pack(_USER, generation, len(name.encode())) + name.encode()
 
 
-def _records(accounts: Iterable[tuple[str, int, dict[bytes, bytes]]], has_values: bool) -> Iterator[bytes]:
-    yield _USED_WITH_VALUES if has_values else _USED
+def _records(accounts: Iterable[tuple[str, int, dict[bytes, bytes]]], mark: bytes) -> Iterator[bytes]:
+    yield mark
     for name, generation, records in accounts:
         yield _account_record(name, generation)
         for key_hash, record in records.items():

@@ -17,6 +17,7 @@ Snapshots include the table. The limits are in the log entries, too: servers wit
     "u"  changes a user, see `txraft.sessions.users`
     "i"  a command with an idempotency key, see `txraft.sessions.idempotency`
     "j"  the same, from `Level.V0_5` on
+    "k"  the same for a plugin's command, from `Level.V0_15` on
 
 **The table in a snapshot.** The users come first, then the replica comparisons (`txraft.sessions.comparisons`), the
 idempotency keys, and the sessions, least recently used first. Each session is followed by its answers:
@@ -46,9 +47,9 @@ from twisted.python.failure import Failure
 from txraft.errors import AnswerNotKept, Overloaded, SessionExpired, SessionShared
 from txraft.sessions.comparisons import CODE_LETTER, ComparisonTable, Point
 from txraft.sessions.comparisons import LETTER as COMPARISONS
-from txraft.sessions.idempotency import LETTER as KEYED
+from txraft.sessions.idempotency import ENTRY_LETTERS as KEYED
 from txraft.sessions.idempotency import LETTERS as OF_KEYS
-from txraft.sessions.idempotency import WITH_VALUES, KeyedCommand, KeyTable
+from txraft.sessions.idempotency import KeyedCommand, KeyTable
 from txraft.sessions.results import (
     MAX_ANSWER_BYTES,
     NotKeepable,
@@ -192,7 +193,7 @@ def decode_entry(data: bytes) -> Opening | SessionCommand | KeyedCommand | UserC
             return SessionCommand((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
         if kind == _PACK:
             return SessionPack((index, nonce), sequence, lowest, data[_COMMAND_BYTES:])
-    if data[:1] in (KEYED, WITH_VALUES):
+    if data[:1] in KEYED:
         return KeyedCommand.decode(data)
     if data[:1] in (_OPEN, _OPEN_CHECKED) and len(data) == 1 + _OPENING.size:
         nonce, max_sessions, max_answers = _OPENING.unpack_from(data, 1)

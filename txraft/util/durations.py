@@ -8,6 +8,7 @@ English phrases.
 from __future__ import annotations
 
 import re
+from datetime import timedelta
 from decimal import Decimal
 
 UNITS_MS = {
@@ -24,6 +25,9 @@ UNITS_MS = {
 }
 """The length of each unit, in milliseconds."""
 
+UNLIMITED_MS = 10**15
+"""The maximum age that represents `max_age=None`, meaning no limit."""
+
 _AMOUNT = rf"(\d{{1,30}}(?:\.\d{{0,30}})?|\.\d{{1,30}})({'|'.join(UNITS_MS)})(?![a-z])"
 
 
@@ -32,3 +36,15 @@ def parse_duration(text: str) -> Decimal | None:
     if not re.fullmatch(f"(?:{_AMOUNT})+", text):
         return None
     return Decimal(sum(Decimal(count) * UNITS_MS[unit] for count, unit in re.findall(_AMOUNT, text))) / 1000
+
+
+def max_age_ms_of(max_age: object) -> int:
+    """Return the `max_age` of a stale read in milliseconds. Raise `TypeError` or `ValueError` if it is invalid."""
+    if max_age is None:
+        return UNLIMITED_MS
+    seconds = max_age.total_seconds() if isinstance(max_age, timedelta) else max_age
+    if isinstance(seconds, bool) or not isinstance(seconds, int | float):
+        raise TypeError(f"max_age is {max_age!r}; pass seconds, a timedelta or None")
+    if not seconds >= 0.001:
+        raise ValueError(f"max_age is {max_age!r}; pass at least 0.001 s. For the newest state, leave out `stale`")
+    return round(min(seconds * 1000, UNLIMITED_MS))

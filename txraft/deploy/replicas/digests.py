@@ -140,7 +140,7 @@ class Digester:
         sums = self._state.extras.txraft_sums
         with sums.reading(scans, self.cpu_s) if sums else contextlib.nullcontext({}) as scanned:
             parts = sorted(self._state.run(digest, progress).items())
-        if (keys := self._state.sessions.idempotency).is_used:
+        if (keys := self._state.sessions.idempotency).mark:
             parts.insert(0, (PART, keys.digest(progress)))
         hashes: dict[str, Any] = {}
         for number, (name, data) in enumerate(parts):
@@ -149,6 +149,8 @@ class Digester:
         digests = {name: each.digest() for name, each in hashes.items()}
         additions = self._state.extras.txraft_additions
         exact = self._state.run(self._state.extras.exact_digest, progress) if is_exact else b""
+        if is_exact and self.machine is not None:
+            exact += keys.plugin_digest(progress)
         is_partial = additions is not None and additions.fills_fields
         return Digest(digests, int((self.cpu_s() - began) * 1000), is_partial, exact, scanned)
 

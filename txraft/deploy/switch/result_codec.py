@@ -1,5 +1,6 @@
 """
 Serializes a plugin's results with their exact types, so that a standby can return the leader's results to its clients.
+The table of idempotency keys stores results in this format, so every later release must read it.
 
 `pickle` would let the sender call any function. This decoder only looks up classes that are already imported, creates
 instances without their constructors, and fills in the attributes. So it imports nothing, and runs none of the user's
@@ -385,7 +386,8 @@ class _Codec:
         if kind is Failure:
             return ["failure", self.encode(value.value, depth + 1)]
         if isinstance(value, Message):
-            return ["protobuf", value.DESCRIPTOR.full_name, self.encode(value.SerializePartialToString(), depth)]
+            data = value.SerializePartialToString(deterministic=True)
+            return ["protobuf", value.DESCRIPTOR.full_name, self.encode(data, depth)]
         of = self._class(f"{kind.__module__}:{kind.__qualname__}")
         if of.kind is not kind:
             raise CannotTravel(f"{of.name} is the name of two classes")

@@ -255,7 +255,14 @@ class State:
             return table.open(index, entry)
         if isinstance(entry, UserChange):
             return table.change_user(entry)
-        return table.idempotency.apply(entry, run.elapsed_ms, partial(self._apply_one, index, run.time_ms))
+        return table.idempotency.apply(entry, run.elapsed_ms, partial(self._apply_one, index, run.time_ms), self)
+
+    def pack_result(self, result: object) -> object:
+        """A hook for subclasses that can store more types of results than a session can. See `PluginResults`."""
+        return result
+
+    def unpack_result(self, answer: Any) -> object:
+        return answer
 
     def _apply_one(self, index: int, time_ms: int, command: bytes) -> object:
         return self._apply_commands(index, [command], time_ms)[0]

@@ -30,7 +30,7 @@ from txraft.node.local_server import LocalServer
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.proposals import Many, Proposals
 from txraft.node.requests.reads import Reads, Separate
-from txraft.node.requests.session import repeat_if_unknown
+from txraft.node.requests.session import Repeating, repeat_if_unknown
 from txraft.node.requests.single_reads import SingleReads
 from txraft.node.requests.waiters import OnlyHere, PortWaiter, Waiter
 from txraft.node.snapshots.keeper import SnapshotKeeper
@@ -112,6 +112,10 @@ class Intake:
         except Refusal as refusal:
             return fail(refusal)
         return outcome
+
+    def submit_repeatable(self, entry: bytes, longest: int, waiter: Waiter) -> None:
+        """Submit a SESSION entry that is safe to repeat, and submit it again while its outcome is unknown."""
+        self.submit((entry,), EntryKind.SESSION, len(entry), longest, Repeating(waiter, self.repetition([entry])))
 
     def repetition(self, entries: list[bytes]) -> Callable[[Failure], Any]:
         """Return an errback that proposes a session's entries again while their outcome is unknown."""
@@ -254,7 +258,7 @@ class Intake:
         """
         limit = self._server.settings.max_pending_reads
         try:
-            if needs_state and (diversion := self._server.diversion) is not None:
+            if needs_state and (diversion := self._server.diversion) is not None and self._server.diverts_reads:
                 self._server.running_raft(longest)
                 diversion.submit(None, requests, is_many, waiter)
                 return

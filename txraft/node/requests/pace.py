@@ -132,6 +132,8 @@ class Pace:
             return True
         now = server.clock.seconds()
         began = min(self._outbox.began, self._proposals.oldest_uncommitted(raft.commit_index))
+        if server.diversion is not None:
+            began = min(began, server.diversion.commands_began)
         return now >= max(server.peers_busy_until, began + LATE_S + 2 * self.commit_s())
 
     def is_switching(self) -> bool:

@@ -4,6 +4,10 @@ Stale reads: a server answers a query from its own state, without contacting oth
 The answer may be old, but it is never wrong: it comes from a state that the cluster has had. So a server refuses while
 its state may be wrong, and until it has caught up once since it started. Before that, the state may still be empty.
 
+A plugin's caller can't turn to another server, as a client does. So `StaleReads.read` falls back to a linearizable read
+instead of refusing, unless the state is known to be too old. And without a limit on the age, it needn't have caught up:
+it answers as soon as the state includes all that this server had answered before its start.
+
 The age of the state is the time since the server last heard from a leader, or, on a leader, from a majority. A message
 counts only once the server has applied what was committed when it arrived. Otherwise a server that returns after an
 hour would look fresh at the first heartbeat.
@@ -15,7 +19,9 @@ from __future__ import annotations
 
 from collections import deque
 from collections.abc import Callable
+from typing import Any
 
+from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import IReactorTime
 from twisted.logger import Logger
 
@@ -31,9 +37,12 @@ from txraft.node.requests.reads import POSTPONED, answer_of
 from txraft.node.requests.slow_queries import SlowQueries
 from txraft.node.requests.waiters import Waiter
 from txraft.node.snapshots.transfer import SnapshotReceiver
+from txraft.util.durations import UNLIMITED_MS
 from txraft.util.presence import Presence, presence_of
 
 _NEVER = -(1 << 62)
+
+_NEEDS_LEADER = object()
 
 _log = Logger()
 
@@ -91,6 +100,10 @@ class _Age:
         if isinstance(role, Follower) and role.leader_id is not None and not role.is_left and role.silence.ticks <= 1:
             return Target(max(role.leader_commit, raft.commit_index), self.ticked_at_ms, raft.term)
         return None
+
+
+class _PluginRead(Deferred[Any]):
+    """The waiter of `StaleReads.read`. It gets `_NEEDS_LEADER` if the local state can't answer."""
 
 
 class StaleReads:
@@ -153,11 +166,33 @@ class StaleReads:
             raise Stopped("this server is restoring its state from a snapshot")
         if not self._server.may_answer_stale or self._age.current_at_ms == _NEVER:
             raise Stopped("this server hasn't caught up with a leader yet")
-        if (age_ms := self._age_ms) > max_age_ms:
+        self._require_age(max_age_ms)
+
+    def _require_age(self, max_age_ms: int) -> None:
+        if max_age_ms < UNLIMITED_MS and (age_ms := self._age_ms) > max_age_ms:
             raise Stopped(
                 f"this server was last up to date with a leader {age_ms / 1000:.3f} s ago, "
                 f"and max_age is {max_age_ms / 1000:g} s"
             )
+
+    def read(self, request: bytes, max_age_ms: int, read_newest: Callable[[], Deferred[Any]]) -> Deferred[Any]:
+        """Queue a plugin's stale read, and fire with its answer. `read_newest` begins the same read linearizably."""
+        self.submit(request, max_age_ms, waiter := _PluginRead())
+        return waiter.addCallback(lambda answer: read_newest() if answer is _NEEDS_LEADER else answer)
+
+    def _answer_plugin(self, request: bytes, max_age_ms: int) -> object:
+        """Like `answer`, but return `_NEEDS_LEADER` instead of any refusal that isn't about the state's age."""
+        server = self._server
+        try:
+            raft = server.running_raft(len(request))
+            goes_back = server.is_replaying and raft.applied_index < server.served_index
+            lacks_age = max_age_ms < UNLIMITED_MS and self._age.current_at_ms == _NEVER
+            if not server.may_read_machine or raft.is_outside or goes_back or lacks_age:
+                return _NEEDS_LEADER
+            self._require_age(max_age_ms)
+        except Refusal as refusal:
+            return refusal
+        return answer_of(self._query, request)
 
     def submit(self, request: bytes, max_age_ms: int, waiter: Waiter) -> None:
         """
@@ -192,15 +227,18 @@ class StaleReads:
         # client would try them in turn until its timeout, and delay all its other calls.
         is_too_strict = raft is not None and max_age_ms < self._age_ms <= 1000 * raft.liveness.longest_timeout_s()
         is_passed_on = not self._server.may_answer and self._server.may_take_requests
+        answer_here = self._answer_plugin if type(waiter) is _PluginRead else self.answer
         if presence_of(waiter) is Presence.BEHIND:
             waiter.errback(POSTPONED)
+        elif (is_too_strict or is_passed_on) and type(waiter) is _PluginRead:
+            waiter.callback(_NEEDS_LEADER)
         elif is_too_strict or is_passed_on:
             # Fall back to a linearizable read, which satisfies any age bound.
             try:
                 self._submit_read(request, waiter)
             except Refusal as refusal:
                 waiter.errback(refusal)
-        elif isinstance(answer := self.answer(request, max_age_ms), Exception):
+        elif isinstance(answer := answer_here(request, max_age_ms), Exception):
             waiter.errback(answer)
         elif type(answer) is Unfinished:
             self._slow.finish(answer, (request,), False, waiter)

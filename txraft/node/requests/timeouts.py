@@ -34,6 +34,7 @@ from txraft.node.meters import Meters
 from txraft.node.requests.admission import COMMANDS, Admission, Busy, Charge, Line
 from txraft.node.requests.forwarding import Forwarder
 from txraft.node.requests.intake import Intake
+from txraft.node.requests.keyed_commands import KeyedCommands
 from txraft.node.requests.pace import Pace
 from txraft.node.requests.proposals import Many
 from txraft.node.requests.waiters import OnlyHere, Waiter
@@ -99,6 +100,7 @@ class _Request(msgspec.Struct, eq=False):
     One call of `propose`, `propose_many`, `read` or `read_many` with a timeout. It also serves as the node's waiter.
 
     :ivar kind: `COMMANDS` or `QUERIES`.
+    :ivar key: a single command's idempotency key; empty if it has none.
     :ivar admit_by: the time after which a queued request is no longer admitted.
     :ivar outcome: the caller's Deferred; None once it has fired or was cancelled.
     :ivar charge: the request's share of the admission budget; None until it is admitted.
@@ -111,6 +113,7 @@ class _Request(msgspec.Struct, eq=False):
     forward: bool
     timeout_s: float
     deadline: float
+    key: bytes
     admit_by: float = inf
     outcome: Deferred[Any] | None = None
     charge: Charge | None = None
@@ -184,6 +187,7 @@ class Timeouts:
         meters: Meters,
         intake: Intake,
         forwarder: Forwarder,
+        keyed: KeyedCommands,
     ) -> None:
         self._server = server
         self._clock = server.clock
@@ -191,6 +195,7 @@ class Timeouts:
         self._pace = pace
         self._intake = intake
         self._forwarder = forwarder
+        self._keyed = keyed
         self._times = _RecentTimes(meters)
         self._line = Line(
             self._admit,
@@ -210,12 +215,14 @@ class Timeouts:
         self._timer: IDelayedCall | None = None
         self._timer_at = inf
 
-    def submit(self, kind: int, items: Sequence[bytes], is_many: bool, forward: bool, timeout: object) -> Deferred[Any]:
+    def submit(
+        self, kind: int, items: Sequence[bytes], is_many: bool, forward: bool, timeout: object, key: bytes = b""
+    ) -> Deferred[Any]:
         """Submit commands or queries to the node now if it has capacity, and else queue them. See `Node.propose`."""
         timeout_s = seconds_of(timeout)
         admission = self._admission
         admission.is_used = True
-        request = _Request(self, kind, items, is_many, forward, timeout_s, self._clock.seconds() + timeout_s)
+        request = _Request(self, kind, items, is_many, forward, timeout_s, self._clock.seconds() + timeout_s, key)
         if not items:
             request.charge = admission.free
         elif not (self._pace.is_leaderless() or self._is_blocked(request)):
@@ -248,7 +255,9 @@ class Timeouts:
             size = longest = len(items[0])
         else:
             size, longest = sum(map(len, items)), max(map(len, items), default=0)
-        if request.kind == COMMANDS:
+        if request.key:
+            self._keyed.submit_for_plugin(items[0], request.key, waiter)
+        elif request.kind == COMMANDS:
             whole = Many(len(items), waiter) if request.is_many else waiter
             self._intake.submit(items, EntryKind.COMMAND, size, longest, whole, request.forward)
         else:

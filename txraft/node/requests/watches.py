@@ -213,7 +213,7 @@ class Watches:
         """
         raft = self._server.live
         assert raft is not None
-        if index is None and self._server.diversion is not None:
+        if index is None and self._server.diverts_reads:
             # The caller's answer came from another server, and may be older than this server's state.
             index = 0
         key = request, getattr(is_news, "txraft_seen", object())
@@ -283,7 +283,7 @@ class Watches:
             watch.check()
         elif watch.request in self._slow:
             self._add(self.waiting.pop(watch.key))
-        elif (diversion := self._server.diversion) is not None:
+        elif (diversion := self._server.diversion) is not None and self._server.diverts_reads:
             done = self._begin_slow(watch, applied_index)
             try:
                 diversion.submit(None, (watch.request,), False, done)
@@ -364,7 +364,7 @@ class Watches:
 
     def _deliver(self, slow: _Slow, answer: object, index: int) -> Iterator[None]:
         is_mutable = type(answer) not in _IMMUTABLE and not isinstance(answer, Exception)
-        if is_mutable and self._server.diversion is None:
+        if is_mutable and not self._server.diverts_reads:
             return  # Only a diverted answer is known to be copyable. After the pause, each waiter gets its own answer.
         waiters = [(watch, waiter) for watch in slow.watches.values() for waiter in watch.waiters]
         for watch, waiter in waiters:
@@ -375,7 +375,7 @@ class Watches:
                 yield
 
     def _pause_query(self, request: bytes, seconds: float) -> None:
-        rest_s = max(MIN_SLOW_REST_S, REST * seconds) if self._server.diversion is None else DIVERTED_REST_S
+        rest_s = DIVERTED_REST_S if self._server.diverts_reads else max(MIN_SLOW_REST_S, REST * seconds)
         self._slow[request].rest = self._clock.callLater(rest_s, self._wake, request)
 
     def _wake(self, request: bytes) -> None:
