@@ -11,6 +11,7 @@ from __future__ import annotations
 import random
 from collections.abc import Callable, Iterator, Mapping, Sequence
 from enum import Enum
+from typing import Any
 
 from twisted.plugin import IPlugin
 from zope.interface import Attribute, Interface
@@ -265,7 +266,7 @@ class IStateMachinePlugin(IPlugin):
         :raises txraft.errors.ConfigError: an option is unknown or has a wrong value.
         """
 
-    def service(node: object, machine: IStateMachine, options: dict[str, str]) -> object:
+    def service(node: Any, machine: Any, options: dict[str, str]) -> object:
         """
         Return a Twisted `IService` that serves the machine's clients, or None. It starts and stops with the server.
 
@@ -397,7 +398,7 @@ class ISimulatedPlugin(Interface):
     def query(rng: random.Random) -> bytes:
         """Return a random request for the machine's `query`. The rules of `command` apply."""
 
-    def check(machine: IStateMachine) -> None:
+    def check(machine: Any) -> None:
         """
         Check the state of a machine. This is called after every batch of commands. Don't change the state.
 

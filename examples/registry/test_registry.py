@@ -18,9 +18,9 @@ class RegistryTests(SynchronousTestCase):
         self.cluster.start()
         self.node = self.cluster.elect()
 
-    def ask(self, method, **form):
+    def ask(self, method, headers=None, **form):
         treq = StubTreq(Leases(self.node))
-        asked = treq.request(method, "http://registry/printer", data=form or None)
+        asked = treq.request(method, "http://registry/printer", headers=headers, data=form or None)
         self.cluster.run(seconds=1)
         treq.flush()
         response = self.successResultOf(asked)
@@ -31,6 +31,16 @@ class RegistryTests(SynchronousTestCase):
         self.cluster.crash(self.node.status().server_id)
         self.node = self.cluster.elect()
         self.assertEqual(self.ask("POST", owner="bob", seconds=60), (409, "ann"))
+
+    def test_a_repeated_claim_runs_once(self):
+        key = {"Idempotency-Key": "claim-17"}
+        self.assertEqual(self.ask("POST", key, owner="ann", seconds=60), (200, "ann"))
+        self.ask("POST", owner="ann", seconds=0)
+        self.cluster.crash(self.node.status().server_id)
+        self.node = self.cluster.elect()
+        self.assertEqual(self.ask("POST", key, owner="ann", seconds=60), (200, "ann"))
+        self.assertEqual(self.ask("GET"), (404, None))
+        self.assertEqual(self.ask("POST", key, owner="bob", seconds=60), (422, None))
 
     def test_a_lease_expires(self):
         self.ask("POST", owner="ann", seconds=3)

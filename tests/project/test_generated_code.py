@@ -29,5 +29,7 @@ def test_generated_code_is_up_to_date(regenerated, name):
 
 def test_the_generated_code_of_the_registry_is_up_to_date(tmp_path):
     protoc, example = Path(sysconfig.get_path("scripts"), "protoc"), ROOT / "examples" / "registry"
-    subprocess.run([protoc, f"--python_out={tmp_path}", "registry/leases.proto"], cwd=example, check=True, timeout=60)
-    assert (tmp_path / "registry/leases_pb2.py").read_text() == (example / "registry/leases_pb2.py").read_text()
+    outputs = f"--python_out={tmp_path}", f"--pyi_out={tmp_path}"
+    subprocess.run([protoc, *outputs, "registry/leases.proto"], cwd=example, check=True, timeout=60)
+    for name in ("registry/leases_pb2.py", "registry/leases_pb2.pyi"):
+        assert (tmp_path / name).read_text() == (example / name).read_text()

@@ -65,7 +65,7 @@ class Plugin:
         """Return a warning for each likely mistake in the machine. `--check-config` and the log show them."""
         return []
 
-    def service(self, node: Any, machine: IStateMachine, options: dict[str, str]) -> object:
+    def service(self, node: Any, machine: Any, options: dict[str, str]) -> object:
         """
         Return a service with the ports of `front_end`, on the installed reactor, for programs that create their own
         `RaftNode`.
