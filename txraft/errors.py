@@ -320,10 +320,10 @@ class LockLost(TxraftError):
 
 
 class LockTimeout(TxraftError, TimeoutError):
-    """A lock of `txraft.parts.Locks` couldn't be acquired within the timeout, because other clients held it."""
+    """A lock of `txraft.parts.Locks` wasn't acquired in time, because others held it or its part wasn't active yet."""
 
-    def __init__(self, name: str, seconds: float) -> None:
-        super().__init__(f"the lock {name!r} is still held by others after {seconds} seconds")
+    def __init__(self, name: str, seconds: float, obstacle: str = "held by others") -> None:
+        super().__init__(f"the lock {name!r} is still {obstacle} after {seconds} seconds")
 
 
 class JobLost(TxraftError):
