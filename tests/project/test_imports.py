@@ -49,8 +49,8 @@ RULES = {
     "frontend": "config_values errors interfaces net.accounts net.addresses net.listening net.open_files net.tcp node "
     "reason_codes sessions util",
     "client": "errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
-    "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.exports util.green "
-    "util.real_time util.signals",
+    "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.durations util.exports "
+    "util.green util.real_time util.signals",
     "typed": "core.levels errors source_check util.fields user_code interfaces machine_extras util.development "
     "util.duplicates "
     "util.decorators util.durations util.real_time util.replay util.signals util.tracebacks",
@@ -96,7 +96,10 @@ RULES = {
     "server.process.user_logging": "server.process.log_streams user_code.libraries user_code.ownership util",
     "server.check_config": "config.keys config.plugins core.log deploy.source_archive.collecting errors user_code "
     "interfaces deploy.rules deploy.texts server.plan "
-    "config_values machine_extras server.check_class sessions storage",
+    "config_values machine_extras server.check_class server.check_restore sessions storage",
+    "server.check_restore": "config_values deploy errors interfaces node server storage user_code",
+    "server.restore_child": "config.plugins config_values deploy errors interfaces node seams server.service user_code "
+    "util",
     "server.secret_values": "config_values errors user_code.redaction",
     "server.check_class": "config.keys core.log deploy.source_archive deploy.texts errors sessions storage typed "
     "user_code",
@@ -112,6 +115,7 @@ RULES = {
     "dev": "source_check.check admin.cli admin.client admin.private_files config deploy.source_archive errors "
     "interfaces net.client_tls "
     "reason_codes server storage.stopped typed user_code util",
+    "dev.ports": "config config_values dev.cluster errors interfaces",
     "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",
     "testing.memory": "source_check.check client core.levels errors node.settings parts sessions.results typed "
     "machine_extras",
