@@ -27,7 +27,7 @@ class Leases(Resource):
     isLeaf = True
 
     def __init__(self, node: RaftNode) -> None:
-        super().__init__()
+        super().__init__()  # type: ignore[no-untyped-call]
         self.node = node
 
     def render_GET(self, request: Request) -> int:
