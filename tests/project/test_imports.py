@@ -61,7 +61,8 @@ RULES = {
     "typed.calls.wire": "errors formats.framing",
     "api": "errors frontend net.http_heads net.origins sessions.idempotency typed util.presence",
     "parts": "Machine before_sending command helper on_leader query client.Remote errors util.exports",
-    "parts.database": "Machine errors typed.calls.withheld typed.versions.scripts util.breakpoints util.space util.system",
+    "parts.database": "Machine errors typed.calls.withheld typed.versions.scripts util.breakpoints util.space "
+    "util.system",
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.database.sums": "errors machine_extras parts.database",
