@@ -150,7 +150,7 @@ def test_a_snapshot_may_be_deleted_during_the_trial_and_damage_is_only_a_warning
 def test_a_missing_or_outdated_snapshot_asks_for_a_new_one(project, said):
     async def run():
         async with serving(project, shop(members="protected = False")):
-            assert "has no snapshot of its state yet. Run `raftctl snapshot`" in said(shop(OLD_FORMAT))
+            assert f"yet. Run `raftctl snapshot {project.server_id}`" in said(shop(OLD_FORMAT))
 
     asyncio.run(run())
     # The code of an unprotected plugin isn't recorded, so it is always tried.

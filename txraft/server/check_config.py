@@ -86,7 +86,7 @@ def _notes_on_restore(
     keyed = keyed_code(plan.plugin, codes_of(plan.plugin, machine), plan.config.machine_options)
     if all(each and not difference_from(each, id_of(keyed, each)) for each in (writer, active)):
         return
-    advice = "Run `raftctl snapshot` on this server, and check again"
+    advice = f"Run `raftctl snapshot {plan.config.server_id}`, and check again"
     if not data.first_chunk:
         yield f"note: `restore` wasn't checked: this server has no snapshot of its state yet. {advice}"
         return
