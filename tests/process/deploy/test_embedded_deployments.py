@@ -260,3 +260,92 @@ def test_a_fastapi_program_is_deployed_under_load(tmp_path, stack, source):
     for account, totals in requests.totals.items():
         assert totals == [*range(1, balance(*programs, account=account) + 1)]
     assert balance(*programs) == 5020
+
+
+REPORTING_APP = """
+import asyncio
+from contextlib import asynccontextmanager
+
+import txraft
+from bank import Bank
+from fastapi import FastAPI, Request
+from txraft.errors import UpgradePending
+
+
+async def send(worker):
+    async for job in worker:
+        async with job:
+            print("sent", job.payload, flush=True)
+
+
+@asynccontextmanager
+async def lifespan(app):
+    async with txraft.serve("raft.conf", Bank) as server, asyncio.TaskGroup() as group:
+        workers = [server.part(Bank.receipts).work()] if Bank.version > 1 else []
+        for worker in workers:
+            group.create_task(send(worker))
+        yield {"server": server}
+        for worker in workers:
+            worker.stop()
+
+
+app = FastAPI(lifespan=lifespan)
+
+
+@app.post("/accounts/{account}")
+async def deposit(account: str, amount: int, request: Request) -> int:
+    return await request.state.server.call(Bank.deposit, account, amount)
+
+
+@app.get("/report")
+async def report(request: Request) -> int | str:
+    try:
+        return await request.state.server.call(Bank.statement if Bank.version > 1 else Bank.report, "ann")
+    except UpgradePending:
+        return "pending"
+"""
+REPORT = """
+    @query
+    def {}(self, account: str) -> int:
+        return self.balances[account]
+"""
+WITH_RECEIPTS = f"""
+from txraft.parts import Jobs
+{OLD}{REPORT.format("statement")}
+    version = 2
+    receipts: Jobs[str]
+"""
+
+
+def test_a_renamed_report_and_a_new_queue_with_its_worker_need_only_a_higher_version(tmp_path, stack):
+    def report_of(program):
+        program.wait_for("Uvicorn running")
+        return httpx.get(f"http://127.0.0.1:{program.web_port}/report", trust_env=False, timeout=DEADLINE_S).json()
+
+    *others, last = programs = configure(tmp_path, stack, 3)
+    for program in programs:
+        (program.directory / "app.py").write_text(REPORTING_APP)
+        program.run_uvicorn(OLD + REPORT.format("report"))
+    deposit_5020(*programs)
+    wait_until(lambda: last.health().startswith("Healthy"), "the cluster is healthy")
+    requests = Requests(stack, programs)
+    for program in programs:
+        (program.directory / "bank.py").write_text(WITH_RECEIPTS)
+        options = ["--config", "raft.conf", "--set", "state_machine=bank:Bank", "--check-config"]
+        checked = run([TWISTD[0], "-B", *TWISTD[1:], "raftcore", *options], program.directory)
+        assert (checked.returncode, report_of(last)) == (0, 5020), checked.stderr
+        program.end()
+        program.run_uvicorn(WITH_RECEIPTS)
+        assert report_of(program) == (5020 if program is last else "pending")
+        assert program.raftctl("health", "--wait", f"{DEADLINE_S}s").returncode == 0
+        requests.go_on()
+    requests.end()
+
+    assert [report_of(program) for program in others] == [5020, 5020]
+    # Only the workers that have waited for the switch are left.
+    last.end()
+    assert others[0].raftctl("call", "receipts.put", "ann").returncode == 0
+    wait_until(lambda: any("sent ann" in program.output for program in others), "a worker runs the job")
+    assert not any("Traceback" in program.output for program in programs)
+    for account, totals in requests.totals.items():
+        assert totals == [*range(1, balance(*others, account=account) + 1)]
