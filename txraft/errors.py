@@ -165,12 +165,22 @@ class SessionShared(SessionExpired):
 
 class AnswerNotKept(Refusal):
     """
-    The result of a command in a session is permanently unavailable. Repeating the command doesn't help.
+    The result of a command in a session, or with a key, is permanently unavailable. Repeating the command doesn't help.
 
     The message says which of two cases applies. Either the result couldn't be stored, in which case the command was
     executed. Or the client had declared that it no longer needs the result, in which case the command may or may not
     have been executed.
     """
+
+
+class KeyReused(Refusal):
+    """The idempotency key was already used for a different command. Nothing was done, and repeating doesn't help."""
+
+    def __init__(self) -> None:
+        super().__init__(
+            "a different command with this idempotency key has already run. To get its answer, send that request "
+            "again. Use a new key only if you mean a further command"
+        )
 
 
 class Overloaded(Refusal):
@@ -199,6 +209,24 @@ class DiskFull(Overloaded):
         Refusal.__init__(self, f"disk full: {why}")
         self.bound = "data_dir"
         self.limit = 0
+
+
+class TooManyKeys(Overloaded):
+    """
+    A user or a plugin has reached a limit for idempotency keys. Nothing was done: repeat the request later.
+
+    :ivar wait_ms: the time until the next key expires.
+    """
+
+    def __init__(self, wait_ms: int) -> None:
+        Refusal.__init__(
+            self,
+            "this user or plugin has as many idempotency keys as max_idempotency_keys or max_idempotency_bytes allows; "
+            "wait until some have expired, or raise the limit",
+        )
+        self.bound = "max_idempotency_keys"
+        self.limit = 0
+        self.wait_ms = wait_ms
 
 
 class NotAllowed(Refusal):
@@ -253,7 +281,7 @@ class CommandFailed(TxraftError):
 
 class UpgradePending(Refusal):
     """
-    The cluster doesn't support this command or query of a `txraft.Machine`. Nothing was done.
+    The cluster doesn't support this command or query of a `txraft.Machine`, or a plugin's key. Nothing was done.
 
     Usually, some servers haven't been upgraded to the caller's version of the class yet, and the message names them.
     Repeat the call once they are all upgraded. If the caller's version isn't newer than the servers', then the caller's

@@ -19,6 +19,7 @@ from txraft.deploy.switch import plugin_relay
 from txraft.errors import (
     CommandTooLarge,
     FatalError,
+    KeyReused,
     NotLeader,
     OutcomeUnknown,
     Overloaded,
@@ -30,7 +31,6 @@ from txraft.frontend import Host
 from txraft.interfaces import IStateMachine
 from txraft.node import RaftNode
 from txraft.node.requests.tunnels import Tunnel
-from txraft.sessions.idempotency import KeyReused
 from txraft.testing.checks.machine_truth import Witness
 from txraft.testing.world.cluster import Cluster
 from txraft.typed.model.stores import fingerprinted

@@ -13,10 +13,10 @@ from tests.support.nodes import Outcome, started
 from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import capped
-from txraft.errors import AnswerNotKept, NotAllowed, OutcomeUnknown, Refusal
+from txraft.errors import AnswerNotKept, KeyReused, NotAllowed, OutcomeUnknown, Refusal, TooManyKeys
 from txraft.node.requests.session import repeat_if_unknown
 from txraft.sessions import idempotency
-from txraft.sessions.idempotency import KeyedCommand, KeyReused, TooManyKeys, hash_of
+from txraft.sessions.idempotency import KeyedCommand, hash_of
 from txraft.sessions.results import encode_answer
 from txraft.sessions.table import SessionTable, decode_entry
 from txraft.sessions.users import ChangeKind, UserChange
@@ -308,7 +308,7 @@ class Write:
 
 
 class KeyClients(RegisterClients):
-    """Each write has a key. Clients repeat recent ones at any server, with and without an answer."""
+    """Each write has a key. Clients repeat recent ones at any server, with and without an answer, as a plugin too."""
 
     def __init__(self, now_ns):
         super().__init__(now_ns)
@@ -328,7 +328,10 @@ class KeyClients(RegisterClients):
         else:
             write = Write(*self.write(key.encode(), kind.replace("again", "write")), self.answered_from, self.now_ns())
             self.writes.append(write)
-        begun = begin(node, write.value, write.command, values=write.value)
+        if len(write.command) % 2:
+            begun = node.propose(write.command, key=write.value)
+        else:
+            begun = begin(node, write.value, write.command, values=write.value)
         return begun.addCallbacks(partial(self.answered, write), self.failed)
 
     def answered(self, write, answer):

@@ -11,10 +11,9 @@ from tests.support.machine_kinds import HASHED
 from tests.support.nodes import Outcome, started
 from tests.support.simulated_deployments import World, show_code
 from tests.support.tills import plain_hashed_worded
-from txraft.errors import AnswerNotKept, NotLeader, OutcomeUnknown, Overloaded
+from txraft.errors import AnswerNotKept, KeyReused, NotLeader, OutcomeUnknown, Overloaded
 from txraft.frontend import Host
 from txraft.interfaces import IStateMachine
-from txraft.sessions.idempotency import KeyReused
 from txraft.sessions.users import ChangeKind, UserChange
 
 

@@ -6,8 +6,16 @@ import enum
 import math
 from collections.abc import Mapping
 
-from txraft.errors import NOTHING_DONE, AnswerNotKept, CommandTooLarge, NotAllowed, Refusal, UpgradePending
-from txraft.sessions.idempotency import KeyReused, TooManyKeys
+from txraft.errors import (
+    NOTHING_DONE,
+    AnswerNotKept,
+    CommandTooLarge,
+    KeyReused,
+    NotAllowed,
+    Refusal,
+    TooManyKeys,
+    UpgradePending,
+)
 from txraft.typed.json.description import UnknownMethod
 from txraft.typed.json.json_calls import MethodRaised, WrongArguments, WrongResult
 from txraft.typed.json.json_values import dumps

@@ -47,7 +47,7 @@ from typing import Protocol
 import msgspec
 from twisted.python.failure import Failure
 
-from txraft.errors import AnswerNotKept, NotAllowed, Overloaded, Refusal
+from txraft.errors import AnswerNotKept, KeyReused, NotAllowed, TooManyKeys
 from txraft.sessions.results import NotKeepable, decode_answer, encode_answer, encode_refusal
 from txraft.sessions.users import DEFAULT, UserTable
 
@@ -82,34 +82,6 @@ _SHORT_HEAD_BYTES = _HEAD.size - len(_NO_HASH)
 _ACCOUNT = struct.Struct(">cIB")
 _RECORD = struct.Struct(">c16sI")
 _TIME = struct.Struct(">Q")
-
-
-class KeyReused(Refusal):
-    """The idempotency key was already used for a command with different arguments. Nothing was done."""
-
-    def __init__(self) -> None:
-        super().__init__(
-            "a different command with this idempotency key has already run. To get its answer, send that request "
-            "again. Use a new key only if you mean a further command"
-        )
-
-
-class TooManyKeys(Overloaded):
-    """
-    The user has reached the limit for stored idempotency keys. Nothing was done.
-
-    :ivar wait_ms: the time until the user's next key expires.
-    """
-
-    bound, limit = "max_idempotency_keys", 0
-
-    def __init__(self, wait_ms: int) -> None:
-        Refusal.__init__(
-            self,
-            "this user or plugin has as many idempotency keys as max_idempotency_keys or max_idempotency_bytes allows; "
-            "wait until some have expired, or raise the limit",
-        )
-        self.wait_ms = wait_ms
 
 
 class PluginResults(Protocol):

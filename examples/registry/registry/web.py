@@ -12,9 +12,8 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 
 from registry.leases_pb2 import Claim, Lease
-from txraft.errors import CommandTooLarge, NotLeader, OutcomeUnknown, Overloaded, Stopped, UpgradePending
+from txraft.errors import CommandTooLarge, KeyReused, NotLeader, OutcomeUnknown, Overloaded, Stopped, UpgradePending
 from txraft.node import RaftNode
-from txraft.sessions.idempotency import KeyReused
 
 TIMEOUT_S = 2
 """This is below the clients' own timeout, so that they still get the reply."""

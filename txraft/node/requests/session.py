@@ -14,9 +14,8 @@ from twisted.internet.defer import Deferred, fail
 from twisted.internet.interfaces import IReactorTime
 from twisted.python.failure import Failure
 
-from txraft.errors import NOTHING_DONE, AnswerNotKept, NotAllowed, OutcomeUnknown, SessionExpired
+from txraft.errors import NOTHING_DONE, AnswerNotKept, NotAllowed, OutcomeUnknown, SessionExpired, TooManyKeys
 from txraft.node.requests.waiters import Waiter
-from txraft.sessions.idempotency import TooManyKeys
 
 ProposeInSession = Callable[[str, int, bytes, int], Deferred[Any]]
 """The signature of `RaftNode.propose_in_session`: session id, sequence, command, and lowest pending sequence."""
