@@ -129,7 +129,7 @@ def watching(world: World, client: Driver, machine: Any, seen: bytes = b"") -> l
     return outcomes
 
 
-@pytest.mark.parametrize("new", [hall(Counted, version=2)], ids=["of the machine"])
+@pytest.mark.parametrize("new", [hall(Counted, version=2), hall(Counted2)], ids=["machine", "part"])
 def test_watches_wait_for_a_higher_version_with_one_warning(new: Any, caplog: Any) -> None:
     world = World(Old, new)
     world.cluster.start()

@@ -189,7 +189,7 @@ class Hold:
         """Wait for the switch to a class that adds this part, by watching one of its queries."""
         query, arguments = self._locks.token, (self._name, self._claim)
         if await _until(remote, end)._wait(lambda _: True, query, arguments, {}, if_late=refusal) is refusal:
-            raise LockTimeout(self._name, self._timeout_s) from refusal
+            raise LockTimeout(self._name, self._timeout_s, "in a part that isn't active") from refusal
         self._has_seen_part = True
 
     async def _wait_for_turn(self, remote: Remote, limit_s: float) -> None:
