@@ -15,7 +15,7 @@ from typing import TYPE_CHECKING
 from txraft.errors import ConstraintError, DatabaseError, InvalidStatement, JobLost, LockLost, LockTimeout, QueueFull
 from txraft.parts.coordinator import Coordinator
 from txraft.parts.database.state import Database
-from txraft.parts.jobs import Claimed, Failed, JobInfo, Jobs, QueueInfo, Totals, on_failed
+from txraft.parts.jobs import Claimed, Failed, GiveUp, JobInfo, Jobs, QueueInfo, RetryIn, Totals, on_failed
 from txraft.parts.locks import Holder, LockInfo, Locks, Run
 from txraft.parts.schedule import Schedule, ScheduleInfo, Slot
 from txraft.util.exports import export_on_demand
@@ -31,6 +31,7 @@ __all__ = [
     "Database",
     "DatabaseError",
     "Failed",
+    "GiveUp",
     "Hold",
     "Holder",
     "InvalidStatement",
@@ -44,6 +45,7 @@ __all__ = [
     "Locks",
     "QueueFull",
     "QueueInfo",
+    "RetryIn",
     "Run",
     "Schedule",
     "ScheduleInfo",

@@ -32,7 +32,7 @@ class Claimed(Generic[T]):
 @dataclass(frozen=True)
 class Failed(Generic[T]):
     """
-    A job whose attempts have all failed.
+    A job whose attempts have all failed, or that has raised `GiveUp`.
 
     :ivar error: the error of the last attempt.
     :ivar time: when the last attempt failed.

@@ -154,6 +154,13 @@ True while the `on_failed` hooks run for a job that was stored before revision 1
 Their `put` then accepts any payload, so that such a job still reaches a dead-letter queue.
 """
 
+_chosen = ContextVar[tuple[object, timedelta | None]]("chosen", default=(None, None))
+"""
+While `_txraft_fail` runs: its job, and the delay that the job has chosen.
+
+`fail` can't take the delay as an argument, because subclasses override that method with its present parameters.
+"""
+
 
 class Jobs(Machine, Generic[T]):
     """
@@ -614,9 +621,23 @@ class Jobs(Machine, Generic[T]):
             self.__end_lease(id)
             return False
         job = self._jobs[id]
-        doubled = min(job.backoff, MAX_BACKOFF) * 2 ** min(job.attempt - 1, 32)
-        self._end_attempt(id, error[:MAX_ERROR], self.elapsed + max(job.backoff, min(doubled, MAX_BACKOFF)))
+        chooser, delay = _chosen.get()
+        if chooser is not job:
+            doubled = min(job.backoff, MAX_BACKOFF) * 2 ** min(job.attempt - 1, 32)
+            delay = max(job.backoff, min(doubled, MAX_BACKOFF))
+        self._end_attempt(id, error[:MAX_ERROR], None if delay is None else self.elapsed + delay)
         return True
+
+    @command
+    def _txraft_fail(self, id: int, token: int, error: str, delay: timedelta | None) -> bool:
+        """Like `fail`, but retry the job after `delay` instead of its back-off. With None, it fails permanently."""
+        if delay is not None:
+            require_duration("delay", delay)
+        before = _chosen.set((self._jobs.get(id), delay))
+        try:
+            return self.fail(id, token, error)
+        finally:
+            _chosen.reset(before)
 
     @command
     def leave(self, worker: str, queue: str = "", error: str | None = None) -> None:
@@ -1170,14 +1191,16 @@ class Jobs(Machine, Generic[T]):
             # No back-off: the job has already waited for the lease.
             self._end_attempt(job_id, error, self._jobs[job_id].due)
 
-    def _end_attempt(self, job_id: int, error: str, due: timedelta) -> None:
+    def _end_attempt(self, job_id: int, error: str, due: timedelta | None) -> None:
         """
         Handle a failed attempt: requeue the job for the time `due`, or mark it as failed if this was its last attempt.
+
+        If `due` is None, any attempt is the last.
         """
         self.__end_lease(job_id)
         self.__take_out(job_id)
         job, undo = self._jobs[job_id], self._txraft_undo
-        if job.attempt < job.attempts:
+        if due is not None and job.attempt < job.attempts:
             undo.fields(job, "due")
             job.due = due
             self._enqueue(job_id)

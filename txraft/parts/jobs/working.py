@@ -22,6 +22,7 @@ from txraft.parts import leases
 from txraft.parts.arguments import MAX_ERROR, ZERO
 from txraft.parts.jobs.prefetching import Batch, Call, warn_of_refused
 from txraft.parts.jobs.records import Claimed
+from txraft.parts.jobs.retries import RetryIn, choice_in
 from txraft.parts.jobs.state import Done, Jobs, Offer, payload_type
 from txraft.parts.jobs.stopping import Cause, StopRequests
 from txraft.parts.jobs.texts import valid
@@ -38,6 +39,7 @@ from txraft.parts.leases import (
 from txraft.parts.statements import watched
 from txraft.typed.calls.narrowing import described
 from txraft.typed.model.parts import layout_of
+from txraft.util.signals import result_or
 
 T = TypeVar("T")
 R = TypeVar("R")
@@ -85,6 +87,7 @@ class Job(Generic[T]):
 
     If the block ends normally, the job is finished. If it raises an exception, the attempt fails: the exception is
     logged, and the loop continues. `KeyboardInterrupt`, `SystemExit` and a cancellation of the worker's task propagate.
+    Raise `RetryIn` to choose the time of the next attempt, or `GiveUp` to prevent further attempts.
 
     :ivar id: the same in each attempt. Use it to make the work idempotent.
     :ivar attempt: 1 for the first attempt.
@@ -575,8 +578,7 @@ class _Loop(Generic[T]):
             if error is None:
                 await self._finish(job)
             elif cause is Cause.TROUBLE:
-                log.error("job %d has failed in attempt %d", job.id, job.attempt, exc_info=error)
-                await self._retry_until_answered(self._jobs.fail, job.id, job.token, _text_of(error))
+                await self._fail(job, error)
                 self._batch.failure = None
                 return True
             elif cause is Cause.CTRL_C or (cause is Cause.CANCELLED and self._worker._is_stopped):
@@ -588,6 +590,21 @@ class _Loop(Generic[T]):
             job._end()
             if self._is_closed and self._goodbyes:
                 self.leave_soon()
+
+    async def _fail(self, job: Job[T], error: BaseException) -> None:
+        choice = choice_in(error)
+        if choice is not error:
+            log.error("job %d has failed in attempt %d", job.id, job.attempt, exc_info=error)
+        if choice is None:
+            await self._retry_until_answered(self._jobs.fail, job.id, job.token, _text_of(error))
+            return
+        delay = choice.delay if isinstance(choice, RetryIn) else None
+        reason = valid(result_or("", partial(str, choice))[:MAX_ERROR]) or _text_of(choice)
+        if delay is None or job.is_last_attempt:
+            log.warning("job %d gives up in attempt %d: %s", job.id, job.attempt, reason)
+        else:
+            log.info("job %d has ended attempt %d: %s", job.id, job.attempt, reason)
+        await self._retry_until_answered(self._jobs._txraft_fail, job.id, job.token, reason, delay)
 
     async def _finish(self, job: Job[T]) -> None:
         if self._batch.finish(job, may_wait=not (self._worker._is_stopped or self._is_closed)):
@@ -617,7 +634,7 @@ class _Loop(Generic[T]):
             while True:
                 try:
                     if while_open is None or self._worker._is_stopped or self._is_closed:
-                        return await self.remote.call(command, *arguments)
+                        return await self._report(self.remote, command, *arguments)
                     return await while_open()
                 except TRANSIENT_ERRORS as error:
                     if self._worker._is_stopped:
@@ -630,6 +647,17 @@ class _Loop(Generic[T]):
             # For example Ctrl-C, or a closed client. Still try to report the attempt, or the job would run again.
             await self._say_goodbye((command, *arguments))
             raise
+
+    async def _report(self, remote: Remote, command: Callable[..., Any], *arguments: Any) -> Any:
+        """Send a command that ends a lease. If the cluster refuses a job's choice, report an ordinary failure."""
+        try:
+            return await remote.call(command, *arguments)
+        except UpgradePending:
+            if command != self._jobs._txraft_fail:
+                raise
+        job_id, token, reason, _ = arguments
+        log.warning("job %d counts as an ordinary failure: RetryIn and GiveUp need txraft 0.15 on all servers", job_id)
+        return await remote.call(self._jobs.fail, job_id, token, reason)
 
     async def _say_goodbye(self, *calls: Call) -> None:
         """Try briefly to send commands that end leases. Any that fail are retried when the loop ends."""
@@ -695,7 +723,7 @@ class _Loop(Generic[T]):
         with contextlib.suppress(Refusal):
             while self._goodbyes and not self._is_inherited:
                 goodbye = self._goodbyes[0]
-                await remote._for_goodbye(GOODBYE_S).call(*goodbye)
+                await self._report(remote._for_goodbye(GOODBYE_S), *goodbye)
                 self._goodbyes = [each for each in self._goodbyes if each is not goodbye]
 
     async def _leave_before_stop(self) -> None:

@@ -25,7 +25,7 @@ from __future__ import annotations
 
 import inspect
 import zlib
-from collections.abc import Iterable, Mapping
+from collections.abc import Container, Iterable, Mapping
 
 from txraft.core.levels import Feature
 
@@ -51,7 +51,7 @@ OF_0_11 = 9
 OF_0_14 = 12
 """The highest revision of txraft's parts in release 0.14, and the highest that begins without a new `version`."""
 
-ADDED_METHODS = {"_txraft_claim": (12, 3), "_txraft_readable": (12, 3)}
+ADDED_METHODS = {"_txraft_claim": (12, 3), "_txraft_fail": (13, 12), "_txraft_readable": (12, 3)}
 """
 For each command or query that a part has gained since release 0.5: the revision that adds it, and the part's previous
 revision.
@@ -81,6 +81,16 @@ def revision_at(level: int) -> int:
         Feature.PARTS_REVISION_4: 4,
     }
     return max((revision for needed, revision in revisions.items() if level >= needed), default=OF_0_5)
+
+
+def early_calls(level: int, methods: Container[str]) -> list[str]:
+    """
+    Return the tags of the calls that a part with these active `methods` accepts before the revision that adds them.
+
+    `Jobs._txraft_fail` changes no existing command, so it begins with the feature `level`, without a higher `version`.
+    """
+    is_early = level >= Feature.CHOSEN_RETRIES and "_txraft_report" in methods and "_txraft_fail" not in methods
+    return ["_txraft_fail/4/7fd55226"] if is_early else []
 
 
 def checksum_of(versions: Mapping[str, int]) -> int:
