@@ -165,6 +165,57 @@ def test_commands_wait_for_a_slow_migration_and_queries_do_not():
     assert (world.versions(), world.cluster.elect().raft.term) == ({2}, term)
 
 
+def watch(world, name):
+    admin = Admin(world.cluster, world.cluster.node(name))
+    Monitor(admin.operations.health, admin.operations.history, world.cluster.clock).startService()
+    return admin
+
+
+def verdict_of(admin):
+    return admin.operations.cluster_health()["verdict"]
+
+
+def test_the_verdict_says_migrating_from_the_last_restart_to_the_switch_and_nothing_alerts():
+    world = World()
+    *others, last = world.ids
+    for name in others:
+        world.deploy(name, NEW)
+    admins = [watch(world, name) for name in others]
+    world.run(6)
+    assert all(verdict_of(each)["summary"].startswith("Healthy:") for each in admins)
+
+    world.network.crash(last)
+    # A simulated link survives a crash. The restart is quick, so the others' last status from it hasn't expired.
+    world.cluster.network.partition(others, [last])
+    world.run(1)
+    world.cluster.network.heal()
+    world.deploy(last, NEW)
+    world.slow_down(6)
+    admins.append(watch(world, last))
+    before_replay = ReportKind.CONVERSION.prefix + msgspec.msgpack.encode(migrations.MigrationStatus(asks=True))
+    world.cluster.node(others[0]).migrations.receive(last, before_replay)
+
+    def is_running():
+        assert all(verdict_of(each)["migration"] for each in admins[:2])
+        assert not verdict_of(admins[2])["summary"].startswith("Healthy")
+        return all(replica.switching.pending_index for replica in world.replicas())
+
+    world.wait(is_running)
+    world.run(4)
+    sentence = "The migration of Bank from version 1 to 2 runs on s1, s2, s3. Commands wait for it."
+    for admin in admins:
+        verdict = verdict_of(admin)
+        assert (verdict["summary"], verdict["migration"]) == (f"Migrating: {sentence}", sentence)
+        assert (verdict["state"], admin.ask("GET", "/readyz").text.strip()) == ("healthy", "ok")
+        assert "txraft_problem{" not in admin.ask("GET", "/metrics").text
+
+    world.wait(lambda: world.versions() == {2})
+    world.run(2)
+    for admin in admins:
+        logged = [each.sentence for each in admin.operations.history.events if each.kind == "healthy"]
+        assert logged[-1] == verdict_of(admin)["summary"] and all(each.startswith("Healthy:") for each in logged)
+
+
 def test_a_held_command_times_out_at_a_leader_that_may_wait_for_an_operator_during_a_migration():
     world = World(forward_timeout=2000)
     world.deploy_all(NEW)

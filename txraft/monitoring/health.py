@@ -125,6 +125,7 @@ class Health:
         self._last_reports: dict[str, ServerReport] = {}
         self._known: dict[str, ServerReport] = {}
         """The reports, by server id, on which the last `look` based its verdict."""
+        self._migration = ""
         self._grace = _Debouncer()
         self._down_since: dict[str, float] = {}
         self._elections: deque[tuple[int, float]] = deque(maxlen=MANY_LEADERS)
@@ -164,7 +165,7 @@ class Health:
         known = self.notices.fresh()
         self._track_leader(status, known.get(status.leader_id or ""), now)
         self.own = known[own_id] = self._report(status, reasons, now)
-        self._looked = now
+        self._looked, self._migration = now, _migration_in(reasons)
         self._known, verdict = known, self._judge(known)
         leader_id, down = leader_in(own_id, known), voters_down(own_id, known)
         self.leaders = known.get(leader_id or "")
@@ -183,7 +184,7 @@ class Health:
         node = self.node
         membership = node.raft.membership if node.raft else Membership("", ())
         verdict = judge(node.settings.server_id, membership, known, node.inspector.outlook)
-        return verdict.with_migration(node.migrations.progress)
+        return verdict.with_migration(self._migration)
 
     def regular_indexes(self) -> dict[str, int]:
         """Return the index of each server's newest regular snapshot, as of the last `look`, by server id."""
@@ -412,6 +413,17 @@ class _Debouncer:
                 self._counting[key] = reason
         worse = {(reason.code, reason.server_id) for reason in at_once}
         return (*at_once, *(reason for key, reason in self._counting.items() if key not in worse))
+
+
+def _migration_in(reasons: Iterable[Reason]) -> str:
+    """
+    Return the sentence about a migration that is running or imminent; empty if there is none.
+
+    A migration is imminent unless it waits for a member that is known to have different code. Otherwise, a script could
+    take the moment between the last restart and the migration's start for the end of the deployment.
+    """
+    codes = reason_codes.MIGRATION_RUNS, reason_codes.MIGRATION_WAITS
+    return next((each.sentence for each in reasons if each.code in codes and not each.server_id), "")
 
 
 def _why_down(link: LinkDiagnosis) -> str:
