@@ -29,7 +29,7 @@ from txraft.typed.calls.prefixes import UPGRADE
 from txraft.typed.counts import Count
 from txraft.typed.model.machine import ENTRY_ATTRIBUTES, Machine, make, shadowed_timers
 from txraft.typed.model.parts import LEADER, Part, full_name, layout_of, original, parts_in
-from txraft.typed.model.revisions import DEPLOYED, OF_0_14, checksum_of, revision_item
+from txraft.typed.model.revisions import DEPLOYED, OF_0_14, checksum_of, early_calls, revision_item
 from txraft.typed.model.stores import (
     MAX_BYTES,
     SQL,
@@ -167,7 +167,8 @@ class RunningVersion:
     # -- calls
 
     def _bind_calls(self, now: ActiveVersion, earlier: Mapping[str, Count]) -> None:
-        bound = without_changed_queries(now, self.running.schemas).calls
+        early = [full_name(path, tag) for path, it in now.schemas.items() for tag in early_calls(now.level, it.methods)]
+        bound = [*without_changed_queries(now, self.running.schemas).calls, *early]
         self.tags = frozenset(tag for tag in bound if LEADER not in tag)
         self.unbound_tags = frozenset(now.calls).difference(bound)
         self.methods: dict[type, tuple[Callable[..., Any], Machine, Signature, Count]] = {}
