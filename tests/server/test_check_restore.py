@@ -48,7 +48,9 @@ def said(project, monkeypatch):
     def said(source):
         plugin = project.load("shop:Shop", {"shop.py": source})
         try:
-            lines = check(make_plan(None, as_overrides({"data_dir": project.data_dir}), plugin))
+            lines = check(
+                make_plan(None, as_overrides({"data_dir": project.data_dir, "server_id": project.server_id}), plugin)
+            )
         except SystemExit as error:
             return f"refused: {error}"
         return "\n".join(line for line in lines[1:] if "snapshot" in line and line.startswith(("note", "warning: `")))
