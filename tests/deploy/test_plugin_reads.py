@@ -78,6 +78,8 @@ def test_a_standby_answers_reads_while_its_state_is_being_compared(timeout):
     world = rollout_world(HASHED)
     put_on_standby(world, "s1")
     world.set_times(digest_s=3)
+    # A few waiting commands then use up the admission budget.
+    world.cluster.servers["s1"].apply_seconds = 0.005
     callers = Callers(world, sells_with=timeout and 10, timeout=timeout)
     world.run(0.2)
     compare(world)
@@ -164,6 +166,7 @@ def test_a_stale_read_does_not_go_back_in_time_after_a_crash(kind):
     world.start("s1")
     world.run(0.5)
     assert world.cluster.servers["s1"].machine.total == 7
+    assert world.node("s1").may_read_machine is (kind is UNPROTECTED)
     reading = world.node("s1").read(b"", stale=True)
     world.start("s2")
     assert answer(world, reading) == 8

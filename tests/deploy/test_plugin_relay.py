@@ -196,10 +196,13 @@ def test_a_server_is_not_read_before_it_has_what_its_forwarded_reads_have_seen()
     node = world.cluster.node(world.a)
     node._diversion._needs_leader = lambda raft: True
     node.deployments.evaluate(node.raft)
-    world.cluster.servers[world.a].disk_seconds = lambda: 1
+    node._protection.holds_state = lambda: True
     world.outcome(world.leader.propose(b"a"))
     assert (world.outcome(node.read(b"")), node.query(b"")) == (1, 0)
     del node._diversion._needs_leader
+    world.cluster.run(0.2)
+    assert not node.may_read_machine
+    del node._protection.holds_state
     world.wait(lambda: node.may_read_machine)
     assert node.query(b"") == 1
 

@@ -25,7 +25,10 @@ from tests.support.switches import (
     wait_for_exit,
 )
 from tests.support.tills import capped, first, plain_hashed_tight, tabled
+from txraft.core.log import EntryKind
 from txraft.errors import Quarantined
+from txraft.sessions import comparisons
+from txraft.sessions.active_code import Activate
 from txraft.testing.checks.machine_truth import Witness
 
 COPIES = ("snapshot", 0)
@@ -291,5 +294,10 @@ def test_a_typed_class_answers_queries_throughout_a_long_restore():
 
 def test_a_plugins_server_stays_for_a_long_restore():
     world = signal(before_switch(rollout_world(HASHED), digest_s=16, restore_s=22))
+    last_index = world.node("s3").raft.log.last_index
     assert 22 < wait_for_exit(world) < 25
     finish_switch(world)
+    # The check of the copied state belongs to the new code, whose `restore` or `digest` may differ.
+    log = world.node("s1").raft.log
+    kinds = [type(comparisons.decode(data)) for _, data in log.entries_of(EntryKind.CHECK, last_index + 1)]
+    assert kinds[:2] == [Activate, comparisons.Check]
