@@ -194,6 +194,7 @@ def test_a_command_with_a_key_runs_once_on_a_standby_and_across_the_switch(timeo
 def test_a_server_is_not_read_before_it_has_what_its_forwarded_reads_have_seen():
     world = Rollout()
     node = world.cluster.node(world.a)
+    world.wait(lambda: node.may_read_machine)
     node._diversion._needs_leader = lambda raft: True
     node.deployments.evaluate(node.raft)
     node._protection.holds_state = lambda: True

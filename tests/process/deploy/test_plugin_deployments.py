@@ -247,6 +247,8 @@ def test_an_older_cluster_and_an_unreadable_snapshot_get_advice(start):
     host.start(release(members="Book.restore = None"))
     host.wait_for("make `restore` read that format")
     check = [*TWISTD, "raftcore", "-c", "../raft.conf", "--set", "state_machine=shop:Shop", "--check-config"]
+    assert "make `restore` read that format" in run(check, host.directory / "app").stderr
+    host.install(release())
     assert "Add `protected = True`" in run(check, host.directory / "app").stdout
 
 

@@ -144,6 +144,51 @@ def test_a_rollout_and_a_crash_keep_the_leases(start, edits):
     assert is_long(ask(servers[0], "long", 600))
 
 
+NEW_FORMAT = (
+    ("machine.py", 'digest_method = "1"', 'digest_method = "2"'),
+    ("machine.py", "return [State(", 'return [b"2:", State('),
+    ("machine.py", 'FromString(b"".join(chunks))', 'FromString(b"".join(chunks).removeprefix(b"2:"))'),
+)
+SLOW_SNAPSHOT = "machine.py", "-> list[bytes]:\n", "-> list[bytes]:\n        __import__('time').sleep(3)\n"
+"""Commands then wait at the switch for longer than the `timeout` of a lookup."""
+
+
+def claim_with_key(server, seconds, key):
+    with contextlib.closing(http.client.HTTPConnection("127.0.0.1", server.client_port, DEADLINE_S)) as connection:
+        connection.request("POST", f"/scanner?owner=ann&seconds={seconds}", headers={"Idempotency-Key": key})
+        return json.load(connection.getresponse())
+
+
+@pytest.mark.long
+def test_lookups_continue_while_the_snapshot_format_changes_and_a_repeated_claim_runs_once(start):
+    wait_for_health(servers := start(3, SLOW_SNAPSHOT))
+    lease = ask(servers[0], "printer", 600)
+    for server in servers[:2]:
+        install(server.directory, *NEW_FORMAT)
+        terminate(server.process)
+        server.start()
+        server.wait_until_ready()
+    first = claim_with_key(servers[0], 600, "one")
+    last = servers[2]
+    install(last.directory, *NEW_FORMAT)
+    last.process.terminate()
+    of_last = []
+    while last.process.poll() is None:
+        assert [ask(server, "printer") for server in servers[:2]] == [lease] * 2
+        with contextlib.suppress(ConnectionError):
+            of_last.append(ask(last, "printer"))
+    # Only a lookup that arrives while the port closes may be refused.
+    assert len(of_last) > 10 and of_last[:-1] == [lease] * (len(of_last) - 1)
+    last.start()
+    wait_for_health(servers)
+    ask(last, "scanner", 0)
+    assert last.raftctl("transfer", last.server_id).returncode == 0
+    last.kill()
+    for server in servers[:2]:
+        wait_until(lambda server=server: claim_with_key(server, 600, "one") == first, "the claim is repeated")
+        assert ask(server, "scanner") == {"error": "no such lease"}
+
+
 SLOW = "machine.py", "        held = self", "        __import__('time').sleep(0.02)\n        held = self"
 PATIENCE_S = 3
 
