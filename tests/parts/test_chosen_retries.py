@@ -7,8 +7,10 @@ from datetime import timedelta
 import pytest
 
 from tests.support.lone_parts import seconds
+from tests.support.typed_log import Log
 from txraft import Machine, command
 from txraft.core.levels import Level
+from txraft.errors import UpgradePending
 from txraft.parts import Failed, GiveUp, Jobs, RetryIn, Schedule, on_failed
 from txraft.testing import InMemory
 from txraft.typed.state_machine import TypedStateMachine
@@ -179,3 +181,18 @@ def test_a_choice_is_an_ordinary_failure_until_all_members_support_it(cluster, s
     work(shop.charges, lambda _: choice)
     assert listed(shop.charges) == [("waiting", 1, seconds(1))]
     assert "need txraft 0.15 on all servers" in caplog.text
+
+
+def test_choices_begin_with_the_level_and_need_no_version():
+    log = Log.of_level(Level.V0_14, Shop)
+    log.call(Shop.charges.put, "a")
+    job = log.call(Shop.charges.claim, "worker")
+    with pytest.raises(UpgradePending):
+        log.call(Shop.charges._txraft_fail, job.id, job.token, "early", None)
+    log.append(log.replica.next_upgrade(Level.V0_15, False))
+    assert log.replica.machine.charges._txraft_revision == 12
+    restored = TypedStateMachine(Shop)
+    restored.restore(log.replica.snapshot())
+    assert log.call(Shop.charges._txraft_fail, job.id, job.token, "late", None)
+    restored.apply(len(log.entries), log.entries[-1:], 1000)
+    assert restored.machine.given_up == log.replayed(Shop).machine.given_up == [("a", 1, "late")]

@@ -1,4 +1,8 @@
-"""Revision 12 of `Jobs` starts at the upgrade from release 0.13. A migration under way until then leaves it out."""
+"""
+Workers during upgrades of txraft.
+
+Revision 12 of `Jobs` starts at the upgrade from release 0.13. A migration under way until then leaves it out.
+"""
 
 import contextlib
 import json
@@ -102,7 +106,7 @@ def release(version, *fields):
     return Release({"app/shop.py": source})
 
 
-class OfRelease013(UpgradingCluster):
+class OfEarlierRelease(UpgradingCluster):
     def __init__(self, directory, stack, checkout):
         self._directory = directory
         super().__init__(directory, stack, release(1, "is_urgent"), 3, SETTINGS, checkout)
@@ -111,11 +115,11 @@ class OfRelease013(UpgradingCluster):
         return json.loads(self.hosts[0].get("/v1/status")[1])["machine"]["version"]
 
     @contextlib.contextmanager
-    def worker(self, name, checkout, release):
+    def worker(self, name, checkout, release, source=WORKER):
         """Run a worker, and yield a function that returns its output."""
         (directory := self._directory / name).mkdir()
         (directory / "shop.py").write_text(release.files["app/shop.py"])
-        (directory / "worker.py").write_text(WORKER)
+        (directory / "worker.py").write_text(source)
         addresses = ",".join(f"127.0.0.1:{host.client_port}" for host in self.hosts)
         with started(["env", f"PYTHONPATH={checkout}", sys.executable, "worker.py", addresses], directory):
             yield (directory / "output").read_text
@@ -128,7 +132,7 @@ class OfRelease013(UpgradingCluster):
 @pytest.mark.long
 def test_after_the_upgrade_a_worker_skips_the_jobs_that_it_cannot_read(tmp_path, tmp_path_factory, stack):
     earlier, previous = (check_out(each, tmp_path_factory.mktemp("release")) for each in ("0.13", PREVIOUS))
-    cluster = OfRelease013(tmp_path, stack, earlier)
+    cluster = OfEarlierRelease(tmp_path, stack, earlier)
     stack.callback(lambda: print(cluster.logs()))
     first, second = release(1, "is_urgent"), release(2, "is_urgent", "is_draft")
     with cluster.worker("upgraded", ROOT, first) as output:
@@ -150,3 +154,39 @@ def test_after_the_upgrade_a_worker_skips_the_jobs_that_it_cannot_read(tmp_path,
     cluster.crash(second)
     assert cluster.outcome() == KEPT
     assert cluster.logged_alarms() == []
+
+
+@pytest.mark.long
+def test_workers_give_up_and_wait_for_a_new_queue_through_the_upgrade_from_the_previous_release(
+    tmp_path, tmp_path_factory, stack
+):
+    previous = check_out(PREVIOUS, tmp_path_factory.mktemp("release"))
+    cluster = OfEarlierRelease(tmp_path, stack, previous)
+    stack.callback(lambda: print(cluster.logs()))
+    first = release(1, "is_urgent")
+    source = release(2, "is_urgent").files["app/shop.py"].replace("self.mails.put", "self.letters.put")
+    second = Release({"app/shop.py": f"{source}    letters: Jobs[Mail]\n"})
+    giving_up = f"from txraft.parts import GiveUp\n{WORKER}            raise GiveUp('declined')\n"
+
+    def failed():
+        [queue] = json.loads(cluster.hosts[0].get("/v1/jobs")[1])["queues"]
+        return queue["failed"]
+
+    with cluster.worker("ahead", ROOT, second, WORKER.replace("mails", "letters")) as of_letters:
+        with cluster.worker("giving up", ROOT, first, giving_up) as output:
+            cluster.expect(output, "early")
+            wait_until(lambda: output().count("to='early ") == 2, "the job is retried")
+            assert "counts as an ordinary failure" in output()
+            for host in cluster.hosts:
+                cluster.upgrade(host)
+            wait_until(lambda: "rules of txraft 0.15" in cluster.logs(), "the level is active")
+            cluster.expect(output, "late")
+            wait_until(failed, "a job has given up")
+            assert output().count("to='late ") == 1
+        with cluster.worker("previous", previous, first) as output:
+            cluster.expect(output, "for the previous release")
+        cluster.rolling_restart(second)
+        wait_until(lambda: cluster.versions().startswith("2,"), "version 2 is active")
+        cluster.expect(of_letters, "letter")
+        assert of_letters().count("waiting for the switch") == 1
+    assert cluster.outcome() == KEPT
