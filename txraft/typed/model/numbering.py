@@ -36,7 +36,7 @@ import msgspec
 
 from txraft.typed.calls.methods import name_of_call
 from txraft.typed.model.machine import Machine, is_machine
-from txraft.typed.model.parts import layout_of
+from txraft.typed.model.parts import Part, layout_of
 from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.meanings import Meanings, fields_in, meanings_of, moves, paired, renamed_fields
@@ -220,7 +220,7 @@ class Numbering:
 
     def is_ahead_of(self, active: Mapping[str, int]) -> bool:
         """Return whether the client's class or one of its parts has a higher version than in `active`, by path."""
-        parts = result_or({}, lambda: layout_of(self.machine).parts)
+        parts: dict[str, Part] = result_or({}, lambda: layout_of(self.machine).parts)
         own = {path: part.machine.version for path, part in parts.items()} | {"": self.version or 0}
         return any(own.get(path, 0) > version for path, version in active.items())
 

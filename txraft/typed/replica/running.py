@@ -208,12 +208,9 @@ class RunningVersion:
         except BaseException:
             return None
 
+    @functools.cached_property
     def described_methods(self) -> bytes:
-        """
-        Encode the active methods' signatures, so that a client can adapt its calls to them.
-
-        See `txraft.typed.calls.narrowing`.
-        """
+        """The active methods' encoded signatures. Each refusal has them, also to a watch that waits for the switch."""
         schemas = self.schemas.items()
         return METHODS.encode(
             {full_name(path, name): each for path, one in schemas for name, each in one.methods.items()}
