@@ -119,7 +119,7 @@ def verdicts(shops, module):
         "result": lambda: shops.call(module, shop.give) == value,
         "query": lambda: shops.call(module, shop.show) == [value],
         "stale query": lambda: shops.call(module, stale(shop.show)) == [value],
-        "watch": lambda: shops.call(module, shop.show, seen=b"") == [value],
+        "watch": lambda: shops.call(module, shop.show, seen=digest(b"an earlier result")) == [value],
     }
     found = {}
     for place, is_kept in places.items():

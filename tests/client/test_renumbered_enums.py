@@ -5,8 +5,10 @@ import pytest
 from tests.support.loaded_shops import Shops, loader
 from tests.support.renumbered import INSERTED, OLD, SWAPPED, new_source
 from tests.support.typed_log import Log
+from txraft.client.driver import result_of
 from txraft.errors import UpgradePending
 from txraft.typed.calls.methods import probe_of
+from txraft.typed.calls.wire import digest
 from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions import migration_entries
 
@@ -26,7 +28,7 @@ class World(Shops):
             lambda: self.call(module, shop.set, paid, 1 << 70),
             lambda: self.call(module, shop.change, module.Change({"a": [paid]})),
             lambda: self.call(module, shop.get).name,
-            lambda: self.call(module, shop.get, seen=b"").name,
+            lambda: self.call(module, shop.get, seen=digest(b"an earlier result")).name,
             lambda: self.call(module, shop.mails.put, paid) and self.call(module, shop.mails.claim, "me").payload.name,
         ]
 
@@ -63,6 +65,17 @@ def test_only_clients_with_the_active_numbers_get_through(load, members):
     world.is_refused(old)
     world.works(later)
     assert world.call(new, new.Shop.set, new.Status.PAID) == "PAID"
+
+
+def test_a_new_watch_with_the_next_numbers_waits_for_the_migration(load):
+    old = load(OLD)
+    world, new, outcomes = World(old, size=1), load(new_source(SWAPPED, old.__name__)), []
+    world.call(old, old.Shop.set, old.Status.PAID)
+    world.client(new).call(new.Shop.get, (), {}, outcomes.append, b"")
+    world.cluster.run(3)
+    assert not outcomes
+    world.deploy(new)
+    assert [result_of(new.Shop.get, each) for each in outcomes] == [new.Status.PAID]
 
 
 def test_a_client_needs_one_refusal_to_learn_a_mark(load):

@@ -12,7 +12,7 @@ from tests.support.lone_parts import seconds
 from tests.support.processes import DEADLINE_S, wait_until
 from tests.support.served_parts import Server, Shop, in_thread, spoil_calls
 from txraft import Machine
-from txraft.client import AsyncClient, DeferredClient, connect
+from txraft.client import AsyncClient, DeferredClient, connect, watch
 from txraft.errors import LockTimeout, UpgradePending
 from txraft.parts import Jobs, Locks, Schedule
 from txraft.server.embedded.embedding import LoopReactor
@@ -55,6 +55,12 @@ def hold(address):
         return lock.is_held
 
 
+def add_schedule(address):
+    with connect(After, address) as shop:
+        next(watch(shop.timetable.overview))
+        shop.timetable.add("report", every=seconds(1), queue="asyncio")
+
+
 async def hold_and_work(client, part, queue):
     async with client.part(After.doors).hold(queue):
         async for job in client.part(part).work(queue):
@@ -82,19 +88,18 @@ def test_workers_and_locks_of_each_client_start_after_the_switch(tmp_path, caplo
     server = Server(tmp_path)
     server.start(Before)
     try:
-        results = [in_thread(partial(each, server.address)) for each in (work, hold)]
+        results = [in_thread(partial(each, server.address)) for each in (work, hold, add_schedule)]
         results += [in_thread(partial(asyncio.run, each(server.address))) for each in (with_asyncio, with_twisted)]
-        wait_until(lambda: len(warnings_in(caplog)) == 4 or any(each.done() for each in results), "all wait")
+        wait_until(lambda: len(warnings_in(caplog)) == 5 or any(each.done() for each in results), "all wait")
         server.stop()
         server.start(After)
         with connect(After, server.address) as shop:
-            shop.timetable.add("report", every=seconds(1), queue="asyncio")
             shop.letters.put("a", queue="blocking", attempts=1)
             shop.letters.put("b", queue="twisted")
-        assert [each.result(DEADLINE_S) for each in results] == [("a", True), True, 1, 1]
+        assert [each.result(DEADLINE_S) for each in results] == [("a", True), True, None, 1, 1]
     finally:
         server.stop()
-    assert len(warnings_in(caplog)) == 4
+    assert len(warnings_in(caplog)) == 5
 
 
 def test_a_worker_that_waits_for_its_part_writes_nothing_and_can_be_stopped(server, caplog):
