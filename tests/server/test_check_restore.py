@@ -21,8 +21,9 @@ from txraft.server.tap import check
 pytestmark = needs_linux("Landlock")
 long = pytest.mark.long
 
-OLD_FORMAT = 'if b"order" in chunks[0]: raise ValueError("old format")'
-C_WRITE = 'if ctypes.CDLL(None).creat(b"own.txt", 0o600) < 0: raise RuntimeError("no file")'
+FOR_RECORDS = 'if b"order" in chunks[0]: '
+"""The start of a statement that doesn't run for an empty state."""
+OLD_FORMAT = f'{FOR_RECORDS}raise ValueError("old format")'
 
 
 def shop(restore="pass", service="pass", members=""):
@@ -82,9 +83,13 @@ def test_a_restore_that_cannot_read_the_snapshot_is_refused_with_the_servers_mes
         ("sys.exit(3)", "refused", "SystemExit: 3"),
         ("os._exit(3)", "warning", "exit status 3 while it restored"),
         ("bytearray(1 << 29)", "note", "half of the available memory"),
-        (f"ctypes.CDLL(None)\n{OLD_FORMAT}", "refused", "old format"),
-        ("self.listener.notify()", "warning", "also fails for a snapshot of its own"),
-        ('if b"order" in chunks[0]: self.prices["order"]', "warning", "uses prices, which only the plugin's service"),
+        (f"import google._upb._message\n{OLD_FORMAT}", "refused", "old format"),
+        ('import google._upb._message; raise RuntimeError("no file")', "warning", "fails for a snapshot of its own"),
+        (f"{FOR_RECORDS}chunks.items()", "refused", "'list' object has no attribute 'items'"),
+        (f"{FOR_RECORDS}self.listener.notify()", "warning", "doesn't start the plugin's service"),
+        (f'{FOR_RECORDS}os.environ.get("UNSET")[0]', "warning", "doesn't start the plugin's service"),
+        (f'{FOR_RECORDS}raise RuntimeError("x.rrd: Permission denied")', "warning", "denies some access"),
+        (f'{FOR_RECORDS}self.prices["order"]', "warning", "uses prices, which only the plugin's service"),
     ],
 )
 def test_only_a_failure_that_a_server_would_have_is_refused(stopped, said, monkeypatch, restore, start, part):
@@ -100,10 +105,11 @@ def test_only_a_failure_that_a_server_would_have_is_refused(stopped, said, monke
     [
         ('Path("own.txt").write_text("new"); os.rename("own.txt", "x"); os.remove("own.db")', "has restored"),
         ('db = sqlite3.connect("own.db"); db.execute("DROP TABLE t"); db.commit()', "has restored"),
-        ('db = sqlite3.Connection("own.db"); db.execute("DROP TABLE t"); db.commit()', "readonly database"),
+        (f'{FOR_RECORDS}sqlite3.Connection("own.db").execute("DROP TABLE t")', "readonly database"),
         ('io.FileIO("own.txt", "w")', "PermissionError"),
         ('os.system("rm own.txt; echo new > own.txt; touch x")', "has restored"),
-        (C_WRITE, "also fails for a snapshot of its own"),
+        (f'{FOR_RECORDS}assert ctypes.CDLL(None).creat(b"own.txt", 0o600) >= 0', "denies some access"),
+        (f'{FOR_RECORDS}assert os.system("touch x") == 0', "denies some access"),
         ('socket.socket(socket.AF_UNIX).connect("own.socket")', "PermissionError"),
         ("os.kill(os.getppid(), 0)", "PermissionError"),
     ],

@@ -53,6 +53,7 @@ def check_restore(plan: Plan, machine: IStateMachine, modules: Collection[str], 
             index = trial.snapshot.meta.last_index
             may_replay = not is_other_source and index in extras_in(os.listdir(directory))
             outcome = _run(trial, reader, plan.config.data_dir)
+            # If an empty state can't be restored either, the failure isn't due to the snapshot's format.
             control = msgspec.structs.replace(trial, is_control=True)
             if outcome.needs_control and _run(control, reader, plan.config.data_dir).message:
                 raise ChildFailed(

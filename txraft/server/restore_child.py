@@ -7,6 +7,7 @@ kernel denies all others. So `restore` may fail here although it would work in a
 
 from __future__ import annotations
 
+import errno
 import os
 import sys
 import traceback
@@ -36,7 +37,7 @@ from txraft.util.system import resource
 NO_MEMORY = "it needs more than half of the available memory"
 
 _LEAVING_PYTHON = {
-    *("ctypes.dlopen", "socket.__new__", "os.kill", "os.killpg"),
+    *("ctypes.dlopen", "ctypes.dlsym", "socket.__new__", "os.kill", "os.killpg"),
     *("subprocess.Popen", "os.system", "os.posix_spawn", "os.fork"),
 }
 """The audit events after which the kernel may have denied something, without an `OSError` that shows it."""
@@ -68,7 +69,7 @@ class Outcome(msgspec.Struct, frozen=True):
 
     :ivar message: the message with which a server would stop; empty if the snapshot was restored.
     :ivar cause: the exception of the user's code, and its location.
-    :ivar needs_control: whether the child's restrictions may be the reason. A control trial then fails, too.
+    :ivar needs_control: whether the child's restrictions may be the reason, although the exception doesn't show that.
     """
 
     message: str = ""
@@ -82,7 +83,10 @@ def main() -> NoReturn:
 
 
 class _RestoreChild(child.ReplayChild):
+    _has_c_code = False
+    """Whether the plugin has loaded C code or a program that the overlay doesn't cover."""
     _has_left_python = False
+    """Whether an event of `_LEAVING_PYTHON` has occurred during the restore."""
 
     def work(self) -> None:
         trial = msgspec.msgpack.decode(channel.receive(self._connection)[1], type=Trial)
@@ -91,11 +95,12 @@ class _RestoreChild(child.ReplayChild):
         machine = build_with(plugin_of(resolve(trial.plugin), trial.plugin.attribute), trial.options)
         lacked = lacked_setup(machine, trial.setup)
         self._begin("it restored the snapshot")
+        self._has_left_python = False
         try:
             self._restore(machine, trial)
             outcome = Outcome()
         except FatalError as error:
-            outcome = self._judge(error, lacked)
+            outcome = self._judge(error, machine, lacked)
         self._send(Kind.END, msgspec.msgpack.encode(outcome))
 
     def _isolate(self, max_memory_bytes: int) -> None:
@@ -119,8 +124,9 @@ class _RestoreChild(child.ReplayChild):
     def _audit(self, event: str, arguments: tuple[Any, ...]) -> None:
         # Only the import of an extension module has a path. Of Python's own, only the dbm modules open files unnoticed.
         if event == "import" and arguments[1]:
-            self._has_left_python |= arguments[0] not in sys.stdlib_module_names or arguments[0].endswith("dbm")
-        self._has_left_python |= event in _LEAVING_PYTHON
+            self._has_c_code |= arguments[0] not in sys.stdlib_module_names or arguments[0].endswith("dbm")
+        elif event in _LEAVING_PYTHON:
+            self._has_c_code = self._has_left_python = True
 
     def _restore(self, machine: IStateMachine, trial: Trial) -> None:
         chunks = snapshot_of(machine) if trial.is_control else self._pieces()
@@ -132,7 +138,7 @@ class _RestoreChild(child.ReplayChild):
         except SystemExit as error:
             raise MachineError(f"{RESTORE_FAILED} at entry {trial.snapshot.meta.last_index}") from error
 
-    def _judge(self, error: FatalError, lacked: tuple[str, ...]) -> Outcome:
+    def _judge(self, error: FatalError, machine: IStateMachine, lacked: tuple[str, ...]) -> Outcome:
         """
         Describe a failed restore.
 
@@ -144,20 +150,36 @@ class _RestoreChild(child.ReplayChild):
             self.give_up(NO_MEMORY, Skipped.__name__)
         place = redacted(raised).partition(" at ")[2]
         cause = f"{type(raised).__name__}: {raised}{place and f' (at {place})'}"
-        if any(isinstance(each, OSError) and each.errno for each in causes):
+        if self._has_left_python or any(map(_is_denial, causes)):
             raise ChildFailed(f"it raised {cause}, but the check denies some access to files and the network")
         frames = [frame for each in causes for frame, _ in traceback.walk_tb(each.__traceback__)]
         used = {name for frame in frames if not is_platform_frame(frame) for name in frame.f_code.co_names}
         if names := ", ".join(sorted(used.intersection(lacked))):
             raise ChildFailed(f"it raised {cause}, but it uses {names}, which only the plugin's service sets up")
-        # The overlay opens a large SQLite file read-only. And `startService` may set further attributes.
-        is_doubtful = any(type(each).__module__ == "sqlite3" or isinstance(each, AttributeError) for each in causes)
-        return Outcome(describe_failure(error), cause, self._has_left_python or is_doubtful)
+        if any(_is_unset(each, machine) for each in causes):
+            raise ChildFailed(
+                f"it raised {cause}, but the check doesn't start the plugin's service, which may set that"
+            )
+        # `startService` may also set attributes of other objects.
+        is_doubtful = self._has_c_code or any(isinstance(each, AttributeError) for each in causes)
+        return Outcome(describe_failure(error), cause, is_doubtful)
 
     def explain(self, error: BaseException) -> str:
         if isinstance(error, ChildFailed):
             return str(error)
         return NO_MEMORY if isinstance(error, MemoryError) else super().explain(error)
+
+
+def _is_denial(error: BaseException) -> bool:
+    """Return whether the child's restrictions may have caused this exception of the system, SQLite or a C library."""
+    # The overlay opens a large SQLite file read-only.
+    by_sqlite = getattr(error, "sqlite_errorname", "").startswith(("SQLITE_READONLY", "SQLITE_CANTOPEN"))
+    return by_sqlite or bool(isinstance(error, OSError) and error.errno) or os.strerror(errno.EACCES) in str(error)
+
+
+def _is_unset(error: BaseException, machine: IStateMachine) -> bool:
+    """Return whether this exception is due to a missing attribute of the machine, or to a variable that is None."""
+    return (isinstance(error, AttributeError) and error.obj is machine) or "'NoneType'" in str(error)
 
 
 def _chain_of(error: BaseException | None) -> Iterator[BaseException]:
