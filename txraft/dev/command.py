@@ -159,8 +159,8 @@ def _port_advice(plugin: IStateMachinePlugin, server: Server) -> str:
     if server.client_port and not _accepts(plugin, key):
         raise ConfigError(f"{advice}. Add that key to the plugin's `keys`")
     return (
-        f"{advice}. For a further port, let the plugin read a key such as {plugin.name}_web_port, and pass the first "
-        f"server's value: --set {plugin.name}_web_port=8080. Or use --nodes 1"
+        f"{advice}. For each further port, pass the plugin's key with the first server's port, as in --set "
+        f"{plugin.name}_web_port=8080, since a default in `options.get` is the same for all. Or use --nodes 1"
     )
 
 
