@@ -7,10 +7,10 @@ import pytest
 from google.protobuf.struct_pb2 import ListValue, Value
 from zope.interface import implementer
 
-from tests.support.machine_kinds import HASHED
+from tests.support.machine_kinds import HASHED, PLUGIN
 from tests.support.nodes import Outcome, started
 from tests.support.simulated_deployments import World, show_code
-from tests.support.tills import plain_hashed_worded
+from tests.support.tills import plain_hashed_worded, plain_worded
 from txraft.errors import AnswerNotKept, KeyReused, NotLeader, OutcomeUnknown, Overloaded
 from txraft.frontend import Host
 from txraft.interfaces import IStateMachine
@@ -155,13 +155,16 @@ def test_a_repetition_after_an_unknown_outcome_runs_once_across_a_failover():
     assert counts(cluster) == {1}
 
 
-def test_a_release_with_the_same_state_but_different_results_repeats_the_first_result(monkeypatch):
+@pytest.mark.parametrize("end", [World.stop, World.kill])
+@pytest.mark.parametrize(("kind", "code"), [(HASHED, plain_hashed_worded), (PLUGIN, plain_worded)])
+def test_a_release_with_the_same_state_but_different_results_repeats_the_first_result(monkeypatch, kind, code, end):
     show_code(monkeypatch)
-    world = World(kind=HASHED).with_other_hosts()
-    world.deploy("s1", plain_hashed_worded), world.deploy("s2", plain_hashed_worded)
+    world = World(kind=kind).with_other_hosts()
+    world.deploy("s1", code), world.deploy("s2", code)
     assert finish(world.cluster, world.node("s1").propose(b"[1, 5]", key="one")) == 5
-    world.deploy("s3", plain_hashed_worded)
-    world.wait(lambda: world.all_serve(plain_hashed_worded))
+    end(world, "s3")
+    world.start("s3", code)
+    world.wait(lambda: world.all_serve(code))
     assert [finish(world.cluster, world.node(name).propose(b"[1, 5]", key="one")) for name in world.ids] == [5] * 3
 
 

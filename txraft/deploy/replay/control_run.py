@@ -36,7 +36,7 @@ class ControlResult(NamedTuple):
 
     :ivar hashes: the hash of each part of the child's state.
     :ivar lacked: the variables that are initialized differently in the child than in the server. See `lacked_setup`.
-    :ivar exact: a plugin's `snapshot_hash`; empty if it wasn't computed.
+    :ivar exact: a hash of a plugin's snapshot and of its stored results; empty if it wasn't computed.
     """
 
     hashes: dict[str, bytes]

@@ -46,7 +46,10 @@ def control_result(state: State, request: ReplayRequest, alive: Callable[[], Non
     """
     if not (request.is_control or request.known_state):
         return None
-    exact = snapshot_hash(state, alive) if request.has_fixed_seed else b""
+    exact = b""
+    if request.has_fixed_seed:
+        # A server that keeps its state also keeps the results that it has stored for idempotency keys.
+        exact = snapshot_hash(state, alive) + state.sessions.idempotency.plugin_digest(lambda count: alive())
     if request.is_control:
         return ControlResult(Digester(state, None).compute(alive).parts, exact=exact)
     return ControlResult({}, exact=exact) if exact == request.known_state else None
