@@ -14,6 +14,7 @@ from txraft.errors import MachineError
 from txraft.node.machine.applier import Applier
 from txraft.node.machine.state import State
 from txraft.node.requests.proposals import Proposals
+from txraft.sessions.idempotency import PLUGIN, KeyedCommand, hash_of
 from txraft.sessions.table import NewCommands, Opening, SessionCommand, SessionTable
 from txraft.testing.workloads.recording import RecordingMachine
 
@@ -104,6 +105,11 @@ def test_very_slow_commands_are_applied_one_at_a_time(case):
     kind, commands, of_machine, of_table = CASES[case]
     turns = turns_of(kind, commands[:200], of_machine, of_table)
     assert [count for _, count in turns[2:]] == [1] * len(turns[2:])
+
+
+def test_a_run_of_slow_commands_with_keys_ends_with_its_slice():
+    commands = [KeyedCommand(PLUGIN, hash_of(b"%d" % key), bytes(16), 1000, 10, b"x").encode() for key in range(5)]
+    assert [count for _, count in turns_of(EntryKind.SESSION, commands, 1.0, 0.0)] == [1] * 5
 
 
 @pytest.mark.parametrize("error", [ValueError, SystemExit])

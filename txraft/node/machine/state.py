@@ -104,7 +104,7 @@ class State:
         The result of a session command may be a `Failure`.
 
         :param is_late: returns whether the time slice is over. An `ISlicedMachine` may then stop early, and a run may
-            end after a pack (an entry with several calls). Only the applied entries have results.
+            end after a pack (an entry with several calls) or a command with a key. Only applied entries have results.
         :raises MachineError: the machine raised an exception or broke its contract. The message names the entries.
         :raises WrongVersion: see `IVersionedMachine`.
         :raises FatalError: a session entry can't be decoded. A later version may have written it.
@@ -232,9 +232,9 @@ class State:
             # commands that were admitted so far.
             self._apply_admitted(run, admitted, results)
             results.append(self._apply_alone(entry, index, run) if outcome is PENDING else outcome)
-            if type(entry) is SessionPack:
-                # The run's length was chosen from the speed of earlier entries. But one pack has many commands, so
-                # check the time after each pack.
+            if type(entry) in (SessionPack, KeyedCommand):
+                # The run's length was chosen from the speed of earlier entries. But one pack has many commands, and an
+                # `ISlicedMachine` gets commands with keys one by one, so it can't end the run. So check the time here.
                 if is_late is not None and is_late():
                     return results
                 has_space = table.has_space(run.last_index - index)
