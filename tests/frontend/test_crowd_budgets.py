@@ -189,7 +189,7 @@ def test_watches_on_a_standby_get_copies_of_one_answer():
     world, asked, answers = World(), [], []
     own = world.node.watches
     diversion = SimpleNamespace(submit=lambda kind, requests, is_many, waiter: asked.append(waiter))
-    own._server = SimpleNamespace(**vars(own._server) | {"diversion": diversion})
+    own._server = SimpleNamespace(**vars(own._server) | {"diversion": diversion, "diverts_reads": True})
     for _ in range(2):
         own.wait(SHOWN, bool).addCallback(answers.append)
     world.cluster.run(0.01)

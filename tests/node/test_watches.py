@@ -19,7 +19,7 @@ class Server:
 
     def __init__(self, each_s: float = 0.0) -> None:
         self.clock = Clock()
-        self.state, self.diversion, self.phase = 0, None, Phase.RUNNING
+        self.state, self.diversion, self.diverts_reads, self.phase = 0, None, False, Phase.RUNNING
         self.each_s = each_s
         self.query_s = 0.0
         self.asked: list[bytes] = []
