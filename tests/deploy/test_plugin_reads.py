@@ -172,6 +172,23 @@ def test_a_stale_read_does_not_go_back_in_time_after_a_crash(kind):
     assert answer(world, reading) == 8
 
 
+def test_a_standby_that_is_rolled_back_does_not_answer_from_the_state_before_its_rollout():
+    world = World(kind=PLUGIN)
+    world.sell(7)
+    world.catch_up()
+    world.deploy("s1", plain_capped)
+    world.sell(1, "s2")
+    assert answer(world, world.node("s1").read(b"", stale=True)) == 8
+    world.stop("s1")
+    world.kill("s2", "s3")
+    world.start("s1", PLUGIN.code)
+    world.run(0.5)
+    assert (world.cluster.servers["s1"].machine.total, world.node("s1").may_read_machine) == (7, False)
+    reading = world.node("s1").read(b"", stale=True)
+    world.start("s2")
+    assert answer(world, reading) == 8
+
+
 @pytest.mark.parametrize(
     ("options", "error"),
     [
