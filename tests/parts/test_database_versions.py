@@ -227,6 +227,11 @@ VISITS = SCHEMA.replace("stays", "visits")
             ["CREATE TABLE new (id INTEGER PRIMARY KEY)", "INSERT INTO new SELECT id FROM guests", *REBUILT[2:]],
             "title text",
         ),
+        (
+            SCHEMA.partition("stays")[0] + "visits (day, guest)",
+            ["CREATE TABLE visits (day)", "INSERT INTO visits SELECT 1 FROM stays", "DROP TABLE stays"],
+            "create table visits",
+        ),
         (AGE, ["CREATE INDEX other ON guests (name)"], "it still has `create index other"),
         (AGE + "CREATE UNIQUE INDEX i ON stays (guest)", [], "it lacks `create unique index i"),
         (AGE, ["CREATE VIEW broken AS SELECT * FROM absent"], "it still has `create view broken"),

@@ -122,7 +122,9 @@ def left_out(connection: Connection, new: str, old: Columns) -> tuple[str, ...]:
     """
     with _empty(new) as after:
         has, wants = columns_of(connection), columns_of(after)
-    of_tables = [(old[name], has[name], wants[name]) for name in old.keys() & has.keys() & wants.keys()]
+    # A table with a new name may be the successor of any table that has disappeared.
+    origins = {name: {name} if name in old else old.keys() - has for name in has.keys() & wants}
+    of_tables = [(old[origin], has[name], wants[name]) for name in origins for origin in origins[name]]
     if any(_may_be_lost(*each) for each in [(old.keys(), has.keys(), wants.keys()), *of_tables]):
         return ()
     # Unlike `plan`, never drop an index, since an operator's script may have created it.
