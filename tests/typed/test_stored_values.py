@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.edits import EDITS
 from tests.support.typed_log import Log
-from txraft.core.levels import Feature
+from txraft.core.levels import CURRENT, Feature
 from txraft.errors import WrongVersion
 from txraft.typed.replica.chunks import heads
 from txraft.typed.replica.offline_checks import require_fit
@@ -442,6 +442,49 @@ def test_a_renamed_field_of_a_record_with_a_namesake_is_refused(release):
     top = "Real = Note\n@dataclass\nclass Note:\n    text: str"
     log = stored_by(with_field("text"))
     assert "`models:Note.body` is new instead of `text`" in edit_refusal(restored(with_field("body"), log))
+
+
+# -- classes that share a name
+
+NAMESAKE = """\
+import dataclasses
+class Sale:
+    @dataclasses.dataclass
+    class Note:
+        cents: int
+class Refund:
+    @dataclasses.dataclass
+    class Note:
+        cents: int
+def shared():
+    return {}
+"""
+
+
+@pytest.mark.parametrize(
+    ("old", "new", "value", "is_refused"),
+    [
+        ("Sale Refund", "Refund", "Sale.Note(5)", True),
+        ("Sale Refund", "Refund Sale", "Refund.Note(5)", True),
+        ("Sale", "Refund Sale", "Sale.Note(5)", True),
+        ("Sale", "Sale Refund", "Sale.Note(5)", False),
+        ("Sale Refund", "Sale", "Sale.Note(5)", False),
+        ("Sale Refund", "Refund Sale", "5", False),
+    ],
+)
+def test_changed_queries_never_turn_a_stored_object_into_its_namesake(release, old, new, value, is_refused):
+    def with_queries(version, owners):
+        method = "    @query\n    def report_{}(self, note: {}.Note) -> None: pass\n"
+        members = "".join(method.format(*each) for each in enumerate(owners.split()))
+        return release(NAMESAKE.format(value), version=version, members=members)
+
+    log = Log.of_level(CURRENT, machine := with_queries(1, old))
+    log.call(machine.store)
+    log = restored(machine := with_queries(2, new), log)
+    assert log.ask(machine.has_it) is not is_refused
+    for is_restore in (False, True):
+        found = edit_refusal(log, is_restore=is_restore)
+        assert "could be read as a different class" in found if is_refused else not found
 
 
 # -- a migration that would never run

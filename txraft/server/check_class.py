@@ -19,7 +19,7 @@ from txraft.storage.stopped import ReadOnlyFiles
 from txraft.typed.model.stores import fingerprinted
 from txraft.typed.replica.offline_checks import active_level, active_schemas, active_version, require_fit
 from txraft.typed.versions.advice import UnfitClass, copy_command
-from txraft.typed.versions.edits import lost_fields, require_sound_edit
+from txraft.typed.versions.edits import lost_fields, require_sound_edit, swapped_classes
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
 from txraft.typed.versions.schemas import Schema, changed_queries
 from txraft.typed.versions.stored_values import LINK, MAX_PROBLEMS, require_same_meaning, warnings_on_stored_values
@@ -83,8 +83,10 @@ def check_class(machine: Any, config: Config, data: Peeked, active: Activate | N
 def _warnings_on_values(machine: Any, schemas: Mapping[str, Schema], is_active: bool, is_backup: bool) -> Iterator[str]:
     """Warn about edited classes whose instances may be stored where no annotation names them."""
     yield from warnings_on_stored_values(lineage_of(machine), schemas)
-    # Only a server has the state, which decides whether this edit is refused.
-    if not is_active and (found := [*lost_fields(lineage_of(machine).class_for(schemas), schemas, is_backup).values()]):
+    running = lineage_of(machine).class_for(schemas)
+    edits = [] if is_active else [lost_fields(running, schemas, is_backup), *swapped_classes(running, schemas).values()]
+    # Only a server has the state, which decides whether these edits are refused.
+    if found := [*dict.fromkeys(why for each in edits for why in each.values())]:
         yield f"{'; '.join(found[:MAX_PROBLEMS])}. If the state holds such a record, a server will exit; see {LINK}"
 
 

@@ -2,8 +2,8 @@
 Refuses a deployment that would lose data, misread a query or have no effect, although the declarations fit the data.
 
 These rules judge only code that is about to be deployed: a class that isn't the active code, and a migration that
-hasn't run yet. A replay never depends on them. A restore is only refused if a field would have no value, because a
-backup may predate any number of valid deployments.
+hasn't run yet. A replay never depends on them. A restore is only refused if a field would have no value, or an object
+a different class, because a backup may predate any number of valid deployments.
 """
 
 from __future__ import annotations
@@ -29,7 +29,7 @@ from txraft.typed.values.meanings import Meanings, meaning_of, moves, paired
 from txraft.typed.values.records import ENUM, RECORD, family_of
 from txraft.typed.versions.advice import UnfitClass
 from txraft.typed.versions.assignments import LIMITS, SET_LIMITS
-from txraft.typed.versions.hidden_classes import aligned, hidden_classes
+from txraft.typed.versions.hidden_classes import aligned, hidden_classes, module_key
 from txraft.typed.versions.literals import changed_by, literals_of
 from txraft.typed.versions.migration import Lineage, Migration, reference_to
 from txraft.typed.versions.references import refers_to
@@ -85,8 +85,12 @@ def _require_queries_may_change(lineage: Lineage, machine: Any, active: Mapping[
 def edited_literals(machine: Any, active: Mapping[str, Schema]) -> list[str]:
     """Return the dotted names of the class's settings whose literal differs from that of the active code."""
     recorded, own = recorded_in(active[""]).literals, literals_of(machine)
-    stored = {f"{path}.{name}".lstrip(".") for path, schema in active.items() for name in schema.attributes}
+    stored = _attributes_in(active)
     return [name for name in own if name in stored and recorded.get(name, own[name]) != own[name]]
+
+
+def _attributes_in(active: Mapping[str, Schema]) -> set[str]:
+    return {f"{path}.{name}".lstrip(".") for path, schema in active.items() for name in schema.attributes}
 
 
 def _without_effect(machine: Any, names: Sequence[str], remedy: str) -> UnfitClass:
@@ -175,6 +179,24 @@ def lost_fields(machine: Any, active: Mapping[str, Schema], is_restore: bool) ->
     return found
 
 
+def swapped_classes(machine: Any, active: Mapping[str, Schema]) -> dict[str, dict[type, str]]:
+    """Return the classes that the active code's snapshots number differently, by attribute, each with the reason."""
+    old, new, stored = recorded_in(active[""]).names, record_for(machine).names, _attributes_in(active)
+    found: dict[str, dict[type, str]] = {}
+    for kind in hidden_classes(machine).values():
+        if (key := module_key(kind)) not in old or key not in new:
+            continue
+        why = (
+            f"a stored `{key}` could be read as a different class named `{kind.__name__}`, because the order of these "
+            "classes in the annotations or imports has changed"
+        )
+        for name in sorted(name for name in stored if old[key].get(name) != new[key].get(name)):
+            # A state that comes from a snapshot has already been misread, so it holds the other class.
+            other = image_of(machine).classes[name].find(family_of(kind), old[key].get(name, kind.__name__))
+            found.setdefault(name, {}).update({kind: why, other or kind: why})
+    return found
+
+
 def require_same_fields(
     lineage: Lineage, active: Mapping[str, Schema], state: Mapping[str, object], is_restore: bool
 ) -> None:
@@ -182,14 +204,16 @@ def require_same_fields(
     Reject a class whose records don't fit those in the `state`. Only after such an edit is the state searched.
 
     :param active: the schemas at the end of a log.
-    :raises UnfitClass: a stored record would lose a field's value, or have no value for a field.
+    :raises UnfitClass: a stored record would lose a field's value, have no value for a field, or change its class.
     """
-    edited = lost_fields(machine := lineage.class_for(active), active, is_restore)
+    lost = lost_fields(machine := lineage.class_for(active), active, is_restore)
+    swapped = swapped_classes(machine, active)
     # An instance of a subclass may hold anything in its own fields.
     bases = {base for kind in hidden_classes(machine).values() for base in kind.__mro__[1:]}
     types = image_of(machine).types
-    for name, value in state.items() if edited else ():
-        may_hold = has_untyped([types[name]]) or bases.intersection(classes_in([types[name]]))
+    for name, value in state.items():
+        edited = lost | swapped.get(name, {})
+        may_hold = edited and (has_untyped([types[name]]) or bases.intersection(classes_in([types[name]])))
         for kind in (each for each in _classes_within(value) if each in edited) if may_hold else ():
             raise UnfitClass(
                 f"{edited[kind]}. {machine.__name__}.{name} holds such records. Undo this edit, or write a migration "

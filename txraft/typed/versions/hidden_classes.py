@@ -13,6 +13,7 @@ import enum
 import functools
 import sys
 from collections.abc import Iterable, Iterator, Mapping
+from itertools import islice
 from typing import Any, cast
 
 from txraft.typed.calls.round_trip import has_untyped
@@ -47,10 +48,31 @@ def hidden_classes(machine: Any) -> dict[str, type]:
     return unique | _by_module([*(kind for kind in stored if kind.__qualname__ not in unique), *unimported])
 
 
+def snapshot_names(machine: Any) -> dict[str, dict[str, str]]:
+    """
+    Return the numbered names that snapshots give to each hidden class, such as `Note#1`, by `module_key` and attribute.
+
+    An attribute is omitted where the class has its plain name. Any annotation can change the numbers; see `Classes`.
+    """
+    by_attribute = image_of(machine).classes
+    found: dict[str, dict[str, str]] = {}
+    # All attributes find the same classes, although in different orders.
+    for first in islice(by_attribute.values(), 1):
+        for kind in filter(first.name_of, hidden_classes(machine).values()):
+            others = by_attribute if first.find(family_of(kind), f"{kind.__name__}#1") else {}
+            found[module_key(kind)] = {key: name for key, it in others.items() if "#" in (name := it.name_of(kind))}
+    return found
+
+
+def module_key(kind: type) -> str:
+    """Return the key of a class that includes its module, such as `orders:Status`."""
+    return f"{kind.__module__}:{kind.__qualname__}"
+
+
 def _by_module(classes: Iterable[type]) -> dict[str, type]:
     keyed: dict[str, list[type]] = {}
     for kind in classes:
-        keyed.setdefault(f"{kind.__module__}:{kind.__qualname__}", []).append(kind)
+        keyed.setdefault(module_key(kind), []).append(kind)
     return {key: kinds[0] for key, kinds in sorted(keyed.items()) if len(kinds) == 1}
 
 

@@ -27,7 +27,7 @@ from msgspec.msgpack import decode, encode
 from txraft.typed.values.meanings import Meanings, holders, meaning_of, moves, paired
 from txraft.typed.values.records import RECORD, family_of
 from txraft.typed.versions.advice import UnfitClass
-from txraft.typed.versions.hidden_classes import aligned, hidden_classes
+from txraft.typed.versions.hidden_classes import aligned, hidden_classes, snapshot_names
 from txraft.typed.versions.literals import literals_of
 from txraft.typed.versions.migration import Lineage, reference_to, title_of, version_of
 from txraft.typed.versions.schemas import Schema
@@ -51,6 +51,7 @@ class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
     :ivar module_meanings: like `meanings`, for the classes whose key includes a module. See `hidden_classes`.
     :ivar module_records: like `records`, for such classes.
     :ivar literals: see `literals_of`.
+    :ivar names: see `snapshot_names`.
     """
 
     meanings: Meanings = {}
@@ -58,6 +59,7 @@ class Recorded(msgspec.Struct, frozen=True, omit_defaults=True):
     module_meanings: Meanings = {}
     module_records: dict[str, list[str]] = {}
     literals: dict[str, int] = {}
+    names: dict[str, dict[str, str]] = {}
 
     @property
     def all_meanings(self) -> Meanings:
@@ -78,7 +80,7 @@ def record_for(machine: Any) -> Recorded:
     """Return the record that describes a machine class. It is empty if there is nothing to compare later."""
     classes = hidden_classes(machine)
     plain, qualified = ({key: it for key, it in classes.items() if (":" in key) == side} for side in (False, True))
-    return Recorded(*_describe(plain), *_describe(qualified), literals_of(machine))
+    return Recorded(*_describe(plain), *_describe(qualified), literals_of(machine), snapshot_names(machine))
 
 
 def _describe(classes: Mapping[str, type]) -> tuple[Meanings, dict[str, list[str]]]:
