@@ -147,12 +147,17 @@ def test_watches_wait_for_a_higher_version_with_one_warning(new: Any, caplog: An
 
 
 @pytest.mark.parametrize(
-    ("served", "own", "seen"),
-    [(2, 2, b""), (2, 1, b""), (1, 2, digest(b"=0"))],
-    ids=["misspelt", "removed", "was seen"],
+    ("served", "machine", "seen"),
+    [
+        (2, hall(Counted, 2), b""),
+        (2, hall(Counted, 1), b""),
+        (2, hall(Counted2, 1), b""),
+        (1, hall(Counted, 2), digest(b"=0")),
+    ],
+    ids=["misspelt", "removed", "replaced part", "was seen"],
 )
-def test_a_watch_fails_unless_it_is_new_and_has_a_higher_version(served: int, own: int, seen: bytes) -> None:
-    world, machine = World(hall(Leases, served)), hall(Counted, own)
+def test_a_watch_fails_unless_it_is_new_and_has_a_higher_version(served: int, machine: Any, seen: bytes) -> None:
+    world = World(hall(Leases, served))
     world.cluster.start()
     [outcome] = watching(world, world.network.client(machine=machine), machine, seen)
     with pytest.raises(UpgradePending):

@@ -222,7 +222,8 @@ class Numbering:
         """Return whether the client's class or one of its parts has a higher version than in `active`, by path."""
         parts: dict[str, Part] = result_or({}, lambda: layout_of(self.machine).parts)
         own = {path: part.machine.version for path, part in parts.items()} | {"": self.version or 0}
-        return any(own.get(path, 0) > version for path, version in active.items())
+        # A migration may replace a part with a class of a lower version, so an older root class is never ahead.
+        return own[""] >= active[""] and any(own.get(path, 0) > version for path, version in active.items())
 
     def mark_of(self, call: bytes) -> int:
         """Return the mark that `call` must carry: the version that last renumbered a type of its method, or 0."""
