@@ -4,7 +4,7 @@ import pytest
 
 from tests.support.edits import EDITS
 from tests.support.typed_log import Log
-from txraft.core.levels import CURRENT, Feature
+from txraft.core.levels import CURRENT, Feature, Level
 from txraft.errors import WrongVersion
 from txraft.typed.replica.chunks import heads
 from txraft.typed.replica.offline_checks import require_fit
@@ -485,6 +485,51 @@ def test_changed_queries_never_turn_a_stored_object_into_its_namesake(release, o
     for is_restore in (False, True):
         found = edit_refusal(log, is_restore=is_restore)
         assert "could be read as a different class" in found if is_refused else not found
+
+
+def before_migration(project, old, new, value, level=CURRENT, top=""):
+    """Return a log that holds `value`. The queries of its two versions name the classes `old` and `new`."""
+
+    def source(version, kinds, imports="", members=""):
+        members += "".join(f"    @query\n    def q{at}(self, it: {it}) -> None: pass\n" for at, it in enumerate(kinds))
+        classes = "\n".join([imports, top, NAMESAKE.format(value)])
+        return shop(version=version, top=classes, members=members).replace("models.shared", "shared")
+
+    method = "    @migration\n    def from_1(self, old: shop_v1.Shop) -> None: pass\n"
+    files = {"shop_v1.py": source(1, old), "shop.py": source(2, new, "import shop_v1", method)}
+    machine = project.load("shop:Shop", files | {"models.py": "from dataclasses import *\n" + PLAIN_NOTE})
+    log = Log.of_level(level, machine, lineage_of(machine).migrations[0].old)
+    log.call(machine.store)
+    return log
+
+
+PLAIN_NOTE = "@dataclass\nclass Note:\n    cents: int\n"
+BOTH = ["Sale.Note", "Refund.Note"]
+
+
+@pytest.mark.parametrize("new", [BOTH, BOTH[::-1], ["models.Note", *BOTH]])
+def test_a_migration_keeps_classes_of_one_name_apart(project, new):
+    log = before_migration(project, BOTH, new, "[Sale.Note(1), Refund.Note(2)]")
+    assert log.migrate(CURRENT) == ""
+    for replica in (log.replica, log.replayed(log.replica.running_class)):
+        assert repr(replica.machine.kept["it"]) == "[Sale.Note(cents=1), Refund.Note(cents=2)]"
+
+
+def test_a_migration_finds_the_successor_of_a_class_beside_a_namesake_in_a_different_module(project):
+    log = before_migration(project, ["Note"], ["models.Note", "Note"], "Note(1)", top=PLAIN_NOTE)
+    assert log.migrate(CURRENT) == ""
+    assert type(log.replica.machine.kept["it"]).__module__ == "shop"
+
+
+def test_a_migration_fails_for_an_object_whose_successor_is_unclear(project):
+    log = before_migration(project, BOTH, ["Refund.Note"], "Sale.Note(1)")
+    assert "several classes are named Note" in log.migrate(CURRENT)
+
+
+def test_a_migration_of_release_0_14_replays_with_the_first_class_of_that_name(project):
+    log = before_migration(project, BOTH, BOTH, "Refund.Note(2)", Level.V0_14)
+    assert log.migrate(Level.V0_14) == ""
+    assert repr(log.replayed(log.replica.running_class).machine.kept["it"]) == "Sale.Note(cents=2)"
 
 
 # -- a migration that would never run

@@ -97,7 +97,7 @@ class Classes:
         Return a class's name in a snapshot, such as `Job` or `Job#1`, or "" if `find` wouldn't be able to look it up.
         """
         family = family_of(kind)
-        found = self._named(family, kind.__name__) if family else []
+        found = self.named(family, kind.__name__) if family else []
         if kind not in found:
             return ""
         return f"{kind.__name__}#{found.index(kind)}".removesuffix("#0")
@@ -109,7 +109,7 @@ class Classes:
     def find(self, family: str, name: str) -> type | None:
         """Return the class that a name in a snapshot refers to, or None. For `family`, see `family_of`."""
         name, _, number = name.partition("#")
-        return next(iter(self._named(family, name)[int(number or 0) :]), None)
+        return next(iter(self.named(family, name)[int(number or 0) :]), None)
 
     def undeclared_records(self) -> set[type]:
         """Return the record classes in the machine's modules that no annotation names. Snapshots may hold them, too."""
@@ -118,12 +118,13 @@ class Classes:
         kinds = [each for each in kinds if self.has_attrs or not is_attrs(each)]
         return {kind for kind in kinds if family_of(kind) == RECORD and kind not in self._declared}
 
-    def _named(self, family: str, name: str) -> list[type]:
+    def named(self, family: str, name: str) -> list[type]:
+        """Return all classes of a family that have this `__name__`, in the order of their numbers."""
         # The module isn't part of a name, since a module that runs as a script is called `__main__`.
         if not self._found.get((family, name)):
             values = (*self._declared, *(each for space in self._spaces for each in [*space.values()]))
             kinds = dict.fromkeys(each for each in values if issubclass(type(each), type) and each.__name__ == name)
-            kinds |= dict.fromkeys(each for other in self._others for each in other._named(family, name))
+            kinds |= dict.fromkeys(each for other in self._others for each in other.named(family, name))
             # Snapshots of release 0.5 numbered classes of the same name without counting attrs classes, so those go
             # last.
             ordered = sorted(kinds, key=lambda kind: is_attrs(kind) and not self.declares(kind))

@@ -11,12 +11,14 @@ from __future__ import annotations
 import dis
 import functools
 import inspect
-from collections.abc import Callable, Iterable, Iterator, Mapping, Sized
+from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from types import CodeType
 from typing import Any
 
+from txraft.core.levels import Feature
 from txraft.typed.model.machine import BUILTIN_PARTS, TAKES_PARTS, Machine, make
 from txraft.typed.model.parts import Part, full_name, layout_of, parts_in, set_state, state_of
+from txraft.typed.model.scope import RUNNING
 from txraft.typed.snapshots.image import Image, Reader, Unwritable, image_of
 from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
@@ -167,11 +169,16 @@ class _Names:
         if self._is_new(kind) or not any(each.name_of(kind) for each in translation.old_classes):
             return name
         translation.has_translated = True
-        namesake = self._new.find(family, kind.__name__)
-        if namesake is not None and self._is_new(namesake):
+        olds, news = self._namesakes(kind)
+        must_pair = RUNNING.scope.level >= Feature.PAIRED_NAMESAKES and news and len(olds) + len(news) > 2
+        pairs = _successors(translation.migration, olds, news) if must_pair else None
+        namesake = self._new.find(family, kind.__name__) if pairs is None else pairs.get(kind)
+        if namesake is not None and (must_pair or self._is_new(namesake)):
             if _class_fits(namesake, kind) and (family != RECORD or _types_fit(namesake, kind)):
                 return self._new.name_of(namesake)
             why = f"it doesn't fit {title_of(namesake)}"
+        elif must_pair:
+            why = f"several classes are named {kind.__name__}, and none of them is clearly its successor"
         elif family == ENUM and translation.is_carried:
             # The new annotation has the same values under a different name, and the reader converts them.
             return kind.__name__
@@ -179,6 +186,15 @@ class _Names:
             why = f"the new version has no class {kind.__name__}"
         advice = "name the attribute in `drop`, and convert it" if translation.is_carried else "convert it"
         raise Unwritable(f"a {title_of(kind)}, but {why}; {advice} in {translation.migration.name}")
+
+    def _namesakes(self, kind: type) -> tuple[list[type], list[type]]:
+        """Return the old and the new classes with the name of the old class `kind`, which the first list includes."""
+        key = family_of(kind), kind.__name__
+        olds = dict.fromkeys(each for classes in self._translation.old_classes for each in classes.named(*key))
+        # Both versions may import an unrelated class of that name, such as a library's.
+        unrelated = {each for each in self._new.named(*key) if each in olds and not self._is_new(each)}
+        news = [each for each in self._new.named(*key) if each not in unrelated]
+        return [each for each in olds if each is kind or each not in unrelated], news
 
     def _is_new(self, kind: type) -> bool:
         """Return whether a class belongs to the new code, so that snapshots can refer to it without the old module."""
@@ -188,6 +204,26 @@ class _Names:
             class_of(each).__module__ for each in (self._translation.migration.old, self._translation.migration.new)
         )
         return self._new.name_of(kind) == kind.__name__ and (kind.__module__ != old or old == new)
+
+
+def _successors(migration: Migration, olds: Sequence[type], news: Sequence[type]) -> dict[type, type]:
+    """Pair old and new classes that all share one name, the most similar first. Omit those that are ambiguous."""
+    old_paths = {kind: _path_of(kind, migration.old) for kind in olds}
+    new_paths = {kind: _path_of(kind, migration.new) for kind in news}
+    found: dict[type, type] = {}
+    for length in range(max(map(len, old_paths.values())), -1, -1):
+        for start in {path[:length] for path in old_paths.values()}:
+            old = [kind for kind in olds if old_paths[kind][:length] == start and kind not in found]
+            new = [kind for kind in news if new_paths[kind][:length] == start and kind not in found.values()]
+            if len(old) == len(new) == 1:
+                found[old[0]] = new[0]
+    return found
+
+
+def _path_of(kind: type, machine: Any) -> tuple[str, ...]:
+    """Return a class's qualified name, and then its module's components in reverse, since a copy has a prefix."""
+    module = "" if kind.__module__ == class_of(machine).__module__ else kind.__module__
+    return kind.__qualname__, *reversed(module.split("."))
 
 
 def _types_fit(new: Any, old: Any) -> bool:
