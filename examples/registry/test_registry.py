@@ -42,6 +42,10 @@ class RegistryTests(SynchronousTestCase):
         self.assertEqual(self.ask("GET"), (404, None))
         self.assertEqual(self.ask("POST", key, owner="bob", seconds=60), (422, None))
 
+    def test_a_repeated_claim_whose_lease_was_too_large_to_store_is_gone(self):
+        answers = [self.ask("POST", {"Idempotency-Key": "one"}, owner="a" * 70_000, seconds=60) for _ in range(2)]
+        self.assertEqual([status for status, _ in answers], [200, 410])
+
     def test_a_lease_expires(self):
         self.ask("POST", owner="ann", seconds=3)
         self.cluster.run(seconds=3)

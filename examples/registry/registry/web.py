@@ -12,7 +12,16 @@ from twisted.web.resource import Resource
 from twisted.web.server import NOT_DONE_YET, Request
 
 from registry.leases_pb2 import Claim, Lease
-from txraft.errors import CommandTooLarge, KeyReused, NotLeader, OutcomeUnknown, Overloaded, Stopped, UpgradePending
+from txraft.errors import (
+    AnswerNotKept,
+    CommandTooLarge,
+    KeyReused,
+    NotLeader,
+    OutcomeUnknown,
+    Overloaded,
+    Stopped,
+    UpgradePending,
+)
 from txraft.node import RaftNode
 
 TIMEOUT_S = 2
@@ -64,6 +73,8 @@ def respond(request: Request, answer: Awaitable[Reply]) -> int:
             status, body = await answer
         except (KeyError, ValueError, CommandTooLarge):
             status, body = 400, {"error": "expected GET /NAME, or POST /NAME with owner=TEXT&seconds=NUMBER"}
+        except AnswerNotKept as error:
+            status, body = 410, {"error": str(error)}
         except KeyReused as error:
             status, body = 422, {"error": str(error)}
         except (NotLeader, Overloaded, Stopped, UpgradePending) as error:
