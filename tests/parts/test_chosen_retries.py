@@ -13,6 +13,7 @@ from txraft.core.levels import Level
 from txraft.errors import UpgradePending
 from txraft.parts import Failed, GiveUp, Jobs, RetryIn, Schedule, on_failed
 from txraft.testing import InMemory
+from txraft.typed.json.description import describe_machine
 from txraft.typed.state_machine import TypedStateMachine
 
 DAY = timedelta(days=1)
@@ -191,6 +192,8 @@ def test_choices_begin_with_the_level_and_need_no_version():
         log.call(Shop.charges._txraft_fail, job.id, job.token, "early", None)
     log.append(log.replica.next_upgrade(Level.V0_15, False))
     assert log.replica.machine.charges._txraft_revision == 12
+    # The HTTP port describes the active schema, which doesn't list the new command yet.
+    assert "charges.put" in describe_machine(log.replica).methods
     restored = TypedStateMachine(Shop)
     restored.restore(log.replica.snapshot())
     assert log.call(Shop.charges._txraft_fail, job.id, job.token, "late", None)

@@ -101,4 +101,4 @@ def test_a_retry_over_http_may_write_out_a_nested_default(monkeypatch):
     assert [order("two").json, order("two").json] == [2, 2], "each has another id"
     refusal = order("one", id=ID, count=2)
     assert refusal.problem == (422, "key_reused")
-    assert "the first command with this idempotency key has run" in refusal.json["detail"]
+    assert "a different command with this idempotency key has already run" in refusal.json["detail"]

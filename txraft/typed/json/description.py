@@ -148,8 +148,9 @@ def _describe(replica: TypedStateMachine) -> MachineInfo:
     for path, part in parts.items():
         active = version.schemas[path].methods if version else None
         for name in _in_source_order(part):
-            # `counts` omits what isn't active yet, and the active queries that this server's class has changed.
-            if not name.startswith(LEADER) and part.full(name) in replica.counts:
+            # `counts` omits the active queries that this server's class has changed.
+            is_served = (active is None or name in active) and part.full(name) in replica.counts
+            if is_served and not name.startswith(LEADER):
                 mark = version.marks.get(part.full(name), 0) if version else 0
                 methods[part.full(name)] = _method(part, name, active[name].parameters if active else None, mark)
     classes = {path: part.machine.__name__ for path, part in parts.items() if path}
