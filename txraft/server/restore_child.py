@@ -11,8 +11,10 @@ import errno
 import os
 import sys
 import traceback
-from collections.abc import Iterator
+from collections.abc import Iterator, Sequence
+from inspect import getattr_static
 from pathlib import Path
+from types import FrameType
 from typing import Any, NoReturn
 
 import msgspec
@@ -153,10 +155,11 @@ class _RestoreChild(child.ReplayChild):
         if self._has_left_python or any(map(_is_denial, causes)):
             raise ChildFailed(f"it raised {cause}, but the check denies some access to files and the network")
         frames = [frame for each in causes for frame, _ in traceback.walk_tb(each.__traceback__)]
-        used = {name for frame in frames if not is_platform_frame(frame) for name in frame.f_code.co_names}
+        frames = [frame for frame in frames if not is_platform_frame(frame)]
+        used = {name for frame in frames for name in frame.f_code.co_names}
         if names := ", ".join(sorted(used.intersection(lacked))):
             raise ChildFailed(f"it raised {cause}, but it uses {names}, which only the plugin's service sets up")
-        if any(_is_unset(each, machine) for each in causes):
+        if any(_is_unset(each, machine, frames) for each in causes):
             raise ChildFailed(
                 f"it raised {cause}, but the check doesn't start the plugin's service, which may set that"
             )
@@ -177,9 +180,18 @@ def _is_denial(error: BaseException) -> bool:
     return by_sqlite or bool(isinstance(error, OSError) and error.errno) or os.strerror(errno.EACCES) in str(error)
 
 
-def _is_unset(error: BaseException, machine: IStateMachine) -> bool:
-    """Return whether this exception is due to a missing attribute of the machine, or to a variable that is None."""
-    return (isinstance(error, AttributeError) and error.obj is machine) or "'NoneType'" in str(error)
+def _is_unset(error: BaseException, machine: IStateMachine, frames: Sequence[FrameType]) -> bool:
+    """
+    Return whether this exception may be due to an attribute of the machine that is missing or None, or to a global
+    variable that is None. `frames` are those of the user's code that led to it.
+    """
+    if "'NoneType'" not in str(error):
+        return isinstance(error, AttributeError) and error.obj is machine
+    return any(
+        getattr_static(machine, name, frame.f_globals.get(name, ...)) is None
+        for frame in frames
+        for name in frame.f_code.co_names
+    )
 
 
 def _chain_of(error: BaseException | None) -> Iterator[BaseException]:
