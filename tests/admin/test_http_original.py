@@ -117,12 +117,31 @@ def test_an_append_needs_content_but_the_content_may_be_empty():
 def test_a_form_is_read_from_the_body_and_each_field_is_allowed_once():
     _, admin = started(size=1)
     ask = lambda target, body: admin.ask("POST", target, body, content_type=FORM).text  # noqa: E731
-    assert ask("/append_log_entry", b"content=a+b%21").startswith("OK ")
-    [entry] = admin.operations.log(count=1, payloads=True)["entries"]
-    assert entry["payload"] == "a b!"
-    assert ask("/append_log_entry?content=x", b"content=y").startswith("INVALID_SERVER")
-    assert ask("/append_log_entry", b"&".join(b"a%d=1" % n for n in range(200))).startswith("INVALID_SERVER")
-    assert ask("/append_log_entry", b"content=%ff").startswith("INVALID_SERVER")
+    written = {"a+b%21": "a b!", "set+b+caf%C3%A9": "set b café", "a;b=c": "a;b=c", "%F0%9F%90%8D+100%": "🐍 100%"}
+    requests = [("", "content=café".encode(), "café")]
+    for field, text in written.items():
+        requests += [(f"?content={field}", b"", text), ("", f"content={field}".encode(), text)]
+    for query, body, text in requests:
+        assert ask(f"/append_log_entry{query}", body).startswith("OK ")
+        assert admin.operations.log(count=1, payloads=True)["entries"][0]["payload"] == text
+    for query, body, why in [
+        ("?content=x", b"content=y", "content: expected one value, not 2"),
+        ("", b"content=x" + b"&a=1" * 100, "more than 100 fields"),
+        ("", b"content=%ff", "content: expected UTF-8"),
+        ("", b"content=caf\xe9", "content: expected UTF-8"),
+        ("?content=x&%ff=1", b"", r"\xff: expected UTF-8"),
+    ]:
+        status, reason = ask(f"/append_log_entry{query}", body).splitlines()
+        assert status.startswith("INVALID_SERVER") and why in reason
+
+
+@pytest.mark.parametrize("path", ["/", "/application", "/stat"])
+def test_a_page_ignores_unknown_parameters_and_knows_the_monitoring_token(path):
+    _, admin = started(size=1, token=b"operator", monitor_token=b"monitor")
+    for token in ("operator", "monitor"):
+        answer = admin.ask("GET", f"{path}?utm_source=mail&utm_source=%ff&x&count=", authorization=f"Bearer {token}")
+        assert answer.code == 200
+        assert ("data-monitoring" in answer.text) == (token == "monitor" and path != "/stat")
 
 
 class Reader(html.parser.HTMLParser):

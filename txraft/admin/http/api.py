@@ -35,10 +35,10 @@ from txraft.admin.http.endpoints import (
     json_problem,
     json_response,
     properties_of,
+    query_of,
     read_json,
     read_query,
     take_flag,
-    take_text,
 )
 from txraft.admin.operations.operations import Operations, as_answer
 from txraft.admin.operations.relay import RelayedRequest
@@ -594,11 +594,12 @@ def _endpoint(route: Route, operations: Operations) -> Endpoint:
     def handle(request: Request) -> Deferred[AnyResponse]:
         cluster_id = operations.node.identity.cluster_id
         request.setHeader(CLUSTER_HEADER, cluster_id)
+        query = query_of(request)
         for name, own in (("cluster_id", cluster_id), ("server_id", operations.node.settings.server_id)):
-            if (wanted := take_text(request, name, own)) != own:
+            if (wanted := query.pop(name, own)) != own:
                 raise WrongServer(f"the request is for the {name} {wanted[:80]!r}, but this server has {own!r}")
-        is_relayed = route.relay is not Relay.NEVER and take_flag(request, "relay")
-        values = read_query(request, route.parameters)
+        is_relayed = route.relay is not Relay.NEVER and take_flag(query, "relay")
+        values = read_query(request, query, route.parameters)
         if route.body is not None:
             values |= read_json(request, route.body, max_bytes)
         if not is_relayed:

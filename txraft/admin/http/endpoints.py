@@ -10,9 +10,9 @@ from __future__ import annotations
 import functools
 import json
 import re
-from collections.abc import Callable, Mapping, Sized
+from collections.abc import Callable, Container, Iterable, Mapping, Sized
 from typing import Any
-from urllib.parse import parse_qs
+from urllib.parse import parse_qsl
 
 import attrs
 import msgspec
@@ -30,6 +30,9 @@ MAX_BODY_BYTES = 64 * 1024
 
 MAX_DISCARDED_BYTES = 1024 * 1024
 """How much of an oversized body the server reads and discards beyond the limit, so that it can still send an error."""
+
+MAX_FIELDS = 100
+"""The maximum number of fields in a query string or a form."""
 
 SECURITY_HEADERS = {
     "Content-Security-Policy": (
@@ -109,16 +112,27 @@ def is_monitor(request: Request) -> bool:
     return getattr(request, "is_monitor", False)
 
 
-def read_query(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]:
+def query_of(request: Request, only: Container[str] | None = None) -> dict[str, str]:
     """
-    Return the validated query parameters of `request`, with defaults for absent ones.
+    Return the query parameters of `request` as text. With `only`, ignore all other parameters, and empty ones.
+
+    :raises BadRequest: a parameter is repeated or isn't UTF-8, or there are more than `MAX_FIELDS`.
+    """
+    # Not `request.args`: Twisted cuts a value at a semicolon, and drops a name without a value.
+    pairs = _pairs(request.uri.partition(b"?")[2])
+    return _unique((name, text) for name, text in pairs if only is None or (text and name in only))
+
+
+def read_query(request: Request, query: Mapping[str, str], fields: type[msgspec.Struct]) -> dict[str, Any]:
+    """
+    Validate `query`, the parameters of `request`, and return their values, with defaults for absent ones.
 
     :param fields: the struct that declares the parameters. Values are converted for integer and boolean fields.
-    :raises BadRequest: a parameter is unknown, repeated, or doesn't match its field.
+    :raises BadRequest: a parameter is unknown, or doesn't match its field.
     :raises Forbidden: a parameter is marked with `x-returns-data`, but the client has only the monitoring token.
     """
     parameters, found = properties_of(fields), {}
-    for name, text in _decode(request.args or {}).items():
+    for name, text in query.items():
         if name not in parameters:
             known = f"use {', '.join(parameters)}" if parameters else "this path takes no parameters"
             raise BadRequest(f"{name[:40]}: unknown parameter; {known}")
@@ -130,17 +144,9 @@ def read_query(request: Request, fields: type[msgspec.Struct]) -> dict[str, Any]
     return values
 
 
-def take_text(request: Request, name: str, default: str) -> str:
-    """
-    Remove a query parameter from `request`, so that `read_query` doesn't see it, and return its value or `default`.
-    """
-    values = (request.args or {}).pop(name.encode(), [default.encode()])
-    return _decode({name.encode(): values})[name]
-
-
-def take_flag(request: Request, name: str) -> bool:
-    """Remove a boolean query parameter from `request`, so that `read_query` doesn't see it, and return its value."""
-    flag = _convert(take_text(request, name, "false"), "boolean")
+def take_flag(query: dict[str, str], name: str) -> bool:
+    """Remove a boolean parameter from `query`, so that `read_query` doesn't see it, and return its value."""
+    flag = _convert(query.pop(name, "false"), "boolean")
     if not isinstance(flag, bool):
         raise BadRequest(_mismatch(name, flag, {"type": "boolean"}))
     return flag
@@ -257,19 +263,12 @@ def read_form(request: Request) -> dict[str, str]:
     """
     Return the query parameters of `request`, together with the fields of the form in its body, if there is one.
 
-    :raises BadRequest: a field is repeated or isn't UTF-8, or there are more than 100.
+    :raises BadRequest: a field is repeated or isn't UTF-8, or there are more than `MAX_FIELDS`.
     :raises TooLarge: the body is longer than `MAX_BODY_BYTES`.
     """
     body = _read_body(request)
-    found = {name: list(values) for name, values in (request.args or {}).items()}
-    if _media_type(request) == "application/x-www-form-urlencoded":
-        try:
-            posted = parse_qs(body, keep_blank_values=True, max_num_fields=100)
-        except ValueError:
-            raise BadRequest("the form has more than 100 fields") from None
-        for name, values in posted.items():
-            found.setdefault(name, []).extend(values)
-    return _decode(found)
+    posted = _pairs(body) if _media_type(request) == "application/x-www-form-urlencoded" else []
+    return _unique([*query_of(request).items(), *posted])
 
 
 def _media_type(request: Request) -> str:
@@ -285,16 +284,26 @@ def _read_body(request: Request, max_bytes: int = MAX_BODY_BYTES) -> bytes:
     return body
 
 
-def _decode(parameters: Mapping[bytes, list[bytes]]) -> dict[str, str]:
-    found = {}
-    for name, values in parameters.items():
-        try:
-            if len(values) != 1:
-                raise BadRequest(f"{name.decode()[:40]}: expected one value, not {len(values)}")
-            found[name.decode()] = values[0].decode()
-        except UnicodeDecodeError:
-            raise BadRequest(f"{name.decode('ascii', 'backslashreplace')[:40]}: expected UTF-8") from None
-    return found
+def _pairs(encoded: bytes) -> list[tuple[str, str]]:
+    """Split a query string or a form into names and values. Bytes that aren't UTF-8 become lone surrogates."""
+    text = encoded.decode(errors="surrogateescape")
+    try:
+        return parse_qsl(text, keep_blank_values=True, errors="surrogateescape", max_num_fields=MAX_FIELDS)
+    except ValueError:
+        raise BadRequest(f"the request has more than {MAX_FIELDS} fields") from None
+
+
+def _unique(pairs: Iterable[tuple[str, str]]) -> dict[str, str]:
+    values: dict[str, list[str]] = {}
+    for name, text in pairs:
+        values.setdefault(name, []).append(text)
+    for name, texts in values.items():
+        shown = name[:40].encode(errors="surrogateescape").decode(errors="backslashreplace")
+        if len(texts) > 1:
+            raise BadRequest(f"{shown}: expected one value, not {len(texts)}")
+        if re.search("[\udc80-\udcff]", name + texts[0]):
+            raise BadRequest(f"{shown}: expected UTF-8")
+    return {name: text for name, [text] in values.items()}
 
 
 # -- writing responses

@@ -4,7 +4,7 @@ The paths of raftcore's admin port, for scripts that already use them.
 They respond with one line of text, `STATUS leader`, once the outcome is known. `STATUS` is OK, NOT_LEADER,
 EMPTY_SERVER, IN_CFG, NOT_IN_CFG, INVALID_SERVER, LIMIT (another change is in progress), TIMEOUT or ERROR. `leader` is
 the address of the leader's admin port, or its id if the address is unknown. It is omitted if there is no leader. The
-HTTP status is always 200. If the state machine rejects the content of `/append_log_entry`, a second line says why.
+HTTP status is always 200. If `/append_log_entry` refuses its content, a second line says why.
 
 raftcore also changes the cluster on GET. Here, a change requires POST.
 """
@@ -20,7 +20,7 @@ from twisted.web.http import Request
 from txraft.admin.http.endpoints import Endpoint, Response, read_form, text_problem, text_response
 from txraft.admin.operations.operations import Operations
 from txraft.admin.problems import BadRequest, problem_of
-from txraft.errors import CommandRefused, NotLeader
+from txraft.errors import NotLeader
 
 Ask = Callable[[Operations, dict[str, str]], Any]
 """
@@ -52,7 +52,7 @@ def _endpoint(path: str, ask: Ask, operations: Operations) -> Endpoint:
         try:
             word = await maybeDeferred(ask, operations, read_form(request))
         except Exception as error:
-            return _refused(operations, error)
+            return _refused(operations, error, has_content=ask is _append)
         return text_response(_line(operations, word if isinstance(word, str) else "OK"))
 
     def handle(request: Request) -> Deferred[Response]:
@@ -61,13 +61,14 @@ def _endpoint(path: str, ask: Ask, operations: Operations) -> Endpoint:
     return Endpoint("POST", path, handle, text_problem)
 
 
-def _refused(operations: Operations, error: Exception) -> Response:
+def _refused(operations: Operations, error: Exception, has_content: bool) -> Response:
     problem = problem_of(error)
     if problem.code == "internal_error":
         raise error
     leader = error if isinstance(error, NotLeader) else None
     line = _line(operations, problem.kind.original, leader)
-    return text_response(f"{line}\n{problem.sentence}" if isinstance(error, CommandRefused) else line)
+    is_explained = has_content and problem.kind.http_status in (400, 413)
+    return text_response(f"{line}\n{problem.sentence}" if is_explained else line)
 
 
 def _line(operations: Operations, word: str, leader: NotLeader | None = None) -> str:
