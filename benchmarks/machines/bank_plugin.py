@@ -2,15 +2,17 @@
 The bank of `examples/bank` as a plugin, for `compare.py`. `calls.py` starts its servers.
 
 The line `deposit ACCOUNT AMOUNT` returns the balance as a Redis integer, which `load.py` can parse. The line
-`loop OPERATIONS IN_FLIGHT` makes deposits inside the server, and returns the fields of a `Result` as JSON. With
-`reads` instead of `loop`, it reads balances.
+`loop OPERATIONS IN_FLIGHT` makes deposits inside the server, and returns the fields of a `Result` as JSON. `CALLS`
+has the verbs that can replace `loop`.
 """
 
 from __future__ import annotations
 
 import json
+import os
 import time
-from collections.abc import Iterable, Mapping, Sequence
+from collections.abc import Callable, Iterable, Mapping, Sequence
+from typing import Any
 
 from msgspec.msgpack import decode, encode
 from twisted.internet.defer import Deferred, gatherResults
@@ -43,22 +45,35 @@ class Bank:
         self.balances = decode(b"".join(chunks))
 
 
+def deposit_for(number: int) -> bytes:
+    return encode((f"account{number % 1000}", 20))
+
+
+CALLS: dict[bytes, Callable[[Host, int], Deferred[Any]]] = {
+    b"loop": lambda host, number: host.propose(deposit_for(number)),
+    b"timeout": lambda host, number: host.propose(deposit_for(number), timeout=30),
+    b"key": lambda host, number: host.propose(deposit_for(number), key=os.urandom(16).hex()),
+    b"open": lambda host, number: host.propose(encode((f"account{number}", 0))),
+    b"reads": lambda host, number: host.read(b"account%d" % (number % 1000)),
+    b"stale": lambda host, number: host.read(b"account%d" % (number % 1000), stale=True),
+}
+
+
 class BankConnection(LineConnection):
     async def answer(self, line: bytes) -> bytes:
         verb, first, second = line.split()
-        if verb in (b"loop", b"reads"):
-            return await self._closed_loop(int(first), int(second), is_read=verb == b"reads")
+        if verb in CALLS:
+            return await self._closed_loop(CALLS[verb], int(first), int(second))
         return b":%d" % await self.propose(encode((first.decode(), int(second))))
 
-    async def _closed_loop(self, operations: int, in_flight: int, is_read: bool) -> bytes:
+    async def _closed_loop(self, call: Callable[[Host, int], Deferred[Any]], operations: int, in_flight: int) -> bytes:
         latencies: list[float] = []
         numbers = iter(range(operations))
 
         async def deposit() -> None:
             for number in numbers:
                 asked = time.perf_counter()
-                account = f"account{number % 1000}"
-                await (self.host.read(account.encode()) if is_read else self.host.propose(encode((account, 20))))
+                await call(self.host, number)
                 latencies.append(time.perf_counter() - asked)
 
         began = time.perf_counter()

@@ -61,6 +61,14 @@ def embedded(
             servers.prove_encryption("txraft", [("127.0.0.1", port) for port in ports[3:]], context)
 
 
+def inside(server: servers.Server, verb: bytes, operations: int, in_flight: int) -> Result:
+    """Let a server of `bank_plugin.py` make calls inside its process."""
+    with server.connected() as connection:
+        connection.settimeout(servers.DEADLINE_S)
+        connection.sendall(b"%s %d %d\n" % (verb, operations, in_flight))
+        return Result(*json.loads(connection.makefile("rb").readline()))
+
+
 @attrs.frozen
 class PluginCallers:
     """Makes deposits at a plugin's leader: inside its process, or else over one connection for each call in flight."""
@@ -75,10 +83,7 @@ class PluginCallers:
         processes = [leader.process, *(server.process for server in self.cluster if server is not leader)]
         with servers.cpu_times(processes) as cpu_s:
             if self.is_inside:
-                with leader.connected() as connection:
-                    connection.settimeout(servers.DEADLINE_S)
-                    connection.sendall(b"%s %d %d\n" % (self.verb, operations, in_flight))
-                    result = Result(*json.loads(connection.makefile("rb").readline()))
+                result = inside(leader, self.verb, operations, in_flight)
             else:
                 request = b"deposit account%d 20\n".__mod__
                 result = load.closed_loop(leader.port, request, operations, in_flight, 1, 1000, leader.encryption)

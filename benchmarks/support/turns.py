@@ -49,12 +49,14 @@ def lasting(seconds: float, run: Callable[[int], Result], operations: int) -> Tu
     return turn
 
 
-def parse_turns(parser: argparse.ArgumentParser, rows: Collection[str]) -> argparse.Namespace:
+def parse_turns(
+    parser: argparse.ArgumentParser, rows: Collection[str], turns: int = 7, seconds: float = 1
+) -> argparse.Namespace:
     """Add the arguments that choose rows, turns and the checkout. Return the parsed command line."""
     add = parser.add_argument
     add("row", nargs="*", help=f"any of {', '.join(rows)}; default: all")
-    add("--turns", type=int, default=7, help="how many pairs to measure for each row; default: 7")
-    add("--seconds", type=float, default=1.0, help="about how long each turn takes; default: 1")
+    add("--turns", type=int, default=turns, help=f"how many pairs to measure for each row; default: {turns}")
+    add("--seconds", type=float, default=seconds, help=f"about how long each turn takes; default: {seconds}")
     add("--checkout", type=checkout_in, metavar="DIR", default=servers.ROOT, help="measure the txraft in this checkout")
     options = parser.parse_args()
     if unknown := [row for row in options.row if row not in rows]:

@@ -60,10 +60,35 @@ def test_the_encryption_benchmark_gives_the_ratio_and_the_cpu_times_of_both_clus
     assert re.search(r"TLS: [\d.]+ times plain", output)
 
 
+def width_rows(*arguments: str) -> list[str]:
+    """Return the names of the rows that have all four figures."""
+    output = shortest_run("width", "--scale=0.02", *arguments)
+    return re.findall(r"^\| `(\S+)` \|.*(?: [\d.,]+ \|){4}$", output, re.MULTILINE)
+
+
+@pytest.mark.long
+def test_the_width_benchmark_prints_the_chosen_rows_of_a_checkout():
+    assert width_rows("http-result", "listing", f"--checkout={ROOT}") == ["http-result", "listing"]
+
+
 def needs(program: str, *modules: str) -> list[pytest.MarkDecorator]:
     is_there = shutil.which(program) and all(map(importlib.util.find_spec, modules))
     is_missing = pytest.mark.skipif(not is_there, reason=f"needs {' and '.join([program, *modules])}")
     return [pytest.mark.soak, is_missing]
+
+
+@pytest.mark.long
+@pytest.mark.parametrize(
+    "subject",
+    [
+        *(pytest.param(each, marks=pytest.mark.soak) for each in ("calls", "connections", "plugin", "tools")),
+        pytest.param("data", marks=needs("redis-server", "redis")),
+    ],
+)
+def test_each_row_of_the_width_benchmark_runs(subject):
+    code = f"from benchmarks.width.{subject} import ROWS; print(*(row.name for row in ROWS))"
+    rows = subprocess.check_output([sys.executable, "-c", code], text=True).split()
+    assert width_rows(*rows) == rows
 
 
 needs_go_client = pytest.mark.skipif(
