@@ -154,6 +154,15 @@ def test_a_sentinel_keeps_its_identity_and_a_failure_its_error():
     assert (failure.type, failure.value.session_id) == (SessionShared, "1-a")
 
 
+def test_a_class_is_analysed_once_but_each_result_sees_its_present_sentinels(monkeypatch):
+    names = load(monkeypatch, "deployed", "class R: pass")
+    value = names["R"]()
+    assert decode_result(encode_result(value)) is not value
+    names["LATE"] = value
+    monkeypatch.setattr(result_codec, "_Class", None)
+    assert decode_result(encode_result(value)) is value
+
+
 def cycle():
     value = []
     value += [value, value]

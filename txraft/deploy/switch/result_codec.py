@@ -28,7 +28,7 @@ from collections.abc import Callable, Collection
 from datetime import date, datetime, time, timedelta, timezone
 from decimal import Decimal
 from enum import Enum, Flag
-from functools import cache, reduce
+from functools import cache, lru_cache, reduce
 from inspect import getattr_static
 from operator import attrgetter, length_hint, or_
 from pathlib import PosixPath, PurePosixPath
@@ -243,8 +243,6 @@ class _Class:
     Splits the instances of one class into plain content and attributes for encoding, and rebuilds them when decoding.
 
     :ivar base: the built-in type that the class derives from.
-    :ivar constants: maps the `id` of each instance that is a module or class variable, such as a sentinel, to its name.
-        Such instances are sent by name. Empty unless the class compares by identity.
     """
 
     def __init__(self, name: str) -> None:
@@ -265,14 +263,24 @@ class _Class:
             if type(slot) is MemberDescriptorType and field != "__suppress_context__" and each is not AttributeError
         }
         self.fields = dict.fromkeys(self.slots, _UNSET) | _declared_fields(kind)
-        owners = {f"{kind.__module__}:": sys.modules[kind.__module__], f"{name}.": kind}
-        self.constants = {
+        self._problem = self._find_problem()
+
+    def constants(self) -> dict[int, str]:
+        """
+        Map the `id` of each instance that is now a module or class variable, such as a sentinel, to its name.
+
+        Such instances are sent by name. The result is empty unless the class compares by identity.
+        """
+        kind = self.kind
+        if kind.__eq__ is not object.__eq__:
+            return {}
+        owners = {f"{kind.__module__}:": sys.modules[kind.__module__], f"{self.name}.": kind}
+        return {
             id(value): prefix + field
-            for prefix, owner in (owners.items() if kind.__eq__ is object.__eq__ else ())
+            for prefix, owner in owners.items()
             for field, value in vars(owner).items()
             if type(value) is kind
         }
-        self._problem = self._find_problem()
 
     def _find_problem(self) -> str:
         kind = self.kind
@@ -344,6 +352,17 @@ class _Class:
         return default
 
 
+@lru_cache(1024)
+def _analysed(name: str, kind_id: int) -> _Class:
+    """
+    Return the `_Class` for a name, which takes much longer to create than a typical result takes to encode.
+
+    :param kind_id: the `id` of what the name now refers to. The class itself can't be a key, since hashing it may run
+        its metaclass's code.
+    """
+    return _Class(name)
+
+
 # -- values
 
 
@@ -353,7 +372,15 @@ class _Codec:
     def __init__(self, code: Code | None = None) -> None:
         self._objects = 0
         self._bytes = 0
-        self._class = cache(lambda name: _Class(_present_name(name, code)))
+        self._code = code
+        self._classes: dict[str, _Class] = {}
+        self._constants: dict[_Class, dict[int, str]] = {}
+
+    def _class(self, name: str) -> _Class:
+        if name not in self._classes:
+            present = _present_name(name, self._code)
+            self._classes[name] = _analysed(present, id(_find(present)))
+        return self._classes[name]
 
     def _count(self, depth: int) -> None:
         self._objects += 1
@@ -395,8 +422,10 @@ class _Codec:
             return ["flag", of.name, [each.name for each in value], value.value - sum(each.value for each in value)]
         if isinstance(value, Enum):
             return ["enum", of.name, value._name_]
-        if id(value) in of.constants:
-            return ["constant", of.name, of.constants[id(value)]]
+        if of not in self._constants:
+            self._constants[of] = of.constants()
+        if constant := self._constants[of].get(id(value)):
+            return ["constant", of.name, constant]
         content, attributes = of.split(value)
         items = content and (self._raw(content, content) or self._encode_each(content, depth + 1))
         if attributes and (raw := self._raw(attributes, attributes.values())):
