@@ -34,6 +34,7 @@ from txraft.parts import (
 from txraft.typed.calls.methods import encode_call, encode_result, signature_of
 from txraft.typed.model import hooks
 from txraft.typed.model.machine import attributes_of
+from txraft.typed.model.parts import set_state
 from txraft.typed.model.transactions import Undo
 
 
@@ -370,6 +371,60 @@ def test_calls_cost_the_same_with_many_jobs_apart_from_the_heap(size: int) -> No
     (few_lines, few_comparisons), (lines, comparisons) = cost_with(1100), cost_with(size)
     assert lines < 1.01 * few_lines
     assert few_comparisons < comparisons < 2.5 * few_comparisons
+
+
+def page_costs_with(size: int) -> list[int]:
+    """Return the lines that various pages cost just after a restore, with this many jobs and a gap in their ids."""
+    jobs, restored = Jobs(), Jobs()
+    jobs.put("old", delay=seconds(1))
+    jobs._raise_counters(2**40)
+    for queue in ["", "later"]:
+        for number in range(size // 2):
+            jobs.put(number, queue=queue, attempts=1)
+    jobs.put("last", queue="rare")
+    for _ in range(size // 4):
+        jobs.fail(*astuple(jobs.claim("worker"))[:2], "oops")
+    set_state(restored, state_of(jobs))
+    pages = [
+        restored.listing,
+        restored.failed,
+        lambda: restored.listing(after=2**40 + size // 2),
+        lambda: restored.listing("later"),
+        lambda: restored.listing("rare"),
+        lambda: restored.listing(state="waiting"),
+        lambda: restored.listing(state="running"),
+    ]
+    return [*map(lines_of, pages)]
+
+
+def test_a_page_costs_the_same_with_many_jobs() -> None:
+    for few, many in zip(page_costs_with(2048), page_costs_with(4096), strict=True):
+        assert many < few + 50
+
+
+def test_pages_have_all_matching_jobs_in_order(monkeypatch) -> None:
+    monkeypatch.setattr("txraft.parts.jobs.index.BLOCK_IDS", 4)
+    monkeypatch.setattr(hooks, "_report", lambda *_: None)
+    rng, jobs = random.Random(1), Shop().jobs
+    for _ in range(400):
+        random_step(jobs, rng)
+        queue, state = rng.choice([None, "", "q"]), rng.choice([None, "waiting", "running", "failed"])
+        after, limit = rng.randint(-1, jobs._last_id), rng.randrange(9)
+        everything = map(jobs._Jobs__info, sorted(jobs._jobs))
+        wanted = [job for job in everything if job.id > after and queue in (None, job.queue)]
+        assert jobs.listing(queue, state, limit, after) == [job for job in wanted if state in (None, job.state)][:limit]
+
+
+def test_the_overview_counts_only_due_jobs_that_are_not_cancelled(monkeypatch) -> None:
+    monkeypatch.setattr("txraft.parts.jobs.state.MAX_READY", 10)
+    jobs = Jobs()
+    for number in range(20):
+        jobs.put(number, delay=seconds(number))
+    counts = []
+    for step in (lambda: spend(jobs, 8), lambda: spend(jobs, 1), lambda: jobs.cancel(5), lambda: spend(jobs, 9)):
+        step()
+        counts.append(jobs.overview()[0].ready)
+    assert counts == [9, 10, 9, 10]
 
 
 def test_renewals_and_finished_jobs_leave_no_timers() -> None:
@@ -921,6 +976,7 @@ def test_a_rollback_restores_the_state_with_its_order(seed: int, revision: int, 
             used |= {each for each in marks if vars(jobs)[f"_Jobs__{each}"]}
         undo.rollback(savepoint)
         assert exact_state() == before
+        jobs.check()
     assert used == {1: set(), 2: {*marks}, 3: {*marks} - {"watchers"}}[revision]
 
 

@@ -51,7 +51,8 @@ from collections.abc import Callable, Iterable, Iterator, KeysView
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime, timedelta
-from itertools import chain, islice, takewhile
+from itertools import chain, filterfalse, islice, takewhile
+from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args
 
 from txraft import Machine, command, helper, query
@@ -71,6 +72,7 @@ from txraft.parts.arguments import (
     require_number,
     require_text,
 )
+from txraft.parts.jobs.index import JobIndex
 from txraft.parts.jobs.records import Claimed, Failed, JobInfo, QueueInfo, Totals, _Job, _Queue, _Run
 from txraft.parts.jobs.texts import shown, size_of, valid
 from txraft.typed.calls.narrowing import readability_test
@@ -146,6 +148,9 @@ Up to this size, a rollback restores a dict's order even if nothing depends on i
 
 See `Jobs.__remove`.
 """
+
+_INDEX = "txraft index"
+"""The key in a part's `vars` that holds its `JobIndex`."""
 
 _is_passing_on_old_job = ContextVar("is_passing_on_old_job", default=False)
 """
@@ -250,6 +255,7 @@ class Jobs(Machine, Generic[T]):
         if holder is not None:
             changes.assign(self, self._jobs[holder], "key", None)
         vars(self)["_last_id"] += 1  # Quicker than an assignment, which `Machine.__setattr__` checks.
+        self.__index().unfinished.toggle(queue, self._last_id, self._txraft_undo)
         self._txraft_undo.item(self._jobs, self._last_id)
         self._jobs[self._last_id] = job
         self._enqueue(self._last_id)
@@ -684,7 +690,7 @@ class Jobs(Machine, Generic[T]):
             QueueInfo(
                 name,
                 self.__count_waiting(name),
-                self.__count_due(queue, MAX_READY),
+                self.__count_due(name, MAX_READY),
                 queue.running,
                 len(queue.failed),
                 queue.waiting[0][0] - self.elapsed if queue.waiting else None,
@@ -708,17 +714,13 @@ class Jobs(Machine, Generic[T]):
         """
         Return up to `limit` jobs, ordered by id. For the next page, pass the last id as `after`.
 
-        The cost grows with the number of matching jobs, regardless of the limit. So use this only for administration
-        and tests.
-
         :param queue: None means all queues.
         :param state: None means all states.
         """
         require_number("limit", limit, 0, MAX_ROWS)
         if state not in (None, "waiting", "running", "failed"):
             raise ValueError(f"state is {state!r}; use 'waiting', 'running', 'failed' or None")
-        ids = (each for each in self._txraft_ids(queue, state) if each > after and each in self._jobs)
-        return [*map(self.__info, heapq.nsmallest(limit, ids))]
+        return [*map(self.__info, islice(self._txraft_ids(queue, state, after), limit))]
 
     @query
     def failed(self, queue: str = "", limit: int = 100, after: int = 0) -> list[Failed[T]]:
@@ -731,7 +733,7 @@ class Jobs(Machine, Generic[T]):
         """
         require_number("limit", limit, 0, MAX_ROWS)
         failures = self._failures(queue)
-        ids = heapq.nsmallest(limit, (each for each in failures if each > after))
+        ids = islice(self._txraft_ids(queue, "failed", after), min(limit, len(failures)))
         return [Failed(each, self._jobs[each].payload, self._jobs[each].attempt, *failures[each]) for each in ids]
 
     @command
@@ -802,6 +804,10 @@ class Jobs(Machine, Generic[T]):
         """Return whether a waiting job isn't due yet. Only the first job of each queue has a timer."""
         return any(max(queue.waiting)[0] > self.elapsed for queue in self._queues.values() if queue.waiting)
 
+    def _txraft_restored(self) -> None:
+        # Otherwise the next call would build the index, perhaps on a leader that must send heartbeats.
+        self.__index()
+
     def _txraft_place(self, method: str) -> tuple[str, str] | None:
         """
         If `method` is a query that idle workers watch, return the names of its queue and worker parameters, else None.
@@ -847,6 +853,7 @@ class Jobs(Machine, Generic[T]):
             assert not (has_jobs and name in self.__quiet), f"{name!r} has jobs, but counts as quiet"
             places += [(job_id, name) for job_id in (*waiting, *queue.failed)]
         assert sorted(places) == sorted((each, job.queue) for each, job in self._jobs.items()), "a job is misplaced"
+        assert self.__index() == JobIndex.of(self._jobs, self._queues), "the index isn't that of the jobs"
         assert all(0 <= job.attempt <= job.attempts for job in self._jobs.values()), "a job had too many attempts"
         held = sorted((each, worker) for worker in self._workers for each in self.__leases_of(worker))
         assert held == sorted((each, run.worker) for each, run in self._runs.items()), "a worker has the wrong job"
@@ -941,13 +948,16 @@ class Jobs(Machine, Generic[T]):
         """
         if name in self.__quiet and self.elapsed >= self.__quiet[name] + QUIET:
             return 1
-        return self.__count_due(self._queues[name], most) if name in self._queues else 0
+        return self.__count_due(name, most) if name in self._queues else 0
 
-    def __count_due(self, queue: _Queue, most: int) -> int:
+    def __count_due(self, name: str, most: int) -> int:
         """
         Count the due jobs, up to `most`. The cost is proportional to the result plus the cancelled jobs in the heap.
         """
-        heap, time, count, places = queue.waiting, self.elapsed, 0, [0]
+        heap, time, count, places = self._queues[name].waiting, self.elapsed, 0, [0]
+        # In a backlog, all of the heap's first jobs are due. That is much quicker to see than to walk the heap.
+        if len(heap) >= most > 1 and name not in self.__cancelled and max(map(itemgetter(0), heap[:most])) <= time:
+            return most
         while places and count < most:
             place = places.pop()
             if place < len(heap) and heap[place][0] <= time:
@@ -959,19 +969,28 @@ class Jobs(Machine, Generic[T]):
         """Return the names of the queues that have failed jobs, oldest first. `only` restricts this to one queue."""
         return [name for name in (self._queues if only is None else [only]) if self._failures(name)]
 
-    def _txraft_ids(self, name: str | None, state: State | None) -> Iterable[int]:
-        """
-        Return the ids of the jobs in the queue `name` with this state, where None matches any.
+    def _txraft_ids(self, name: str | None, state: State | None, after: int = 0) -> Iterator[int]:
+        """Yield the ids above `after` of the jobs in the queue `name` with this state, in order. None matches any."""
+        index = self.__index()
+        if state == "running":
+            running = (each for each in sorted(self._runs) if each > after and each in self._jobs)
+            return (each for each in running if name in (None, self._jobs[each].queue))
+        if state == "waiting":
+            return filterfalse(self._runs.__contains__, index.unfinished.above(after, name))
+        if state == "failed":
+            return index.failed.above(after, name)
+        return heapq.merge(index.unfinished.above(after, name), index.failed.above(after, name))
 
-        The result may include cancelled jobs that are still in a heap.
+    def __index(self) -> JobIndex:
         """
-        queues = [*self._queues.values()] if name is None else [self._queues[name]] if name in self._queues else []
-        by_state: dict[State, Iterable[int]] = {
-            "waiting": (job_id for queue in queues for _, job_id in queue.waiting),
-            "running": (each for each in self._runs if each in self._jobs and name in (None, self._jobs[each].queue)),
-            "failed": (job_id for queue in queues for job_id in queue.failed),
-        }
-        return chain(*by_state.values()) if state is None else by_state[state]
+        Return the index of the jobs. Update it before a job changes, because this may build it from the jobs.
+
+        That happens if they have been replaced, as by a restore or a migration.
+        """
+        index: JobIndex | None = self.__dict__.get(_INDEX)
+        if index is None or index.jobs is not self._jobs:
+            index = self.__dict__[_INDEX] = JobIndex.of(self._jobs, self._queues)
+        return index
 
     def __info(self, job_id: int) -> JobInfo:
         job, state = self._jobs[job_id], self.__state_of(job_id)
@@ -1004,8 +1023,7 @@ class Jobs(Machine, Generic[T]):
         """
         if self._txraft_revision < 12 or name not in self._queues or key in self._queues[name].keys:
             return
-        ids = chain(self._txraft_ids(name, "waiting"), self._txraft_ids(name, "running"))
-        for job_id in sorted(filter(self._jobs.__contains__, ids), reverse=True):
+        for job_id in reversed([*self.__index().unfinished.above(0, name)]):
             if (job := self._jobs[job_id]).key is None and matches(job.payload):
                 changes.assign(self, job, "key", key)
                 changes.put(self, self._queues[name].keys, key, job_id)
@@ -1208,6 +1226,7 @@ class Jobs(Machine, Generic[T]):
         self._failed += 1
         self.__discard(self.__singles, job_id)
         failures, attempts = self._queues[job.queue].failed, job.attempt
+        self.__index().move(job.queue, job_id, undo)
         undo.item(failures, job_id)
         failures[job_id] = error, self.now
         self.__drop_oldest(job.queue, len(failures) - self.max_failed)
@@ -1230,6 +1249,7 @@ class Jobs(Machine, Generic[T]):
         queue = self._queues[job.queue]
         if job.key in queue.keys:
             return False
+        self.__index().move(job.queue, job_id, self._txraft_undo)
         self.__remove(queue.failed, job_id, keeps_order)
         self._txraft_undo.fields(job, "attempt", "due")
         job.attempt, job.due = 0, self.elapsed
@@ -1238,7 +1258,7 @@ class Jobs(Machine, Generic[T]):
 
     def __drop(self, job_id: int, keeps_order: bool) -> None:
         """Delete a failed job. See `__retry` for `keeps_order`."""
-        name = self.__forget(job_id).queue
+        name = self.__forget(job_id, has_failed=True).queue
         self.__remove(self._queues[name].failed, job_id, keeps_order)
         self._tidy(name)
 
@@ -1253,8 +1273,9 @@ class Jobs(Machine, Generic[T]):
             self.__drop(each, keeps_order=False)
         return count
 
-    def __forget(self, job_id: int) -> _Job[T]:
-        job = self._jobs[job_id]
+    def __forget(self, job_id: int, has_failed: bool = False) -> _Job[T]:
+        job, index = self._jobs[job_id], self.__index()
+        (index.failed if has_failed else index.unfinished).toggle(job.queue, job_id, self._txraft_undo)
         self.__remove(self._jobs, job_id)
         if self.__singles:
             self.__discard(self.__singles, job_id)

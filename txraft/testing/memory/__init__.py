@@ -130,8 +130,7 @@ class InMemory(Generic[M]):
                     f"{jobs!r} is not a Jobs part of {self._kind.__name__}; pass an attribute of the class, such as "
                     "Shop.mails, or Shop.reports.jobs for a Schedule"
                 )
-            waiting = sorted({*part._txraft_ids(queue, "waiting")} & part._jobs.keys())
-            return [copy.deepcopy(part._jobs[each].payload) for each in waiting]
+            return [copy.deepcopy(part._jobs[each].payload) for each in part._txraft_ids(queue, "waiting")]
 
     def _require_same(self, *arguments: Any) -> None:
         own = class_of(self._kind)
