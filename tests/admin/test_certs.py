@@ -47,6 +47,13 @@ def test_clients_that_check_names_accept_the_certificate(tmp_path):
     verifier.verify(certificate(tmp_path / SERVERS[2] / "server.pem"), [])
 
 
+def test_a_server_certificate_also_has_the_loopback_names(tmp_path):
+    assert certs(tmp_path, SERVERS[0]) == 0
+    found = certificate(tmp_path / SERVERS[0] / "server.pem")
+    names = found.extensions.get_extension_for_class(x509.SubjectAlternativeName)
+    assert [str(name.value) for name in names.value][1:] == ["10.0.0.1", "localhost", "127.0.0.1", "::1"]
+
+
 def test_a_client_gets_a_certificate_that_no_server_can_use(tmp_path):
     assert certs(tmp_path, "--client", "alice", "--client", "backup-job") == 0
     assert {path.name for path in (tmp_path / "alice").iterdir()} == {"ca.pem", "client.pem", "client.key"}
@@ -129,7 +136,7 @@ def test_a_key_of_another_authority_is_refused(tmp_path, capsys):
     assert certs(tmp_path / "other", SERVERS[0]) == 0
     (tmp_path / "one" / "ca.key").write_bytes((tmp_path / "other" / "ca.key").read_bytes())
     assert certs(tmp_path / "one", SERVERS[0]) == 1
-    assert "the certificate authority's key doesn't match its certificate" in capsys.readouterr().err
+    assert "ca.key doesn't belong to ca.pem" in capsys.readouterr().err
 
 
 @pytest.mark.parametrize(

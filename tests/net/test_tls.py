@@ -19,13 +19,13 @@ from twisted.internet.tcp import Client as TCPClient
 from twisted.internet.utils import getProcessOutputAndValue
 from twisted.trial.unittest import TestCase
 
+from tests.support.certificates import redate
 from tests.support.systems import tcp_timeouts
 from txraft.admin.cli.certs import write_certificates
 from txraft.admin.cli.connection import http_maker
 from txraft.config.reading import load_config
 from txraft.errors import ConfigError
 from txraft.net.accepting import AcceptedLink
-from txraft.net.certificates import Pair, make_server_certificate
 from txraft.net.connections import Link, impostor_refusal
 from txraft.net.tcp import tune
 from txraft.net.tls import Tls, client_credentials
@@ -100,16 +100,22 @@ def test_a_server_that_refuses_itself_does_not_start(tmp_path, own):
 
 
 def test_an_expired_certificate_is_refused(tmp_path, own):
-    authority = Pair((own.parent / "ca.pem").read_text(), (own.parent / "ca.key").read_text())
-    expired = make_server_certificate(authority, US, days=-1)
-    (own / "server.pem").write_text(expired.certificate)
-    (own / "server.key").write_text(expired.key)
+    redate(own / "server.pem", -2, -1)
     assert f"renew it with `raftctl certs {US}`" in problem(tmp_path)
 
 
-@pytest.mark.parametrize(("days", "count"), [(31, 0), (29, 1)])
+def test_a_new_certificate_for_one_day_is_not_named_before_two_thirds_of_that_day(tmp_path, own):
+    write_certificates(str(tmp_path / "certs"), [US], days=1)
+    assert tls_of(tmp_path).warnings() == []
+    found = x509.load_pem_x509_certificate((own / "server.pem").read_bytes())
+    days = (found.not_valid_after_utc - found.not_valid_before_utc).total_seconds() / 86_400
+    redate(own / "server.pem", 1 / 3 - days, 1 / 3)
+    assert tls_of(tmp_path).warnings() == []
+
+
+@pytest.mark.parametrize(("days", "count"), [((-800, 31), 0), ((-800, 29), 1), ((-14, 6), 0), ((-16, 4), 1)])
 def test_a_certificate_that_expires_soon_is_named(tmp_path, own, days, count):
-    write_certificates(str(tmp_path / "certs"), [US], days=days)
+    redate(own / "server.pem", *days)
     found = tls_of(tmp_path).warnings()
     assert len(found) == count
     assert all(f"`raftctl certs {US}`" in warning for warning in found)

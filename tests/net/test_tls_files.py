@@ -88,7 +88,7 @@ NO_AUTHORITY = Made("plain", ROOT, is_authority=False)
         (leaf(days=(1, 9)), {}, "tls.crt isn't valid before"),
         (leaf(days=(-9, -1)), {}, "renew it with the tool that issued it"),
         (leaf(EXPIRED), {"chain": [EXPIRED]}, "the certificate of the authority CN=old has expired"),
-        (leaf(NO_AUTHORITY), {"chain": [NO_AUTHORITY]}, "the authority CN=plain: invalid ca"),
+        (leaf(NO_AUTHORITY), {"chain": [NO_AUTHORITY]}, "the authority CN=plain may not sign certificates"),
         (leaf(curve=ec.SECP256K1), {}, "tls.crt can't be used for TLS 1.3"),
     ],
 )
@@ -103,9 +103,10 @@ def test_a_short_lived_certificate_is_named_only_when_its_renewal_is_late(tmp_pa
     assert len(Tls(read_tls_dir(write(tmp_path, leaf(days=days))), Clock()).warnings()) == count
 
 
-def test_an_authority_that_expires_soon_is_named(tmp_path):
-    middle = Made("middle", ROOT, days=(-9, 2))
-    [warning] = Tls(read_tls_dir(write(tmp_path, leaf(middle), [middle])), Clock()).warnings()
+@pytest.mark.parametrize(("days", "own_days"), [((-9, 2), (-1, 90)), ((-900, 29), (-0.1, 0.9))])
+def test_an_authority_that_expires_soon_is_named(tmp_path, days, own_days):
+    middle = Made("middle", ROOT, days=days)
+    [warning] = Tls(read_tls_dir(write(tmp_path, leaf(middle, days=own_days), [middle])), Clock()).warnings()
     assert warning.startswith("the authority of this server's certificate is valid until")
 
 

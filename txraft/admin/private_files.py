@@ -38,7 +38,8 @@ def read_private(path: str, key: str, forbidden: int = 0o077) -> str:
     try:
         return decode(content)
     except UnicodeDecodeError as error:
-        raise ConfigError(f"{key}: {path} is not UTF-8 at byte {error.start}") from None
+        advice = "convert it to UTF-8, or to PEM if it is a certificate or a key"
+        raise ConfigError(f"{key}: {path} is not UTF-8 at byte {error.start}; {advice}") from None
 
 
 def read_token(path: str, key: str = "admin_token_file") -> bytes:

@@ -6,7 +6,6 @@ This module needs pyOpenSSL and `cryptography`, so import it only where TLS is c
 
 from __future__ import annotations
 
-import datetime
 import os
 from collections.abc import Callable, Sequence
 from contextlib import suppress
@@ -19,7 +18,7 @@ from cryptography.hazmat.primitives.serialization import load_pem_private_key
 from cryptography.x509.oid import ExtendedKeyUsageOID
 from OpenSSL import SSL, crypto
 
-from txraft.net.certificates import is_by_raftctl, names_in, server_ids_in
+from txraft.net.certificates import is_by_raftctl, names_in, server_id_in, server_ids_in
 from txraft.net.client_tls import has_only_authority, own_files
 from txraft.net.refused import FILE, read_refused, refused_name
 from txraft.util.text import decode
@@ -35,6 +34,15 @@ _NO_ISSUER = (
     _CODES.ERR_DEPTH_ZERO_SELF_SIGNED_CERT,
     _CODES.ERR_CERT_SIGNATURE_FAILURE,
 )
+_PSS = x509.SignatureAlgorithmOID.RSASSA_PSS
+_ERR_EC_KEY_EXPLICIT_PARAMS = 94
+_FORBIDDEN_NAME = "has a name that its authority's name constraints forbid: use an authority that permits the name"
+_WHY_UNUSABLE = {
+    _CODES.ERR_INVALID_CA: "may not sign certificates: use an authority with CA:TRUE and the key usage keyCertSign",
+    _CODES.ERR_PERMITTED_VIOLATION: _FORBIDDEN_NAME,
+    _CODES.ERR_EXCLUDED_VIOLATION: _FORBIDDEN_NAME,
+    _ERR_EC_KEY_EXPLICIT_PARAMS: "has explicit curve parameters: create it again with ec_param_enc:named_curve",
+}
 
 
 @attrs.frozen
@@ -47,7 +55,7 @@ class Credentials:
     :ivar certificate: None for a client that has only a password. Then `key` is None, too.
     :ivar chain: the intermediate certificates between `certificate` and one of the `authorities`.
     :ivar refused: the names in `refused.txt`.
-    :ivar valid_until: for a server, the earliest expiry time in its certificate chain.
+    :ivar verified: for a server, the certificates that OpenSSL has verified, from `certificate` to its root.
     """
 
     certificate: x509.Certificate | None
@@ -55,7 +63,7 @@ class Credentials:
     authorities: tuple[x509.Certificate, ...]
     refused: frozenset[str] = frozenset()
     chain: tuple[x509.Certificate, ...] = ()
-    valid_until: datetime.datetime | None = None
+    verified: tuple[x509.Certificate, ...] = ()
 
     def context(self, check: CertificateCheck, needs_certificate: bool = True) -> SSL.Context:
         """
@@ -96,7 +104,7 @@ def read_credentials(
     :param files: the file names of the first three arguments, for error messages.
     :raises ValueError: a text is invalid, or doesn't match the other texts or `server_id`. The message names the file.
     """
-    credentials = _load(certificate, key, authorities, files)
+    credentials = load_credentials(certificate, key, authorities, files)
     assert credentials.certificate is not None
     named = server_ids_in(credentials.certificate)
     if server_id not in named:
@@ -110,8 +118,7 @@ def read_credentials(
         raise ValueError(
             f"{FILE} lists {own}, which is this server{'' if own == server_id else ' according to its certificate'}"
         )
-    valid_until = min(each.not_valid_after_utc for each in _verified_chain(credentials, server_id, files))
-    return attrs.evolve(credentials, refused=names, valid_until=valid_until)
+    return attrs.evolve(credentials, refused=names, verified=verified_chain(credentials, files[0], files[2]))
 
 
 def client_credentials(directory: str) -> Credentials:
@@ -125,7 +132,7 @@ def client_credentials(directory: str) -> Credentials:
         return Credentials(None, None, _certificates(_read(paths[2]), f"tls_dir: {paths[2]}"))
     certificate, key, authorities = map(_read, paths)
     try:
-        return _load(certificate, key, authorities, [os.path.basename(path) for path in paths])
+        return load_credentials(certificate, key, authorities, [os.path.basename(path) for path in paths])
     except ValueError as error:
         raise ValueError(f"tls_dir: {directory}: {error}") from None
 
@@ -142,10 +149,15 @@ def _certificates(text: str, file: str) -> tuple[x509.Certificate, ...]:
     try:
         return tuple(x509.load_pem_x509_certificates(text.encode()))
     except (ValueError, x509.InvalidVersion):
-        raise ValueError(f"{file} has no certificate in PEM format") from None
+        raise ValueError(f"{file} has no certificate in PEM format; convert it with `openssl x509`") from None
 
 
-def _load(certificate: str, key: str, authorities: str, files: Sequence[str]) -> Credentials:
+def load_credentials(certificate: str, key: str, authorities: str, files: Sequence[str]) -> Credentials:
+    """
+    Parse three PEM texts, and find the certificate that belongs to the key. Nothing is verified.
+
+    :raises ValueError: a text is invalid, or no certificate belongs to the key. The message names one of the `files`.
+    """
     found = _certificates(certificate, files[0])
     try:
         own_key = load_pem_private_key(key.encode(), None)
@@ -156,30 +168,42 @@ def _load(certificate: str, key: str, authorities: str, files: Sequence[str]) ->
     except (ValueError, UnsupportedAlgorithm):
         raise ValueError(f"{files[1]} has no private key in PEM format") from None
     trusted = _certificates(authorities, files[2])
-    own = next((each for each in found if each.public_key() == own_key.public_key()), None)
+    own = next((each for each in found if has_key(each, own_key)), None)
     if own is None:
         raise ValueError(f"{files[1]} doesn't belong to {files[0]}; copy both again")
     return Credentials(own, own_key, trusted, chain=tuple(each for each in found if each != own))
 
 
-def _verified_chain(credentials: Credentials, server_id: str, files: Sequence[str]) -> list[x509.Certificate]:
+def has_key(certificate: x509.Certificate, key: Any) -> bool:
+    """Return True if a certificate belongs to a private key."""
+    with suppress(UnsupportedAlgorithm):
+        return bool(certificate.public_key() == key.public_key())
+    return False
+
+
+def verified_chain(
+    credentials: Credentials, own: str, authorities: str, is_server: bool = True
+) -> tuple[x509.Certificate, ...]:
     """
-    Verify the server's certificate by an in-memory handshake with itself, and return the chain from leaf to root.
+    Verify a certificate by an in-memory handshake with itself, and return the chain from leaf to root.
 
-    This way OpenSSL checks the certificates exactly as it will on the other servers, in both the client and server
-    role.
+    This way OpenSSL checks the certificates exactly as it will on the servers: in the client role, and if `is_server`,
+    also in the server role.
 
+    :param own: what error messages call the certificate. `authorities` is their name for the file of authorities.
     :raises ValueError: the handshake fails.
     """
 
     def check(_: SSL.Connection, certificate: crypto.X509, error: int, depth: int, is_valid: int) -> bool:
         if not is_valid:
-            raise ValueError(_why_invalid(certificate.to_cryptography(), error, depth, server_id, files))
+            raise ValueError(_why_invalid(certificate.to_cryptography(), error, depth, own, authorities))
         return True
 
     try:
         context = credentials.context(check)
         client, server = SSL.Connection(context, None), SSL.Connection(context, None)
+        if not is_server:
+            client.set_verify(SSL.VERIFY_NONE, lambda *_: True)
         client.set_connect_state()
         server.set_accept_state()
         # Three rounds, because OpenSSL may ask the client once to repeat its hello.
@@ -191,14 +215,15 @@ def _verified_chain(credentials: Credentials, server_id: str, files: Sequence[st
     except SSL.Error as error:
         reasons = ", ".join(str(each[-1]) for each in error.args[0])
         advice = "use an RSA (2048 bits or more), ECDSA (P-256 or P-384) or Ed25519 key, and sign with SHA-256"
-        raise ValueError(f"{files[0]} can't be used for TLS 1.3: {reasons}; {advice}") from None
-    return server.get_verified_chain(as_cryptography=True) or []
+        raise ValueError(f"{own} can't be used for TLS 1.3: {reasons}; {advice}") from None
+    return tuple(server.get_verified_chain(as_cryptography=True) or ())
 
 
-def _why_invalid(certificate: x509.Certificate, error: int, depth: int, server_id: str, files: Sequence[str]) -> str:
-    own, _, authorities = files
+def _why_invalid(certificate: x509.Certificate, error: int, depth: int, own: str, authorities: str) -> str:
     issuer = certificate.issuer.rfc4514_string()
     what = own if depth == 0 else f"the certificate of the authority {certificate.subject.rfc4514_string()}"
+    if error == _CODES.ERR_CERT_SIGNATURE_FAILURE and certificate.signature_algorithm_oid == _PSS:
+        return f"the RSA-PSS key of {issuer} doesn't allow the signature of {what}: use a key without restrictions"
     if error in _NO_ISSUER:
         return (
             f"{own} isn't signed by the authority in {authorities}, but by {issuer}. If that is an intermediate "
@@ -207,7 +232,7 @@ def _why_invalid(certificate: x509.Certificate, error: int, depth: int, server_i
     if error == _CODES.ERR_UNABLE_TO_GET_ISSUER_CERT:
         return f"{authorities} has an intermediate authority, but not its root; append the certificate of {issuer}"
     if error == _CODES.ERR_CERT_HAS_EXPIRED:
-        advice = f"renew it with {how_to_renew(certificate, server_id)}" if depth == 0 else "replace the authority"
+        advice = f"renew it with {how_to_renew(certificate)}" if depth == 0 else "replace the authority"
         return f"{what} has expired on {certificate.not_valid_after_utc:%Y-%m-%d}: {advice}"
     if error == _CODES.ERR_CERT_NOT_YET_VALID:
         return f"{what} isn't valid before {certificate.not_valid_before_utc:%Y-%m-%d %H:%M} UTC: check the clock"
@@ -215,6 +240,8 @@ def _why_invalid(certificate: x509.Certificate, error: int, depth: int, server_i
         if missing := _missing_usage(certificate):
             return f"{what} lacks the extended key usage {missing}; each server is also a client of the others"
         return f"{what} lacks the key usage {'digitalSignature' if depth == 0 else 'keyCertSign'}"
+    if error in _WHY_UNUSABLE:
+        return f"{what} {_WHY_UNUSABLE[error]}"
     words = (name.removeprefix("ERR_") for name, number in vars(_CODES).items() if number == error)
     return f"OpenSSL refuses {what}: {next(words, f'error {error}').lower().replace('_', ' ')}; see `openssl verify`"
 
@@ -227,6 +254,6 @@ def _missing_usage(certificate: x509.Certificate) -> str:
     return ""
 
 
-def how_to_renew(certificate: x509.Certificate, server_id: str) -> str:
+def how_to_renew(certificate: x509.Certificate) -> str:
     """Return the command or tool that renews a server's certificate, as a phrase for use in a message."""
-    return f"`raftctl certs {server_id}`" if is_by_raftctl(certificate) else "the tool that issued it"
+    return f"`raftctl certs {server_id_in(certificate)}`" if is_by_raftctl(certificate) else "the tool that issued it"

@@ -15,6 +15,7 @@ from collections.abc import Callable
 from functools import cache, partial
 from typing import Any
 
+from cryptography import x509
 from OpenSSL import SSL, crypto
 from twisted.internet.defer import Deferred
 from twisted.internet.interfaces import (
@@ -34,7 +35,7 @@ from twisted.python.failure import Failure
 from zope.interface import implementer, providedBy
 from zope.interface.declarations import Provides
 
-from txraft.net.certificates import is_by_raftctl, names_in, server_id_in
+from txraft.net.certificates import names_in
 from txraft.net.client_tls import own_files
 from txraft.net.connections import LinkLogger
 from txraft.net.credentials import Credentials, client_credentials, how_to_renew, read_credentials
@@ -52,9 +53,7 @@ PLAIN_S = 2.0
 """A shorter handshake timeout for dialling a server that may not use TLS yet, and so may wait instead of answering."""
 
 WARN_BEFORE = datetime.timedelta(days=30)
-"""
-How early a server warns that its certificate will expire. It warns later for short-lived third-party certificates.
-"""
+"""How early a server warns that a long-lived certificate will expire. See `expires_soon`."""
 
 _PACKET_BYTES = 1200
 """A read of at least this size is a full packet, and so probably part of a long message."""
@@ -100,6 +99,17 @@ def client_endpoints(directory: str, reactor: Any) -> Callable[[IStreamClientEnd
     return lambda endpoint: watched.current().endpoint(endpoint)
 
 
+def expires_soon(certificate: x509.Certificate) -> bool:
+    """
+    Return True during the last `WARN_BEFORE` of a certificate, or the last quarter of its lifetime if that is shorter.
+
+    Tools that renew automatically do so after two thirds of the lifetime, which may be only a day. The log, the verdict
+    and the alert `TxraftDegraded` all follow this rule, through `Tls.warnings`.
+    """
+    end = certificate.not_valid_after_utc
+    return end - datetime.datetime.now(datetime.UTC) <= min(WARN_BEFORE, (end - certificate.not_valid_before_utc) / 4)
+
+
 class HandshakeFailed(SSL.Error):
     """The TLS handshake timed out, or the peer's certificate was refused. The message says why."""
 
@@ -132,8 +142,8 @@ class Tls:
         """
         Use these credentials for new connections. Existing ones stay open, unless `refused.txt` now lists their peer.
         """
-        self._certificate = credentials.certificate
-        self.valid_until = credentials.valid_until
+        self._chain = credentials.verified
+        self.valid_until = min((each.not_valid_after_utc for each in self._chain), default=None)
         before, self.refused = self.refused, credentials.refused
         if self.refused != before:
             _log.info("refused.txt locks out {names}", names=", ".join(sorted(self.refused)) or "nobody")
@@ -175,22 +185,16 @@ class Tls:
         return True
 
     def warnings(self) -> list[str]:
-        """
-        Return a list with a warning if this server's certificate has expired or expires soon, or else an empty list.
-        """
-        certificate, end = self._certificate, self.valid_until
-        if certificate is None or end is None:
-            return []
-        # Tools that renew automatically do so after two thirds of the lifetime, which may be only a day.
-        advice = how_to_renew(certificate, server_id_in(certificate))
-        lifetime = certificate.not_valid_after_utc - certificate.not_valid_before_utc
-        notice = WARN_BEFORE if is_by_raftctl(certificate) else min(WARN_BEFORE, lifetime / 4)
-        if end - datetime.datetime.now(datetime.UTC) > notice:
-            return []
-        until = f"is valid until {end:%Y-%m-%d %H:%M} UTC only"
-        if end < certificate.not_valid_after_utc:
-            return [f"the authority of this server's certificate {until}: replace the authority"]
-        return [f"the certificate of this server {until}: renew it with {advice}, and copy the files to tls_dir"]
+        """Return a warning for each certificate in this server's chain that has expired or expires soon."""
+        found = []
+        for certificate in filter(expires_soon, self._chain):
+            until = f"is valid until {certificate.not_valid_after_utc:%Y-%m-%d %H:%M} UTC only"
+            if certificate == self._chain[0]:
+                advice = f"renew it with {how_to_renew(certificate)}, and copy the files to tls_dir"
+                found.append(f"the certificate of this server {until}: {advice}")
+            else:
+                found.append(f"the authority of this server's certificate {until}: replace the authority")
+        return found
 
     def clientConnectionForTLS(self, tlsProtocol: TLSMemoryBIOProtocol) -> SSL.Connection:
         """Called by Twisted for each connection that this server dials."""

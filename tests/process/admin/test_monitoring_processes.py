@@ -16,6 +16,7 @@ import time
 
 import pytest
 
+from tests.support.certificates import redate
 from tests.support.observed import CALM, card, chromium, get, make_servers, start_healthy
 from tests.support.processes import ROOT, ask, connected, free_ports, started, wait_until
 from txraft.admin.cli.certs import write_certificates
@@ -160,8 +161,8 @@ def test_a_store_near_its_limit(browser, tmp_path, stack):
 
 def test_a_certificate_that_expires_soon(tmp_path, stack):
     servers = soon, *others = make_servers(tmp_path, *CALM)
-    write_certificates(str(tmp_path / "certs"), [server.id for server in others])
-    write_certificates(str(tmp_path / "certs"), [soon.id], days=3)
+    write_certificates(str(tmp_path / "certs"), [server.id for server in servers])
+    redate(tmp_path / "certs" / soon.id / "server.pem", -10, 3)
     for server in servers:
         server.configure(f"tls_dir={tmp_path / 'certs' / server.id}")
         server.start(stack)
@@ -172,6 +173,7 @@ def test_a_certificate_that_expires_soon(tmp_path, stack):
     [end_s] = re.findall(
         r"(?m)^txraft_certificate_expiry_timestamp_seconds (.*)", get(soon.metrics_port, "/metrics")[1]
     )
+    assert re.search(r'(?m)^txraft_problem\{.*code="encryption"', get(soon.metrics_port, "/metrics")[1])
     assert 2 < (float(end_s) - time.time()) / 86_400 < 4
 
 

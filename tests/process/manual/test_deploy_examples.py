@@ -27,7 +27,7 @@ from tests.support.processes import DEADLINE_S, ROOT, ask, free_ports, run, star
 from tests.support.readme import blocks
 from tests.support.systems import needs_linux
 from txraft.client import connect
-from txraft.net.certificates import make_authority
+from txraft.net.authority import make_authority
 
 pytestmark = pytest.mark.process
 

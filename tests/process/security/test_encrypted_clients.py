@@ -21,12 +21,12 @@ import pytest
 import redis
 
 import txraft
+from tests.support.certificates import redate
 from tests.support.processes import ENCRYPTION, RAFTCTL, RECONFIGURE, ROOT, free_ports, run, wait_until
 from tests.support.real_servers import Server, leader_of
 from txraft.admin.cli.certs import write_certificates
 from txraft.client import AsyncClient, connect
 from txraft.errors import TxraftError, Unavailable
-from txraft.net.certificates import Pair, make_authority, make_operator_certificate
 from txraft.net.client_tls import make_context
 from txraft.sessions.passwords import PasswordHash
 
@@ -105,19 +105,11 @@ def is_silent(connection: socket.socket) -> bool:
 
 def refused_certificates(certs: pathlib.Path) -> list[str]:
     """Return the directories of an operator whose certificate is another authority's, and of one whose has expired."""
-    authority = Pair((certs / "ca.pem").read_text(), (certs / "ca.key").read_text())
-    found = []
-    for name, signer, days in (("others", make_authority(), 100), ("expired", authority, -1)):
-        own, pair = certs.parent / name, make_operator_certificate(signer, "olga", days)
-        own.mkdir()
-        for file, text in (
-            ("client.pem", pair.certificate),
-            ("client.key", pair.key),
-            ("ca.pem", authority.certificate),
-        ):
-            (own / file).write_text(text)
-        found.append(str(own))
-    return found
+    [others] = write_certificates(str(certs.parent / "others"), [], operators=["olga"])
+    pathlib.Path(others, "ca.pem").write_bytes((certs / "ca.pem").read_bytes())
+    [expired] = write_certificates(str(certs), [], operators=["expired"])
+    redate(pathlib.Path(expired, "client.pem"), -2, -1)
+    return [others, expired]
 
 
 def strangers(certs: pathlib.Path) -> list[ssl.SSLContext | None]:

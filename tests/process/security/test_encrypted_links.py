@@ -12,6 +12,7 @@ from collections.abc import Callable
 
 import pytest
 
+from tests.support.certificates import needs_openssl, redate
 from tests.support.forger import Forger, hello
 from tests.support.processes import DEADLINE_S, ENCRYPTION, ask, connected, run, wait_until
 from tests.support.readme import command, make_shell
@@ -22,7 +23,6 @@ from txraft.core.cluster_id import has_epoch
 from txraft.core.messages import RequestVote
 from txraft.formats.codec import decode_hello, encode_hello
 from txraft.formats.framing import Splitter, frame
-from txraft.net.certificates import Pair, make_server_certificate
 from txraft.server.assembly import read_tls_dir
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.state_file import StateFile
@@ -72,13 +72,9 @@ def encryption(directory: pathlib.Path | None) -> ssl.SSLContext:
 
 
 def expired(directory: pathlib.Path, server_id: str) -> pathlib.Path:
-    """Write a certificate of the cluster's authority that is no longer valid."""
-    authority = Pair((directory / "ca.pem").read_text(), (directory / "ca.key").read_text())
-    pair = make_server_certificate(authority, server_id, days=-1)
-    own = directory / "expired"
-    own.mkdir()
-    (own / "server.pem").write_text(pair.certificate)
-    (own / "server.key").write_text(pair.key)
+    """Write a copy of a server's certificate that is no longer valid."""
+    own = shutil.copytree(directory / server_id, directory / "expired")
+    redate(own / "server.pem", -2, -1)
     return own
 
 
@@ -107,7 +103,7 @@ def test_the_command_in_the_documentation_writes_what_each_server_needs(tmp_path
         assert {path.name for path in own.iterdir()} == {"ca.pem", "server.pem", "server.key"}
 
 
-@pytest.mark.skipif(shutil.which("openssl") is None, reason="openssl is not installed")
+@needs_openssl
 def test_the_request_in_the_documentation_gives_a_certificate_that_works(tmp_path: pathlib.Path) -> None:
     """An intermediate authority signs it."""
     shell, new = make_shell(tmp_path), "openssl req -x509 -newkey ed25519 -noenc"

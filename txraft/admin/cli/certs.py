@@ -15,7 +15,7 @@ from txraft.errors import ConfigError
 from txraft.net.addresses import format_address, parse_address
 
 if TYPE_CHECKING:
-    from txraft.net.certificates import Pair
+    from txraft.net.authority import Pair
 
 DAYS = 825
 """How long a certificate is valid by default. Some systems refuse certificates that are valid for longer."""
@@ -26,9 +26,9 @@ _CLIENT = re.compile(r"[A-Za-z0-9][A-Za-z0-9_.-]{0,63}")
 def add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Make certificates for servers, clients and operators, signed by the cluster's own authority (CA). The first "
-        "run also makes the authority. Run the command again to add servers, or to renew their certificates. Each "
-        "certificate gets a directory of its own. Copy a server's directory to the server, and name it as tls_dir in "
-        "raft.conf."
+        "run also makes the authority, unless the directory has a ca.pem and a ca.key from another tool. Run the "
+        "command again to add servers, or to renew their certificates. Each certificate gets a directory of its own. "
+        "Copy a server's directory to the server, and name it as tls_dir in raft.conf."
     )
     parser.add_argument("servers", metavar="SERVER_ID", nargs="*", type=_server_id, help="such as 10.0.0.1:29922")
     for flag, whose in (("--client", "a client"), ("--operator", "an operator, who may change the cluster")):
@@ -56,8 +56,11 @@ def run(options: argparse.Namespace) -> int:
             "certificates. In that case, delete them, and run the command again with --dir set to the directory of "
             "the cluster's ca.key."
         )
-    for directory in made:
-        print(f"{directory}: valid for {options.days} days")
+    for directory, pair in made.items():
+        if pair.authority_end is None:
+            print(f"{directory}: valid for {options.days} days")
+        else:
+            print(f"{directory}: valid only until {pair.authority_end:%Y-%m-%d %H:%M} UTC, when its authority expires")
     print(f"Keep {os.path.join(options.dir, 'ca.key')} secret: with this file, anybody can join the cluster.")
     return 0
 
@@ -68,44 +71,37 @@ def write_certificates(
     clients: Sequence[str] = (),
     days: int = DAYS,
     operators: Sequence[str] = (),
-) -> list[str]:
+) -> dict[str, Pair]:
     """
-    Write a certificate directory for each server, client and operator, and return the paths of these directories.
+    Write a certificate directory for each server, client and operator, and return the certificates by directory.
 
-    Existing certificates are replaced.
+    Existing certificates are replaced. Unless the CA can sign all certificates, none is written.
 
     :raises ConfigError: the CA's files are unusable or aren't in `directory`, or a required package is missing.
     :raises OSError: a file can't be written.
     """
     try:
-        from txraft.net.certificates import (
-            make_client_certificate,
-            make_operator_certificate,
-            make_server_certificate,
-        )
+        from txraft.net.authority import Authority, make_authority
     except ImportError as error:
         raise ConfigError(f"{error.name} is not installed: pip install 'txraft[tls]'") from None
     for name in (*clients, *operators):
         _check_kind(os.path.join(directory, name), name in operators)
     if _has_no_authority(directory):
         _check_new([os.path.join(directory, name) for name in (*servers, *clients, *operators)])
-    make_directory(directory)
-    authority = _authority(directory)
-    made = []
+        make_directory(directory)
+        _write(directory, "ca", make_authority())
+    certificate, key = (os.path.join(directory, name) for name in ("ca.pem", "ca.key"))
     try:
-        for names, make, kind in (
-            (servers, make_server_certificate, "server"),
-            (clients, make_client_certificate, "client"),
-            (operators, make_operator_certificate, "client"),
-        ):
-            for name in names:
-                made.append(os.path.join(directory, name))
-                make_directory(made[-1])
-                _write(made[-1], kind, make(authority, name, days))
-                write_file(os.path.join(made[-1], "ca.pem"), authority.certificate, 0o644)
+        authority = Authority(read_private(certificate, "the cluster's CA", 0), read_private(key, "the cluster's CA"))
+        kinds = (servers, authority.server), (clients, authority.client), (operators, authority.operator)
+        made = {name: make(name, days) for names, make in kinds for name in names}
     except ValueError as error:
-        raise ConfigError(f"{os.path.join(directory, 'ca.pem')} and ca.key can't be used: {error}") from None
-    return made
+        raise ConfigError(f"{directory}: {error}") from None
+    for name, pair in made.items():
+        make_directory(own := os.path.join(directory, name))
+        _write(own, "server" if name in servers else "client", pair)
+        write_file(os.path.join(own, "ca.pem"), authority.trusted, 0o644)
+    return {os.path.join(directory, name): pair for name, pair in made.items()}
 
 
 def _check_kind(directory: str, is_operator: bool) -> None:
@@ -149,16 +145,6 @@ def _check_new(directories: Sequence[str]) -> None:
                 "directory of that CA's ca.key, or specify that directory with --dir. For a new cluster, delete "
                 f"{directory} first"
             )
-
-
-def _authority(directory: str) -> Pair:
-    """Load the CA's certificate and key from `directory`, creating a new CA first if there is none."""
-    from txraft.net.certificates import Pair, make_authority
-
-    certificate, key = (os.path.join(directory, name) for name in ("ca.pem", "ca.key"))
-    if _has_no_authority(directory):
-        _write(directory, "ca", make_authority())
-    return Pair(read_private(certificate, "the cluster's CA", 0), read_private(key, "the cluster's CA"))
 
 
 def _write(directory: str, name: str, pair: Pair) -> None:

@@ -156,12 +156,11 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
 
 def _files_in(home: pathlib.Path) -> list[pathlib.Path]:
     """Return the raft.conf of each server that `raftctl init` created in `home`, even if the user has rewritten it."""
-    authority = home / "certs" / "ca.pem"
+    authorities = {path.read_bytes() for path in home.glob("certs/**/ca.pem") if path.is_file()}
 
     def is_ours(path: pathlib.Path) -> bool:
-        copy = path.parent / "tls" / authority.name
-        is_copy = copy.is_file() and authority.is_file() and copy.read_bytes() == authority.read_bytes()
-        return is_copy or _HEADER.encode() in path.read_bytes()
+        copy = path.parent / "tls" / "ca.pem"
+        return (copy.is_file() and copy.read_bytes() in authorities) or _HEADER.encode() in path.read_bytes()
 
     return [*filter(is_ours, home.glob(f"*/{DEFAULT_FILE}"))]
 
