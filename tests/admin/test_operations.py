@@ -15,6 +15,7 @@ from txraft import errors
 from txraft.admin import problems
 from txraft.admin.operations.operations import MAX_PAYLOAD_BYTES, Operations
 from txraft.admin.problems import KINDS, KINDS_BY_CODE, BadRequest, Kind, as_sentence, problem_of
+from txraft.core.change import Change
 from txraft.errors import ChangeFailed, ChangeRefused, ChangeUnderWay, NotLeader, SnapshotRefused, Stopped
 from txraft.interfaces import REFUSED
 from txraft.node import RaftNode
@@ -238,6 +239,26 @@ def test_a_dry_run_says_that_too_many_members_are_silent():
     cluster.run(0.4)
     after = outcome(cluster, leader.change(remove=[others[1]], dry_run=True))
     assert after["refusal"].startswith(f"{others[0]}: not answering, so the new voters would have no majority")
+
+
+def test_a_dry_run_counts_a_voter_that_is_down_like_the_verdict():
+    cluster, leader = started(size=3, passive=2)
+    down = next(server_id for server_id in ("s1", "s2") if server_id != leader.node.settings.server_id)
+    cluster.crash(down)
+    cluster.run(1)
+    assert leader.cluster_health()["verdict"]["failures_survived"] == 0
+    for change, after in [
+        ({"remove": [down]}, 0),
+        ({"replace": {down: "s4"}}, 1),
+        ({"add": ["s4", "s5"]}, 1),
+        ({"add": ["s4", "s9"]}, 0),
+        ({"add": ["s8", "s9"]}, 0),
+    ]:
+        plan = outcome(cluster, leader.change(**change, dry_run=True))
+        assert (plan["before"]["failures_survived"], plan["after"]["failures_survived"]) == (0, after), change
+        assert not any("would survive" in note for note in plan["notes"])
+    planned = leader.node.change_membership(Change(removed=(down,)), dry_run=True)
+    assert outcome(cluster, planned.addCallback(lambda plan: plan.before.failures_survived)) == 0
 
 
 def test_only_the_leader_does_a_dry_run():

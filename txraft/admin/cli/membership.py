@@ -17,7 +17,6 @@ from txraft.admin.cli.connection import server_id
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer
-from txraft.core.quorum import majority_size
 from txraft.errors import TxraftError
 from txraft.net.addresses import format_address, parse_address
 
@@ -206,7 +205,7 @@ async def plan_transfer(client: AdminClient, screen: Screen, target: str) -> int
         if refusal is None and target_id != leader_id:
             refusal = _why_would_step_down(members, target_id, await client.status())
     answer = {"leader_id": leader_id, "target": target_id, "lag": lag, "refusal": refusal}
-    screen.answer(answer, _transfer_lines(answer, members))
+    screen.answer(answer, _transfer_lines(answer))
     return 0 if refusal is None else 1
 
 
@@ -235,13 +234,12 @@ def _why_would_step_down(members: Sequence[Answer], target_id: str, status: Answ
     return None
 
 
-def _transfer_lines(answer: Answer, members: Sequence[Answer]) -> list[str]:
-    voters = sum(member["role"] == "voter" for member in members)
+def _transfer_lines(answer: Answer) -> list[str]:
     if answer["leader_id"] == answer["target"]:
         return [tables.printable(f"{answer['target']} is already the leader: nothing would change.")]
     lines = [
         f"The leadership would go from {answer['leader_id'] or '(no leader)'} to {answer['target']}.",
-        f"The members would not change: {voters} voters survive {tables.failures(voters - majority_size(voters))}.",
+        "The members would not change.",
     ]
     if answer["lag"]:
         lines.append(f"{answer['target']} lacks {answer['lag']:,} entries, and would catch up first.")

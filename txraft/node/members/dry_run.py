@@ -2,6 +2,8 @@
 
 from __future__ import annotations
 
+from collections.abc import Iterable
+
 import attrs
 
 from txraft.core.change import Change, ChangeRefused
@@ -16,7 +18,8 @@ class Constitution:
     A cluster's voters and learners, with the resulting quorum and fault tolerance.
 
     :ivar quorum: how many voters are needed to commit an entry.
-    :ivar failures_survived: how many voters may fail without stopping the cluster.
+    :ivar failures_survived: how many more voters may fail without stopping the cluster, besides those that are down.
+        It is also 0 if no quorum is left.
     """
 
     voters: tuple[str, ...]
@@ -49,13 +52,13 @@ def plan_change(leader: Leader, change: Change) -> ChangePlan:
     """Dry run: return what `leader` would do with `change` now. Nothing is changed."""
     membership = leader.raft.membership
     why = ""
-    before = constitution(membership.voters, membership.learners)
+    before = constitution(membership.voters, membership.learners, leader.silent_voters)
     try:
         step = leader.reconfiguration.first_step(change)
     except ChangeRefused as error:
         step = None
         why = str(error)
-    after = before if step is None else constitution(step.wanted_voters, step.wanted_learners)
+    after = before if step is None else constitution(step.wanted_voters, step.wanted_learners, leader.silent_voters)
     wanted = {server_id: server_id for server_id in (*change.voters, *change.learners)} | dict(change.addresses)
     unproven = {
         server_id: address
@@ -86,7 +89,7 @@ def already_so(membership: Membership, change: Change) -> list[str]:
     ]
 
 
-def constitution(voters: tuple[str, ...], learners: tuple[str, ...]) -> Constitution:
-    """Return the `Constitution` for these members: the quorum size, and how many voters may fail."""
+def constitution(voters: tuple[str, ...], learners: tuple[str, ...], failed: Iterable[str]) -> Constitution:
+    """Return the `Constitution` for these members, if the servers in `failed` don't work."""
     quorum = majority_size(len(voters))
-    return Constitution(voters, learners, quorum, len(voters) - quorum)
+    return Constitution(voters, learners, quorum, max(len({*voters} - {*failed}) - quorum, 0))
