@@ -8,6 +8,7 @@ import os
 import pathlib
 import shutil
 import subprocess
+import time
 import urllib.error
 import urllib.request
 from collections.abc import Iterator, Sequence
@@ -130,6 +131,46 @@ class Browser(webdriver.Chrome):
         except AssertionError as error:
             raise AssertionError(f"{error}, but {self.text(selector)!r}") from None
 
+    def press(self, selector: str, *gaps_s: float, touch: bool = False) -> None:
+        """Click or tap an element, and after each gap the same point, whatever is there by then."""
+        script = """
+            arguments[0].scrollIntoView({block: "nearest"});
+            const {x, y, width, height} = arguments[0].getBoundingClientRect();
+            return {x: x + width / 2, y: y + height / 2};
+        """
+        point = self.execute_script(script, self.find(selector))
+        if touch:
+            events = [{"type": "touchStart", "touchPoints": [point]}, {"type": "touchEnd", "touchPoints": []}]
+        else:
+            click = {**point, "button": "left", "clickCount": 1}
+            events = [{"type": "mouseMoved", **point}, {"type": "mousePressed", **click}]
+            events.append({"type": "mouseReleased", **click})
+        self._play("Touch" if touch else "Mouse", [(gap_s, events) for gap_s in (0, *gaps_s)])
+
+    def hold(self, key: str) -> None:
+        """Hold "Enter" or " " down. It starts to repeat after more than a second, as on a keyboard that is set so."""
+        text = {"Enter": "\r", " ": " "}[key]
+        down = {"type": "keyDown", "key": key, "text": text, "windowsVirtualKeyCode": ord(text)}
+        repeats = [(gap_s, [{**down, "autoRepeat": True}]) for gap_s in (1.2, *[0.03] * 10)]
+        self._play("Key", [(0, [down]), *repeats, (0, [{**down, "type": "keyUp"}])])
+
+    def _play(self, device: str, steps: Sequence[tuple[float, list[dict[str, Any]]]]) -> None:
+        """Send input events after their gaps. Each has its planned time, so that a busy host doesn't widen a gap."""
+        planned = time.time()
+        for gap_s, events in steps:
+            planned += gap_s
+            time.sleep(max(planned - time.time(), 0))
+            for event in events:
+                self.execute_cdp_cmd(f"Input.dispatch{device}Event", {**event, "timestamp": planned})
+
+    def wait_for_button(self, selector: str) -> None:
+        """Wait until a button accepts another press."""
+        wait_until(lambda: not self.find(selector).get_attribute("aria-disabled"), f"{selector} is ready")
+
+    def has_focus(self, selector: str) -> bool:
+        script = "return document.activeElement.matches(arguments[0]) && document.activeElement.checkVisibility()"
+        return self.execute_script(script, selector)
+
     def errors(self) -> list[str]:
         """Return the errors of scripts and of the security policy since the last call."""
         logged = self.get_log("browser")
@@ -138,6 +179,7 @@ class Browser(webdriver.Chrome):
     def emulate(self, width: int, scheme: str = "light", height: int = 800, scale: int = 1) -> None:
         metrics = {"width": width, "height": height, "deviceScaleFactor": scale, "mobile": width < 500}
         self.execute_cdp_cmd("Emulation.setDeviceMetricsOverride", metrics)
+        self.execute_cdp_cmd("Emulation.setTouchEmulationEnabled", {"enabled": metrics["mobile"]})
         self.execute_cdp_cmd(
             "Emulation.setEmulatedMedia", {"features": [{"name": "prefers-color-scheme", "value": scheme}]}
         )

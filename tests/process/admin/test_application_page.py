@@ -85,9 +85,8 @@ def run(browser, method, **texts):
     for name, text in texts.items():
         field = browser.find(control(method, name))
         field.send_keys(*(() if field.tag_name == "select" else (Keys.CONTROL, "a", Keys.NULL, Keys.DELETE)), text)
-    button = browser.find(f"{row(method)} .primary")
-    wait_until(lambda: not button.get_attribute("aria-disabled"), "the last call has ended")
-    button.send_keys(Keys.ENTER)
+    browser.wait_for_button(f"{row(method)} .primary")
+    browser.find(f"{row(method)} .primary").send_keys(Keys.ENTER)
 
 
 def assert_is_sound(browser):
@@ -167,9 +166,8 @@ def test_the_page_follows_a_watch_a_lost_server_and_a_token_for_monitoring(tmp_p
     browser.shows(f"{row('balance')} .json", "5")
     browser.find(f"{row('balance')} .watch").click()
     browser.shows(f"{row('balance')} .outcome", "Watching")
-    button = browser.find(f"{row('deposit')} .primary")
-    wait_until(lambda: not button.get_attribute("aria-disabled"), "the last call has ended")
-    ActionChains(browser).double_click(button).perform()
+    browser.wait_for_button(f"{row('deposit')} .primary")
+    ActionChains(browser).double_click(browser.find(f"{row('deposit')} .primary")).perform()
     browser.shows(f"{row('balance')} .json", "10")
 
     server.kill()

@@ -95,6 +95,7 @@ def test_on_the_dashboard_a_monitor_sees_no_error_and_an_operator_retries_all(tm
         assert (SCRIPT in browser.text("#failed"), "Retry" in browser.text("#failed button")) == (name == "admin",) * 2
     for _ in range(2):
         assert cluster.jobs.overview()[0].failed == 51
+        browser.wait_for_button("#failed .buttons button:nth-child(2)")
         browser.find("#failed .buttons button:nth-child(2)").click()
     browser.shows("#failed", "Queued again: 51 jobs.")
     assert (cluster.jobs.overview()[0].waiting, browser.errors()) == (51, [])
@@ -127,7 +128,7 @@ def test_the_dashboard_shows_the_parts_and_keeps_text_as_text(tmp_path, stack):
     browser.find("#queues button").click()
     browser.shows("#failed .error", f"error {SCRIPT}")
     browser.find("#failed li button").click()
-    browser.shows("#failed li button", "Queued again")
+    browser.shows("#failed li", "Queued again")
     browser.shows("#queues td", "2 (all due)")
     assert browser.execute_script("return document.querySelectorAll('main img, .part code, #failed img').length") == 0
     browser.emulate(360)

@@ -1,7 +1,7 @@
 // The page "Application": the machine's class, and the choice between its methods, its state and its tables.
 // The URL fragment selects the view, so the browser's Back button and bookmarks work.
 
-import { ask, byId, duration, make, number, urlOf, write } from "./common.js";
+import { ask, byId, duration, isOperator, make, noAnswer, number, pause, showOthers, urlOf, write } from "./common.js";
 import { showDoc } from "./forms.js";
 import { showMethods } from "./methods.js";
 import { showState } from "./state.js";
@@ -47,7 +47,8 @@ function aboutPlugin() {
 
 /** Show the machine's own metrics from /metrics. A plugin has no method counts, but it may have these. */
 async function showFigures() {
-  const text = await (await fetch(urlOf("/metrics"), { signal: AbortSignal.timeout(RETRY_MS) })).text();
+  const request = fetch(urlOf("/metrics"), { signal: AbortSignal.timeout(RETRY_MS) });
+  const text = await request.then((response) => response.text()).catch(noAnswer);
   const figures = [...text.matchAll(/^txraft_(?:machine|plugin)_(\w+) (\S+)$/gm)].map(([, name, value]) => {
     const shown = Number.isInteger(+value) ? number(+value) : value;
     return make("div", {}, make("dt", {}, name.replaceAll("_", " ")), make("dd", {}, shown));
@@ -58,18 +59,19 @@ async function showFigures() {
   }
 }
 
+/** Return what keeps this page from working; empty if nothing does. */
+function obstacle() {
+  if (lost) return `${lost.message} What you see below is out of date.`;
+  if (health.verdict.state === "unavailable") return health.verdict.summary;
+  return asked.refusal ? `This server can't call methods or show the state now. ${asked.refusal.message}` : "";
+}
+
 function showNotice() {
-  const { refusal } = asked, isForbidden = refusal?.problem?.code === "forbidden";
-  let text = "";
-  if (lost) {
-    text = `${lost.problem ? lost.message : "The server doesn't answer."} What you see below is out of date.`;
-  } else if (isForbidden) {
-    text = `You see names and counts only. Forms and the state are for operators: ${refusal.problem.message}.`;
-  } else if (refusal) {
-    text = `This server can't call methods or show the state now. ${refusal.problem ? refusal.message : ""}`;
-  }
-  byId("notice").dataset.state = lost || !isForbidden ? "warning" : "";
-  if (byId("notice").textContent !== text) byId("notice").textContent = text;
+  const limited = "You see names and counts only. Forms and the state need an operator's token or certificate.";
+  const warning = obstacle();
+  byId("notice").dataset.state = warning && "warning";
+  write(byId("notice"), warning || (isOperator || !counts.length ? "" : limited));
+  showOthers(health, lost, "application");
   byId("groups").classList.toggle("out-of-date", Boolean(lost));
 }
 
@@ -85,7 +87,7 @@ async function describe() {
   if (asked !== mine) return;
   asked.refusal = answer instanceof Error ? answer : null;
   if (asked.refusal) {
-    if (answer.problem?.code !== "forbidden") asked.retryAt = Date.now() + RETRY_MS;
+    asked.retryAt = Date.now() + RETRY_MS;
   } else {
     const isFirst = !about;
     about = answer;
@@ -100,7 +102,7 @@ function show() {
   if (!health) return;
   showAbout();
   // Wait for the description, or rows without forms would be shown briefly.
-  if (!about && !asked.refusal) return;
+  if (isOperator && !about && !asked.refusal) return;
   showMethods(counts, about);
   byId("views").hidden = !about;
   if (!about) byId("methods-view").hidden = !counts.length;
@@ -124,12 +126,12 @@ addEventListener("hashchange", showView);
 for (;;) {
   try {
     [health, { methods: counts }] = await Promise.all([ask("/v1/health"), ask("/v1/counts")]);
-    if (counts.length) describe().catch(reportError);
-    else await showFigures();
+    if (!counts.length) await showFigures();
+    else if (isOperator) describe().catch(reportError);
     lost = null;
   } catch (error) {
     lost = error;
   }
   show();
-  await new Promise((resume) => setTimeout(resume, document.hidden || !counts.length ? RETRY_MS : PAUSE_MS));
+  await pause(document.hidden || !counts.length ? RETRY_MS : PAUSE_MS);
 }

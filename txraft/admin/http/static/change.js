@@ -1,6 +1,7 @@
 // The dialog that changes the cluster. It shows a dry run first, and changes nothing until the user agrees to that.
 
 import { ask, byId, count, element, pageOf, sentence, write } from "./common.js";
+import { act } from "./presses.js";
 
 // Each gets `server`, the member whose button was pressed, and `address` and `learner` from the form.
 const CHANGES = {
@@ -42,7 +43,7 @@ let current = null;
 /** Open the dialog for the change `kind` of `server`. `health` is the last answer of /v1/health. */
 export function openChange(kind, server, health) {
   if (!Object.hasOwn(CHANGES, kind)) return;
-  current = { change: CHANGES[kind], server, health, agreed: null };
+  current = { change: CHANGES[kind], server, health, agreed: null, isSent: false };
   dialog.querySelector("form").reset();
   write(byId("change-title"), current.change.title(current));
   const leads = health.leader_id === health.server_id;
@@ -53,14 +54,13 @@ export function openChange(kind, server, health) {
   dialog.showModal();
   (needsAddress ? address : cancel).focus();
   if (!leads) showLeader(kind, health);
-  else if (!needsAddress) dryRun();
+  else if (!needsAddress) act(go, dryRun);
 }
 
 /** Show `content`, and offer the button `next`; null for none. */
 function show(content, next, dismiss = "Cancel") {
   plan.replaceChildren(...content);
   go.hidden = next === null;
-  go.disabled = false;
   write(go, next ?? "");
   write(cancel, dismiss);
 }
@@ -89,19 +89,18 @@ function showLeader(kind, health) {
 async function dryRun() {
   const mine = current;
   const values = { server: mine.server, address: address.value.trim(), learner: learner.checked };
-  go.disabled = true;
   let content, isPossible;
   try {
     [content, isPossible] = mine.change.plan
       ? describePlan(await ask("/v1/members/plan", mine.change.plan(values)))
       : [describeTransfer(mine), true];
   } catch (error) {
-    [content, isPossible] = [[notice(error.problem ? error.message : "This server doesn't answer.", "down")], false];
+    [content, isPossible] = [[notice(error.message, "down")], false];
   }
   if (mine !== current) return;
   mine.agreed = isPossible ? values : null;
   show(content, isPossible ? mine.change.verb : fields.hidden ? null : "Dry run");
-  // Move the focus, so that the key press that requested the dry run can't also confirm the change.
+  // The default answer is no.
   if (isPossible) cancel.focus();
 }
 
@@ -143,7 +142,7 @@ function comparison(rows) {
 
 async function carryOut() {
   const mine = current;
-  fields.hidden = true;
+  mine.isSent = fields.hidden = true;
   show([element("p", "In progress. The change goes on if you close this.")], null, "Close");
   cancel.focus();
   let content;
@@ -151,15 +150,23 @@ async function carryOut() {
     const { notes, warnings = [] } = await ask(...mine.change.request(mine.agreed));
     content = ["Done.", ...notes, ...warnings.map(warning)].map((text) => element("p", text));
   } catch (error) {
-    const unknown = "This server doesn't answer. The change may still happen: look at the servers first.";
-    content = [notice(error.problem ? error.message : unknown, "down")];
+    const unknown = error.problem ? "" : " The change may still happen: look at the servers first.";
+    content = [notice(error.message + unknown, "down")];
   }
   if (mine === current) show(content, null, "Close");
 }
 
 dialog.addEventListener("submit", (event) => {
   event.preventDefault();
-  if (!go.hidden) (current.agreed ? carryOut : dryRun)();
+  if (go.hidden) return;
+  if (current.agreed) carryOut();
+  else act(go, dryRun);
+});
+// The browser returns the focus to the button that opened the dialog, but a change makes that button disappear.
+dialog.addEventListener("close", () => {
+  if (!current.isSent) return;
+  const card = [...byId("servers").children].find((each) => each.dataset.key === current.server);
+  (current.change === CHANGES.transfer && card ? card : byId("servers-title")).focus();
 });
 fields.addEventListener("input", () => {
   current = { ...current, agreed: null };

@@ -3,19 +3,25 @@
 
 export const byId = (id) => document.getElementById(id);
 
+/** False with the monitoring token, which can't change anything or see user data. The server marks the page. */
+export const isOperator = !("monitoring" in document.body.dataset);
+
 /**
  * Return the URL of a path on this server, including any prefix that a proxy has added.
  * It is built from the origin, which has no credentials, because fetch rejects a URL that contains them.
  */
 export const urlOf = (path) => location.origin + location.pathname.replace(/\/[^/]*$/, "") + path;
 
-/** GET `path`, or POST `body`, and return the JSON. A thrown Error's `problem` is the server's error, if any. */
+/**
+ * GET `path`, or POST `body`, and return the JSON.
+ * A thrown Error has a `message` for the user. Its `problem` is the server's error, and is missing without an answer.
+ */
 export async function ask(path, body, signal) {
   const options = body
     ? { method: "POST", headers: { "Content-Type": "application/json" }, body: JSON.stringify(body), signal }
     : { signal: AbortSignal.timeout(2000) };
-  const response = await fetch(urlOf(path), options);
-  const answer = await response.json();
+  const response = await fetch(urlOf(path), options).catch(noAnswer);
+  const answer = await response.json().catch(noAnswer);
   if (!response.ok) {
     const { message, advice } = answer.error;
     throw Object.assign(new Error(`${sentence(message)} ${advice}`.trim()), { problem: answer.error });
@@ -23,9 +29,26 @@ export async function ask(path, body, signal) {
   return answer;
 }
 
+/** Replace the browser's error for a failed request, such as "Failed to fetch". */
+export function noAnswer(cause) {
+  throw new Error("The server doesn't answer.", { cause });
+}
+
+export const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));
+
 /** Return the address of another server's dashboard, or null if `address` isn't host:port. */
 export function pageOf(address) {
   return /^([\w.-]+|\[[\da-f:.]+\]):\d+$/i.test(address ?? "") ? `${location.protocol}//${address}/` : null;
+}
+
+/** Link to `page` on the other members, if this server is lost or isn't a member. `health` is its last answer, if any. */
+export function showOthers(health, isLost, page = "") {
+  const others = health?.servers.filter((each) => each.server_id !== health.server_id && pageOf(each.admin_address)) ?? [];
+  byId("others").hidden = !others.length || !(isLost || health.verdict.failures_survived === null);
+  showList(byId("other-links"), others, "other", (each) => each.server_id, (link, each) => {
+    link.href = pageOf(each.admin_address) + page;
+    write(link, each.server_id);
+  });
 }
 
 export function element(tag, text = "", properties = {}) {

@@ -2,7 +2,9 @@
 
 import { openChange } from "./change.js";
 import { showCharts } from "./charts.js";
-import { ask, byId, capital, clock, duration, element, number, pageOf, showList, write } from "./common.js";
+import {
+  ask, byId, capital, clock, duration, element, isOperator, number, pageOf, pause, showList, showOthers, write,
+} from "./common.js";
 import { markJobsStale, showJobs } from "./jobs.js";
 
 const HEALTH_MS = 400;
@@ -28,8 +30,10 @@ function showHealth() {
   });
   showQuorum(verdict.failures_survived === null ? [] : servers.filter(isVoter), verdict.failures_survived);
   showList(byId("servers"), servers, "server", (server) => server.server_id, showServer);
-  byId("add").hidden = verdict.failures_survived === null || !health.leader_id;
+  byId("add").hidden = !offersChanges();
 }
+
+const offersChanges = () => isOperator && health.leader_id && health.verdict.failures_survived !== null;
 
 function activeOf({ name, version, fingerprint }, servers) {
   if (!version && !fingerprint) return name && `State machine: ${name}`;
@@ -71,7 +75,7 @@ function showState(state, word, outlook) {
   write(byId("outlook"), outlook);
   document.title = `${word} · ${health?.server_id ?? location.host} · txraft`;
   byId("details").classList.toggle("stale", isLost);
-  byId("others").hidden = !isLost || !byId("others").childElementCount;
+  showOthers(health, isLost);
   byId("problems").hidden = isLost;
 }
 
@@ -107,7 +111,7 @@ function showServer(card, server) {
     remove: health.servers.length > 1,
   };
   for (const button of card.querySelectorAll("button")) {
-    button.hidden = !offered[button.dataset.change] || !health.leader_id;
+    button.hidden = !offered[button.dataset.change] || !offersChanges();
     button.setAttribute("aria-label", `${button.textContent}: ${server.server_id}`);
   }
 }
@@ -130,12 +134,6 @@ function showLost(error) {
   byId("quorum").hidden = true;
 }
 
-function showOthers() {
-  const others = health.servers.filter((server) => server.server_id !== health.server_id && pageOf(server.admin_address));
-  const links = others.map((server) => element("a", server.server_id, { href: pageOf(server.admin_address), rel: "noreferrer" }));
-  byId("others").replaceChildren("The cluster may still work. Ask another server:", ...links);
-}
-
 function showEvents() {
   const showsAll = byId("more").getAttribute("aria-expanded") === "true";
   const shown = events.toReversed().slice(0, showsAll ? undefined : FEW_EVENTS);
@@ -152,7 +150,7 @@ function showEvents() {
 // A follower's dashboard sends the user to the leader's, with the requested change in the URL.
 function continueChange() {
   const wanted = new URLSearchParams(location.hash.slice(1));
-  if (!wanted.has("change")) return;
+  if (!wanted.has("change") || !isOperator) return;
   history.replaceState(null, "", location.pathname);
   const isMember = health.servers.some((server) => server.server_id === wanted.get("server"));
   if (isMember || wanted.get("change") === "add") openChange(wanted.get("change"), wanted.get("server"), health);
@@ -162,7 +160,7 @@ function continueChange() {
 async function repeat(path, pauseMs, show, failed) {
   while ((await ask(path).then(show, failed).catch(reportError)) !== false) {
     // Keep polling in a hidden tab, though less often, because its title shows the verdict.
-    await new Promise((resume) => setTimeout(resume, document.hidden ? 5 * pauseMs : pauseMs));
+    await pause(document.hidden ? 5 * pauseMs : pauseMs);
   }
 }
 
@@ -178,7 +176,6 @@ byId("more").addEventListener("click", ({ target }) => {
 repeat("/v1/health", HEALTH_MS, (answer) => {
   [health, answeredAt] = [answer, Date.now()];
   showHealth();
-  showOthers();
   continueChange();
 }, showLost);
 

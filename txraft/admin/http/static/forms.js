@@ -1,13 +1,14 @@
 // The form of one method. It sends the typed arguments as strings, and receives the result as a JSON string.
 // That way, only the server converts values, and JavaScript never rounds a large integer.
 
-import { ask, element, fromTemplate, make, write } from "./common.js";
+import { ask, element, fromTemplate, make, pause, write } from "./common.js";
 import { showJson } from "./json.js";
+import { act } from "./presses.js";
 
 const PARAMETER = /^:param (\w+): *(.*(?:\n +.*)*)\n?/gm;
 const EXAMPLES = { date: "`2030-01-31`", time: "`17:30`", datetime: "`2030-01-31T17:30Z`", timedelta: "`90` or `5m`" };
 
-/** Only one query is watched at a time, since a browser has only six connections to a server. */
+/** The `Call` that is being watched. There is at most one, since a browser has only six connections to a server. */
 let watching = null;
 let fieldCount = 0;
 
@@ -30,18 +31,25 @@ export function formOf(method, definitions) {
   const form = fromTemplate("form"), part = (name) => form.querySelector(`.${name}`);
   const notes = new Map([...method.doc.matchAll(PARAMETER)].map(([, name, text]) => [name, text]));
   const fields = method.parameters.map((each) => new Field(each, definitions, notes.get(each.name)));
-  const call = new Call(method, fields, part("outcome")), isCommand = method.kind === "command";
+  const call = new Call(method, fields, part("outcome"), part("watch")), isCommand = method.kind === "command";
   form.ariaLabel = method.name;
   showDoc(part("doc"), method.doc.replace(PARAMETER, ""));
   part("fields").append(...fields.map((field) => field.element));
   part("primary").textContent = `Run ${method.kind}`;
   part("effect").append("Returns ", make("code", {}, method.result_type), ". ");
   part("effect").append(isCommand ? "It changes the real state, on all servers." : "It changes nothing.");
+  part("primary").toggleAttribute("data-repeatable", !isCommand);
   part("watch").hidden = isCommand;
-  part("watch").addEventListener("click", () => call.toggleWatch(part("watch")));
+  part("watch").addEventListener("click", () => (watching === call ? call.stopWatching() : call.watch()));
+  form.addEventListener("input", () => {
+    if (watching !== call) return;
+    call.stopWatching();
+    call.show("", "No longer watched, because an argument has changed.");
+  });
   form.addEventListener("submit", (event) => {
     event.preventDefault();
-    call.run(part("primary"));
+    if (isCommand) act(part("primary"), () => call.run());
+    else call.run();
   });
   return form;
 }
@@ -143,62 +151,61 @@ function recordsIn(schema, definitions, found = new Set()) {
 // -- calls and their outcomes
 
 class Call {
-  constructor(method, fields, outcome) {
-    Object.assign(this, { method, fields, outcome });
+  constructor(method, fields, outcome, watchButton) {
+    Object.assign(this, { method, fields, outcome, watchButton, control: null, lastResult: "" });
   }
 
-  /** Reset the form's errors and result, and return the request built from its current values. */
+  /** Abandon the form's previous request, reset its errors and result, and return a request with its current values. */
   begin() {
     const request = { method: this.method.name, texts: Object.create(null), json_texts: Object.create(null) };
     for (const field of this.fields) {
       field.refuse("");
       if (field.place) request[field.place][field.name] = field.control.value;
     }
-    if (watching?.call === this) watching.stop();
+    if (watching === this) this.stopWatching();
+    this.control?.abort();
+    this.control = new AbortController();
     this.show("", "Waiting for the answer");
     return request;
   }
 
-  async run(button) {
-    // A double click must not run a command twice. `disabled` would take the keyboard's focus away.
-    if (button.ariaDisabled === "true") return;
-    button.ariaDisabled = "true";
-    const request = this.begin(), began = performance.now(), rest = pause(this.method.kind === "command" ? 400 : 0);
+  async run() {
+    const request = this.begin(), began = performance.now(), { signal } = this.control;
     try {
       // With an id, a command runs once even if the browser sends the request again after a broken connection.
-      const answer = await ask("/v1/call", { ...request, id: crypto.getRandomValues(new Uint32Array(4)).join("-") });
+      const answer = await ask("/v1/call", { ...request, id: crypto.getRandomValues(new Uint32Array(4)).join("-") }, signal);
       this.showResult(`Result at ${now()}, after ${Math.ceil(performance.now() - began)} ms`, answer.result_json);
     } catch (error) {
-      this.showError(error);
+      if (!signal.aborted) this.showError(error);
     }
-    await rest;
-    button.ariaDisabled = null;
   }
 
-  async toggleWatch(button) {
-    const wasMine = watching?.call === this;
-    watching?.stop();
-    if (wasMine) return;
-    const request = this.begin(), control = new AbortController(), { signal } = control;
-    const stop = () => {
-      [watching, button.textContent] = [null, "Watch"];
-      control.abort();
-      const title = this.outcome.querySelector(".verdict");
-      title.textContent = title.textContent.replace(/^Watching\. |^Waiting.*/, "No longer watched. ");
-    };
-    [watching, button.textContent] = [{ call: this, stop }, "Stop watching"];
+  async watch() {
+    watching?.stopWatching();
+    const request = this.begin(), { signal } = this.control;
+    [watching, this.watchButton.textContent, this.lastResult] = [this, "Stop watching", ""];
     try {
       // A new version of the class replaces the form.
-      for (let seen = ""; button.isConnected; ) {
+      for (let seen = ""; this.outcome.isConnected; ) {
         const answer = await ask("/v1/watch", { ...request, seen }, signal);
-        if (answer.result_json !== null) this.showResult(`Watching. Result at ${now()}`, answer.result_json);
+        if (answer.result_json !== null) {
+          this.lastResult = `Result at ${now()}`;
+          this.showResult(`Watching. ${this.lastResult}`, answer.result_json);
+        }
         seen = answer.digest;
         await pause(Math.max(answer.pause_ms, 200));
       }
     } catch (error) {
-      if (!signal.aborted) this.showError(error);
+      if (signal.aborted) return;
+      this.stopWatching();
+      this.showError(error);
     }
-    if (!signal.aborted) stop();
+  }
+
+  stopWatching() {
+    [watching, this.watchButton.textContent] = [null, "Watch"];
+    this.control.abort();
+    this.outcome.querySelector(".verdict").textContent = `No longer watched. ${this.lastResult}`;
   }
 
   show(state, title, ...details) {
@@ -228,7 +235,7 @@ class Call {
         "Repeat it only if it is safe to run twice, for example because it has an id.";
       this.show("warning", "Outcome unknown", text(advice));
     } else if (!problem) {
-      this.show("warning", "No answer", text("The server hasn't answered."));
+      this.show("warning", "No answer", text(error.message));
     } else {
       const title = problem.code === "outcome_unknown" ? "Outcome unknown" : "No result";
       this.show("warning", title, text(problem.message, "lines"), text(problem.advice, "quiet"));
@@ -237,4 +244,3 @@ class Call {
 }
 
 const now = () => new Date().toLocaleTimeString("en-GB");
-const pause = (ms) => new Promise((resume) => setTimeout(resume, ms));

@@ -1,9 +1,11 @@
 // The queues, locks, last runs and schedules of a machine that has such parts, and a dialog with a queue's failed jobs.
 // Names come from users, so they are shown verbatim: backticks don't mark code here.
 
-import { ask, byId, clock, count, duration, make, number } from "./common.js";
+import { ask, byId, clock, count, duration, isOperator, make, number, pause } from "./common.js";
+import { act } from "./presses.js";
 
 const PAGE = 50;
+const FOLLOW_MS = 1000;
 
 const name = (text) => text || "(default)";
 
@@ -147,8 +149,8 @@ function fill(table, rows) {
 const title = make("h2", { id: "failed-title" });
 const note = make("p", { className: "quiet", ariaLive: "polite" });
 const list = make("ol");
-const more = make("button", { type: "button", onclick: () => load(shown) }, "Show more");
-const all = make("button", { type: "button", onclick: () => retryAll(shown) });
+const more = make("button", { type: "button", onclick: () => act(more, () => load(shown)) }, "Show more");
+const all = make("button", { type: "button", onclick: () => act(all, () => retryAll(shown)) });
 const close = make("button", { type: "button", onclick: () => dialog.close() }, "Close");
 const dialog = make("dialog", { id: "failed" }, title, note, list, make("div", { className: "buttons" }, more, all, close));
 dialog.setAttribute("aria-labelledby", title.id);
@@ -156,11 +158,10 @@ document.body.append(dialog);
 
 // The queue of the open dialog. An answer that arrives for an earlier one is dropped.
 let shown = null;
-// The token for monitoring gets no payloads and errors, and may retry nothing.
-let isOperator = true;
 
 function openFailed(queue) {
-  shown = { part: queue.part, queue: queue.name, after: 0, isSure: false };
+  // `rows` has a `Row` for each job by id, in ascending order. `following` identifies the latest call of `follow`.
+  shown = { part: queue.part, queue: queue.name, after: 0, isSure: false, rows: new Map(), following: null };
   title.textContent = `Failed jobs: ${[queue.part, name(queue.name)].filter(Boolean).join(" › ")}`;
   list.replaceChildren();
   more.hidden = all.hidden = true;
@@ -176,69 +177,123 @@ function say(text, isBad = false) {
   note.dataset.state = isBad ? "warning" : "";
 }
 
+/** Hide a button. If it has the keyboard focus, `heir` gets the focus. */
+function withdraw(button, heir) {
+  if (document.activeElement === button) heir.focus();
+  button.hidden = true;
+}
+
+const listJobs = ({ part, queue }, state, after) =>
+  ask(`/v1/jobs/${state}?${new URLSearchParams({ part, queue, after, count: PAGE, payloads: isOperator })}`);
+
 async function load(place) {
-  const { part, queue, after } = place;
-  more.disabled = true;
   try {
-    const answer = await ask(`/v1/jobs/failed?${new URLSearchParams({ part, queue, after, count: PAGE, payloads: isOperator })}`);
+    const answer = await listJobs(place, "failed", place.after);
     if (place !== shown) return;
-    list.append(...answer.jobs.map((job) => makeJob(place, job)));
-    place.after = answer.jobs.at(-1)?.id ?? after;
-    more.hidden = !answer.is_cut;
-    all.hidden = !isOperator || list.children.length < 2;
-    if (!list.children.length) say("No job of this queue has failed.");
+    for (const job of answer.jobs) {
+      const row = new Row(place, job);
+      place.rows.set(job.id, row);
+      list.append(row.element);
+      place.after = job.id;
+    }
+    if (answer.is_cut) more.hidden = false;
+    else withdraw(more, close);
+    all.hidden = !isOperator || place.rows.size < 2;
+    if (!place.rows.size) say("No job of this queue has failed.");
     else say(isOperator ? "" : "Errors, payloads and retries need an operator's token or certificate.");
   } catch (error) {
-    if (isOperator && error.problem?.code === "forbidden") {
-      isOperator = false;
-      await load(place);
-    } else if (place === shown) say(error.message, true);
-  } finally {
-    more.disabled = false;
-  }
-}
-
-function makeJob(place, job) {
-  const facts = make("span", { className: "quiet" }, `${clock(job.time_s)}, after ${count(job.attempts, "attempt")}`);
-  const top = make("div", { className: "top" }, make("strong", {}, `Job ${job.id}`), facts);
-  if (!isOperator) return make("li", {}, top);
-  const button = make("button", { type: "button", onclick: () => retry(place, job, button) }, "Retry");
-  top.append(button);
-  return make("li", {}, top, make("pre", { className: "error" }, job.error), make("pre", {}, job.payload));
-}
-
-async function retry(place, job, button) {
-  button.disabled = true;
-  try {
-    const answer = await ask("/v1/jobs/retry", { part: place.part, ids: [job.id] });
-    button.textContent = answer.count ? "Queued again" : "Not queued";
-    const why = `Job ${job.id} was retried or dropped meanwhile, or another job has its key now.`;
-    if (place === shown) say(answer.count ? "" : why, !answer.count);
-  } catch (error) {
-    button.disabled = false;
     if (place === shown) say(error.message, true);
   }
 }
 
-// This also retries the failed jobs that aren't shown, so ask for confirmation first.
+/** A job in the dialog. `isRetried` is true from a retry until the job has ended. */
+class Row {
+  constructor(place, job) {
+    this.facts = make("span", { className: "quiet", ariaLive: "polite" });
+    this.error = make("pre", { className: "error" });
+    this.button = make("button", { type: "button", onclick: () => act(this.button, () => retryOne(place, this)) }, "Retry");
+    const top = make("div", { className: "top" }, make("strong", {}, `Job ${job.id}`), this.facts);
+    this.element = make("li", { tabIndex: -1 }, top);
+    if (isOperator) {
+      top.append(this.button);
+      this.element.append(this.error, make("pre", {}, job.payload));
+    }
+    this.showFailure(job, "Failed at");
+  }
+
+  showFailure(job, prefix) {
+    [this.job, this.isRetried] = [job, false];
+    this.facts.textContent = `${prefix} ${clock(job.time_s)}, after ${count(job.attempts, "attempt")}`;
+    this.error.textContent = job.error;
+    this.error.hidden = this.button.hidden = false;
+  }
+
+  /** Show the job's state after a retry. Both arguments are undefined if the job no longer exists. */
+  update(state, job) {
+    if (state === "failed") {
+      const isSame = job.time_s === this.job.time_s;
+      return this.showFailure(job, isSame ? "Not queued, because another job has its key. Failed at" : "Failed again at");
+    }
+    const waits = job?.attempt ? `Waiting for attempt ${job.attempt + 1} of ${job.attempts}` : "Queued again";
+    const text = { waiting: waits, running: "Running" }[state] ?? "Finished, or deleted";
+    if (this.facts.textContent !== text) this.facts.textContent = text;
+    [this.isRetried, this.error.hidden] = [Boolean(state), true];
+    withdraw(this.button, this.element);
+  }
+}
+
+/** Retry the jobs that the request fields `which` select, and follow their `rows`. Return whether that succeeded. */
+async function retry(place, which, rows) {
+  try {
+    const answer = await ask("/v1/jobs/retry", { part: place.part, ...which });
+    if (place !== shown) return false;
+    say(which.all ? `Queued again: ${count(answer.count, "job")}.` : "");
+    for (const row of rows) row.isRetried = true;
+    follow(place);
+    return true;
+  } catch (error) {
+    if (place === shown) say(error.message, true);
+    return false;
+  }
+}
+
+const retryOne = (place, row) => retry(place, { ids: [row.job.id] }, [row]);
+
 async function retryAll(place) {
   if (!place.isSure) {
     place.isSure = true;
     all.textContent = "Yes, run all of them again";
-    return;
+  } else if (await retry(place, { queue: place.queue, all: true }, place.rows.values())) withdraw(all, close);
+}
+
+/** Update the rows of the retried jobs until they have ended, the dialog is closed, or a later retry takes over. */
+async function follow(place) {
+  const mine = (place.following = {}), isCurrent = () => place === shown && dialog.open && place.following === mine;
+  const retried = () => [...place.rows.keys()].filter((id) => place.rows.get(id).isRetried);
+  for (let hasFailed = false; isCurrent() && retried().length; await pause(FOLLOW_MS)) {
+    try {
+      const ids = retried(), found = await findJobs(place, ids);
+      if (!isCurrent()) return;
+      for (const id of ids) place.rows.get(id).update(...(found.get(id) ?? []));
+      if (hasFailed) say("");
+      hasFailed = false;
+    } catch (error) {
+      hasFailed = true;
+      if (isCurrent()) say(`${error.message} What you see below is out of date.`, true);
+    }
   }
-  all.hidden = true;
-  try {
-    const answer = await ask("/v1/jobs/retry", { part: place.part, queue: place.queue, all: true });
-    if (place !== shown) return;
-    list.replaceChildren();
-    place.after = 0;
-    await load(place);
-    const left = list.children.length ? " These stay, since other jobs have their keys, or they have failed again." : "";
-    if (place === shown) say(`Queued again: ${count(answer.count, "job")}.${left}`);
-  } catch (error) {
-    if (place !== shown) return;
-    all.hidden = false;
-    say(error.message, true);
+}
+
+/** Return `[state, job]` by id, for those of the ascending `ids` that still exist. */
+async function findJobs(place, ids) {
+  const found = new Map();
+  // Look twice, because a job may move between two requests to a list that has been searched already.
+  for (const state of ["waiting", "running", "failed", "waiting", "running", "failed"]) {
+    for (let left = ids.filter((id) => !found.has(id)); left.length; ) {
+      const { jobs, is_cut } = await listJobs(place, state, left[0] - 1);
+      for (const job of jobs) found.set(job.id, [state, job]);
+      left = is_cut ? left.filter((id) => id > jobs.at(-1).id) : [];
+    }
   }
+  return found;
 }
