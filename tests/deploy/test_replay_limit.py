@@ -123,7 +123,7 @@ def test_it_waits_for_other_children_and_then_asks_an_idle_cluster_for_a_check(m
 
 
 def test_with_rare_checks_it_is_written_just_before_one(monkeypatch):
-    world = working_world(size=1)
+    world = working_world(size=1, check_percent=2)
     monkeypatch.setattr(checks.Checks, "cost_s", lambda _, findings: 0.6)
     work(world, 15)
     world.wait(lambda: with_extras(world))

@@ -413,13 +413,14 @@ class Config:
         "How long the state machine may apply commands before the server does other work, such as heartbeats. Lower it "
         "if heartbeats are late under heavy load.",
     )
-    check_percent: int = key(
+    check_percent: int | None = key(
         whole(0, 50),
-        "2",
-        "The percentage of a server's time that comparing replicas may take. Raise it to compare a large state more "
-        "often. For a plugin without digests, each percent allows 50 kB a second of timed snapshots. With 0, there are "
-        "no automatic checks, and replicas are compared only by `raftctl check` and in deployments. The leader's value "
-        "applies.",
+        None,
+        "The percentage of a server's time that comparing replicas may take. If it isn't set, that is 2, and up to 10 "
+        "while commands keep the server busy, because a timed snapshot waits for a check. Raise it to compare a large "
+        "state more often. For a plugin without digests, each percent allows 50 kB a second of timed snapshots. With "
+        "0, there are no automatic checks, and replicas are compared only by `raftctl check` and in deployments. The "
+        "leader's value applies.",
     )
     accept_changed_code: str | None = key(
         FINGERPRINT,

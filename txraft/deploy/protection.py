@@ -34,6 +34,7 @@ from txraft.node.reason import Reason
 from txraft.node.requests.proposals import Proposals
 from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.policy import Obstacle
+from txraft.node.snapshots.replay_limit import ReplayLimit
 from txraft.node.upgrades import Upgrades
 from txraft.seams import ILogStore, Snapshot
 from txraft.sessions.active_code import Activate
@@ -57,6 +58,7 @@ class Protection(Extension):
         state: TrackedState,
         store: ILogStore,
         snapshots: SnapshotKeeper,
+        replay_limit: ReplayLimit,
         proposals: Proposals,
         upgrades: Upgrades,
         forker: IForker | None,
@@ -67,11 +69,12 @@ class Protection(Extension):
         self._verification = state.verification
         self._replay = state.verification.replay
         self._proposals = proposals
+        self._taker = snapshots.taker
         self.deployments = deployments
         self.replicas = replicas = deployments.replicas
         self.verifier = deployments.verifier
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
-        self._gate = TimedSnapshotGate(server, state, deployments)
+        self._gate = TimedSnapshotGate(server, state, snapshots.taker, replay_limit, upgrades, deployments)
         self.reporter = Reporter(server, state, deployments)
         self.migrations = Migrations(server, state, snapshots, upgrades, forker)
         self.may_convert_state = self.migrations.switching is not None
@@ -96,6 +99,7 @@ class Protection(Extension):
         self.replicas.tick(raft)
         if (facts := self.deployments.tick(raft)) is not None:
             self.reporter.announce(raft, facts)
+        self._gate.announce_if_due(raft)
         if self._replay.probation is not None:
             self._gate.tick(raft, self._replay.probation)
         if (switching := self.migrations.switching) is not None:
@@ -116,7 +120,7 @@ class Protection(Extension):
         is_check = run.kind is _CHECK
         if is_check:
             self.replicas.applied(raft, run)
-            self._gate.applied(raft)
+            self._gate.applied(raft, run)
             self._state.extras.check_variables()
         elif not self._verification.is_confirmed:
             self._proposals.end("this server is on standby during a deployment", kept_index=0)
@@ -128,7 +132,8 @@ class Protection(Extension):
         ends_replay = self._replay.is_starting and run.term == raft.term
         if is_check or ends_replay or self.deployments.has_trust_changed:
             self.deployments.evaluate(raft)
-            return self.holds_state()
+            # A timed snapshot may have started at this entry, and may still be reading the live state.
+            return self.holds_state() or self._taker.holds_state
         # An evaluation takes longer than most commands, so do it once per slice of entries.
         self.needs_after_slice = True
         return False
@@ -199,7 +204,7 @@ class Protection(Extension):
             rows.UNCHECKED_REBUILD: lambda _: verification.has_unchecked_rebuild,
             rows.REBUILD_IN_ROLLOUT: lambda raft: verification.has_unchecked_rebuild and deployments.is_rolling(raft),
             rows.PEER_NOT_SERVING: timed.awaits_peer,
-            rows.NO_CHECKS: lambda _: state.has_users_code and not server.settings.check_percent,
+            rows.NO_CHECKS: lambda _: state.has_users_code and server.settings.check_percent == 0,
             rows.LACKS_DIGESTS: lambda _: timed.is_on,
             rows.NEEDS_NO_TIMED_CHECKS: lambda _: not timed.is_on,
             rows.PROBATION: lambda _: self._replay.probation is not None,

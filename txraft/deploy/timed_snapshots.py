@@ -1,12 +1,20 @@
 """
 Delays the timed snapshots of `max_replay_time` until they can't make a wrong state permanent: the probation must have
 ended, and a check must agree with the state. See `node.snapshots.replay_limit`.
+
+Regular checks are 50 digests apart by default, so a busy server would replay for that long. Unless `check_percent` is
+set, the leader therefore appends an `Announcement` once the commands have taken ten digests. Each server takes its
+snapshot at that entry, and one *early* check then confirms them all. A follower never starts early on its own: it
+doesn't know the leader's settings, and its snapshot would become outdated while it waits for a regular check.
 """
 
 from __future__ import annotations
 
 import math
 
+from txraft.core.leader import Leader
+from txraft.core.levels import Feature
+from txraft.core.log import EntryRun
 from txraft.core.raft import Raft
 from txraft.deploy.deployments import Deployments
 from txraft.deploy.replicas.checks import DELAY_S
@@ -15,6 +23,9 @@ from txraft.deploy.rules import peer_codes
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verification import Probation
 from txraft.node.local_server import LocalServer
+from txraft.node.snapshots.replay_limit import ReplayLimit
+from txraft.node.snapshots.taking import SnapshotTaker
+from txraft.node.upgrades import Upgrades
 
 LEAD_SHARE = 0.1
 """
@@ -22,12 +33,31 @@ A timed snapshot starts only in this final fraction of the interval between two 
 become outdated while it waits for the next check to agree with it.
 """
 
+JOINING_SHARE = 0.5
+"""
+At an announcement, a server takes a snapshot if its replay has reached this fraction of the usual limit. Otherwise, a
+follower that is slightly faster than the leader would skip every second early check.
+"""
+
 
 class TimedSnapshotGate:
     """Passes `Verification` what the log, the clock and the peers show, and requests the checks that are needed."""
 
-    def __init__(self, server: LocalServer, state: TrackedState, deployments: Deployments) -> None:
+    def __init__(
+        self,
+        server: LocalServer,
+        state: TrackedState,
+        taker: SnapshotTaker,
+        replay_limit: ReplayLimit,
+        upgrades: Upgrades,
+        deployments: Deployments,
+    ) -> None:
         self._server = server
+        self._taker = taker
+        self._replay_limit = replay_limit
+        self._upgrades = upgrades
+        self._announced_s = 0.0
+        """The part of the replay time that the last announcement covered, until a snapshot has saved that part."""
         self._state = state
         self._verification = state.verification
         self._table = state.sessions.comparisons
@@ -61,8 +91,28 @@ class TimedSnapshotGate:
         term, index = self._first_command(raft)
         return term < raft.term or (term, index) <= self._verification.replay.last_entry
 
-    def applied(self, raft: Raft) -> None:
-        """Record whether the last check has agreed with this state. Call this after each CHECK entry."""
+    def announce_if_due(self, raft: Raft) -> None:
+        """As the leader, announce an early check if the replay is long and no check is near. Call this in each tick."""
+        if self._taker.replay_s < self._announced_s:
+            self._announced_s = 0.0
+        # Count only the newer commands, or a leader that can't take snapshots would keep announcing under any load.
+        replay_s = self._taker.replay_s - self._announced_s
+        if replay_s <= self._taker.limit_s or not isinstance(raft.role, Leader) or self.is_check_near():
+            return
+        if replay_s > self._taker.due_s() and self._upgrades.all_know(Feature.ANNOUNCED_CHECKS):
+            self._replicas.checks.announce_if_due(raft.role, self._replicas.findings, replay_s)
+
+    def applied(self, raft: Raft, run: EntryRun) -> None:
+        """Start a snapshot at an announcement, and record any agreement. Call this after each run of CHECK entries."""
+        checks = self._replicas.checks
+        checks.applied(run)
+        if checks.announced_index >= run.first_index:
+            self._announced_s = self._taker.replay_s
+            self._replay_limit.tick(raft, JOINING_SHARE)
+        self._record_agreement(raft)
+
+    def _record_agreement(self, raft: Raft) -> None:
+        """Record whether the last check has agreed with this state."""
         findings = self._replicas.findings
         own = self._replicas.own.report
         if findings is None or own is None or own.problem:
@@ -83,7 +133,7 @@ class TimedSnapshotGate:
         return bool(peers) and not any(peer_codes.is_active(self._table.code, each) for each in peers)
 
     def _has_checks(self, raft: Raft) -> bool:
-        if self._replicas.digester.machine is None or not self._server.settings.check_percent:
+        if self._replicas.digester.machine is None or self._server.settings.check_percent == 0:
             return False
         return self._table.code is not None or not self._replicas.checks.why_not(raft, self._replicas.findings)
 
@@ -107,11 +157,13 @@ class TimedSnapshotGate:
         Return whether the next replica comparison can happen soon, so that a snapshot taken now wouldn't wait long to
         be compared. The interval between two comparisons depends on the cost of hashing.
         """
-        findings = self._replicas.findings
-        pause_s = self._replicas.checks.pause_s(findings) or 0.0
-        if findings is not None and findings.previous is not None:
+        findings, checks = self._replicas.findings, self._replicas.checks
+        if checks.is_announced(findings):
+            return True
+        pause_s = checks.pause_s(findings) or 0.0
+        if findings is not None and findings.previous and findings.previous.at.index > checks.announced_index:
             # Use the observed interval if it is shorter: an operator, or a leader with a different `check_percent`, may
-            # cause more frequent checks.
+            # cause more frequent checks. An early check predicts nothing, since the next one depends on the load.
             pause_s = min(pause_s, (findings.current.at.time_ms - findings.previous.at.time_ms) / 1000)
         waited_s = self._server.clock.seconds() - self._replicas.own.checked_at
         return waited_s + DELAY_S >= (1 - LEAD_SHARE) * pause_s

@@ -64,6 +64,13 @@ class Check(Struct, frozen=True, tag="check"):
     scans: bool | UnsetType = UNSET
 
 
+class Announcement(Struct, frozen=True, tag="announcement"):
+    """
+    A log entry that announces an early `Check`, so that the members take their timed snapshots now. It doesn't change
+    the table. See `txraft.deploy.timed_snapshots`.
+    """
+
+
 class DigestReport(Struct, frozen=True, tag="report"):
     """
     A log entry with one server's digest of its state at the check with this `index`.
@@ -420,7 +427,7 @@ def differing_parts(report: DigestReport, others: Iterable[DigestReport]) -> tup
     return tuple(sorted(parts))
 
 
-Entry = Check | DigestReport | Rebuild | Activate | NoActiveCode
+Entry = Check | Announcement | DigestReport | Rebuild | Activate | NoActiveCode
 
 encode = msgspec.msgpack.encode
 _entries = msgspec.msgpack.Decoder(Entry)

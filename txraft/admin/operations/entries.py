@@ -130,6 +130,8 @@ def _of_replicas(data: bytes, with_routine: bool) -> list[str]:
             return [f"activate code {entry.fingerprint} from entry {entry.first_index}"]
         case comparisons.Rebuild():
             return [f"rebuild {', '.join(entry.servers)}"]
+        case comparisons.Announcement():
+            return ["take timed snapshots for an early check"] * with_routine
         case comparisons.DigestReport():
             return [f"the digest of {entry.server_id} at entry {entry.index}"] * with_routine
     return ["compare the replicas"] * with_routine

@@ -39,10 +39,15 @@ class ReplayLimit:
         self._failure = ""
         self._private_failure = ""
 
-    def tick(self, raft: Raft) -> None:
-        """Start a timed snapshot if it is worth its cost. Call this while the replay would exceed `max_replay_time`."""
+    def tick(self, raft: Raft, share: float = 1.0) -> None:
+        """
+        Start a timed snapshot if it is worth its cost. Call this while the replay would exceed `max_replay_time`.
+
+        :param share: the fraction of `SnapshotTaker.due_s` that the snapshot must save.
+        """
         cause = self._server.extension.replay_time
-        if self._taker.replay_s > self._taker.due_s() and not self._keeper.first_of(cause.obstacles_to_begin, raft):
+        is_due = self._taker.replay_s > share * self._taker.due_s()
+        if is_due and not self._keeper.first_of(cause.obstacles_to_begin, raft):
             self._keeper.take(cause).addBoth(self._ended)
 
     def _ended(self, outcome: object) -> None:
