@@ -144,6 +144,35 @@ def test_a_set_may_be_named_thousands_of_times(name, count):
     assert call(machine, name + b"store", b"new", *[b"big"] * 19_000) == count
 
 
+@pytest.mark.parametrize("count", [b"4001", b"-4001"])
+@pytest.mark.parametrize(
+    ("kind", "name", "more"), [("set", b"srandmember", []), ("hash", b"hrandfield", [b"withvalues"])]
+)
+def test_many_random_members_are_chosen_in_slices_as_in_one_piece(kind, name, more, count, monkeypatch):
+    machine = machine_of()
+    call(machine, *FILLING[kind])
+    with monkeypatch.context() as patch:
+        patch.setattr("txraft.kv.store.calls.SLICE_MEMBERS", len(MEMBERS))
+        expected = ask(machine, name, b"seed", b"big", count, *more)
+    steps = ask(machine, name, b"seed", b"big", count, *more)
+    assert isinstance(steps, GeneratorType)
+    assert call(machine, b"hdel" if more else b"srem", b"big", *MEMBERS) == len(MEMBERS)
+    assert finish(steps) == expected and len(expected) == 4001 * (1 + len(more))
+
+
+@pytest.mark.parametrize(("start", "stop"), [(0, 900), (4100, 5000), (2000, 2900), (0, 4000), (10, 4990)])
+def test_removing_a_range_equals_removing_its_members_and_frees_most_of_a_set_in_slices(start, stop):
+    by_range, by_member = machine_of(), machine_of()
+    for machine in (by_range, by_member):
+        call(machine, *FILLING["sorted set"])
+    removed = finish(ask(by_member, b"zrange", b"big", b"0", b"-1"))[start:stop]
+    assert call(by_member, b"zrem", b"big", *removed) == stop - start
+    assert call(by_range, b"zremrangebyrank", b"big", b"%d" % start, b"%d" % (stop - 1)) == stop - start
+    assert (by_range.snapshot(), by_range.used_bytes) == (by_member.snapshot(), by_member.used_bytes)
+    assert by_range.get(b"big").scores == by_member.get(b"big").scores
+    assert by_range.free_slice() == (stop - start > len(MEMBERS) // 2)
+
+
 def test_a_few_long_keys_are_searched_in_slices():
     machine = machine_of()
     keys = [b"a" * 16_000 + member for member in MEMBERS[:30]]

@@ -10,9 +10,9 @@ from __future__ import annotations
 
 import random
 from bisect import bisect_left
-from collections.abc import Callable, Generator, Iterable, Sequence
+from collections.abc import Callable, Generator, Iterable, Iterator, Sequence
 from enum import Enum
-from itertools import accumulate, chain, compress
+from itertools import accumulate, chain, compress, islice
 from typing import Any
 
 import attrs
@@ -94,53 +94,49 @@ Steps = Generator[None, None, Any]
 SLICE_MEMBERS = 2000
 
 
-def in_slices(count: int, part: Callable[[slice], Iterable[Any]], make: Callable[[list[Any]], object]) -> object:
+def in_slices(count: int, part: Callable[[slice], Iterable[Any]], found: list[Any]) -> Steps:
     """
-    Run a query over a collection of `count` members, and build its reply with `make`.
+    Run a query over a collection of `count` members, one slice per step. Add its matches to `found`, and return that.
 
-    For a large collection, return a generator that processes one slice per step, so that the reactor isn't blocked.
+    A query over a small collection never yields.
 
     :param part: returns the query's matches within one slice of the members. It must not see later changes to the
         collection.
     """
-    if count <= SLICE_MEMBERS:
-        return make(list(part(slice(0, count))))
-
-    def steps() -> Steps:
-        found: list[Any] = []
-        for start in range(0, count, SLICE_MEMBERS):
-            found += part(slice(start, start + SLICE_MEMBERS))
+    for start in range(0, count, SLICE_MEMBERS):
+        if start:
             yield
-        return make(found)
-
-    return steps()
+        found += part(slice(start, start + SLICE_MEMBERS))
+    return found
 
 
 SLICE_BYTES = 32 * 1024
 """How many bytes of text are matched against a pattern in one step."""
 
 
-Pick = Callable[[int], Iterable[bytes]]
-
-
-def matching(texts: Sequence[bytes], matches: Callable[[bytes], object], pick: Pick | None = None) -> Steps:
+def matching(
+    items: Sequence[Any],
+    matches: Callable[[bytes], object],
+    text_of: Callable[[Any], bytes] | None = None,
+    reply_of: Callable[[Any], Iterable[bytes]] | None = None,
+) -> Steps:
     """
-    Filter `texts` in slices, as a generator that returns the list of matches. A short search never yields.
+    Filter `items` in slices, as a generator that returns the list of matches. A short search never yields.
 
-    If `pick` is given, each match is replaced by the items of `pick(index)`.
+    :param text_of: returns the text of an item. Without it, the items are texts.
+    :param reply_of: returns the elements that replace a matching item in the result.
     """
     found: list[bytes] = []
     start = 0
-    while start < len(texts):
+    while start < len(items):
         if start:
             yield
-        some = texts[start : start + SLICE_MEMBERS // 2]
-        some = some[: bisect_left(list(accumulate(map(len, some))), SLICE_BYTES) + 1]
-        if pick is None:
-            found += filter(matches, some)
-        else:
-            found += chain.from_iterable(map(pick, compress(range(start, start + len(some)), map(matches, some))))
-        start += len(some)
+        some = items[start : start + SLICE_MEMBERS // 2]
+        texts = some if text_of is None else list(map(text_of, some))
+        texts = texts[: bisect_left(list(accumulate(map(len, texts))), SLICE_BYTES) + 1]
+        matched = compress(some, map(matches, texts))
+        found += matched if reply_of is None else chain.from_iterable(map(reply_of, matched))
+        start += len(texts)
     return found
 
 
@@ -153,7 +149,7 @@ def begun(steps: Steps) -> object:
     return steps
 
 
-def finish(steps: Steps) -> object:
+def finish(steps: Steps) -> Any:
     """Run a sliced query to completion without pausing, and return its result."""
     while True:
         try:
@@ -162,13 +158,9 @@ def finish(steps: Steps) -> object:
             return end.value
 
 
-def scanned(texts: Sequence[bytes], matches: Callable[[bytes], object], pick: Pick | None = None) -> object:
-    """Return the result of HSCAN, SSCAN or ZSCAN, or a generator that computes it in slices. See `matching`."""
-
-    def steps() -> Steps:
-        return [b"0", (yield from matching(texts, matches, pick))]
-
-    return begun(steps())
+def scanned(search: Steps) -> Steps:
+    """Run the search of HSCAN, SSCAN or ZSCAN, and return the reply, whose cursor always ends the scan."""
+    return [b"0", (yield from search)]
 
 
 def draw_from(seed: bytes) -> Callable[[], float]:
@@ -183,29 +175,33 @@ def draw_from(seed: bytes) -> Callable[[], float]:
 MAX_REPEATED = 100_000
 
 
-def choose(members: Hash | PlainSet, count: int, seed: bytes) -> list[bytes]:
+def choose(members: Hash | PlainSet, count: int, seed: bytes) -> Steps:
     """
-    Return `count` distinct random members, or all members in stored order if there are at most `count`.
+    Choose `count` distinct random members, or all members in stored order if there are at most `count`.
 
     The choice depends on `seed`, so it is the same on all servers. A negative count allows repeated members.
 
-    :raises CallRefused: `count` is below `-MAX_REPEATED`.
+    :raises CallRefused: in the first step, if `count` is below `-MAX_REPEATED`.
     """
     size, draw = len(members), draw_from(seed)
     if count >= size or not size:
         return list(members)
     if count < -MAX_REPEATED:
         raise CallRefused(Refused(b"ERR value is out of range, must be at least -%d" % MAX_REPEATED))
-    if count < 0:
-        return members.at([int(draw() * size) for _ in range(-count)])
-    # The first steps of a Fisher-Yates shuffle, which stores only the places that it has swapped.
-    places: list[int] = []
+    places = (int(draw() * size) for _ in range(-count)) if count < 0 else _shuffled(size, count, draw)
+    if abs(count) <= SLICE_MEMBERS:
+        return members.at(list(places))
+    chosen = map(list(members).__getitem__, places)
+    return (yield from in_slices(abs(count), lambda _: islice(chosen, SLICE_MEMBERS), []))
+
+
+def _shuffled(size: int, count: int, draw: Callable[[], float]) -> Iterator[int]:
+    """Yield the first `count` places of a Fisher-Yates shuffle, which stores only the places that it has swapped."""
     swapped: dict[int, int] = {}
     for place in range(count):
         other = place + int(draw() * (size - place))
-        places.append(swapped.get(other, other))
-        swapped[other] = swapped.get(place, place)
-    return members.at(places)
+        yield swapped.get(other, other)
+        swapped[other] = swapped.pop(place, place)
 
 
 def integer(text: bytes, error: Refused = NOT_AN_INTEGER) -> int:

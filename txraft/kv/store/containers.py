@@ -13,7 +13,7 @@ from __future__ import annotations
 
 from bisect import bisect_right
 from collections.abc import Iterable, Sequence
-from itertools import accumulate, filterfalse, islice
+from itertools import accumulate, filterfalse, islice, repeat
 from typing import Any, TypeVar
 
 from sortedcontainers import SortedList
@@ -149,10 +149,11 @@ class SortedSet:
     type_name = b"zset"
     member_bytes = 200
 
-    def __init__(self) -> None:
-        self.image, self.counted, self.size = 0, 0, 3 * _EMPTY_BYTES
-        self.scores: dict[bytes, float] = {}
-        self.order: Any = SortedList()
+    def __init__(self, pairs: Sequence[tuple[float, bytes]] = ()) -> None:
+        self.order: Any = SortedList(pairs or None)
+        self.scores = {member: score for score, member in pairs}
+        self.image, self.counted = 0, 0
+        self.size = 3 * _EMPTY_BYTES + sum(map(len, self.scores)) + len(self.scores) * self.member_bytes
 
     def __len__(self) -> int:
         return len(self.scores)
@@ -179,10 +180,15 @@ class SortedSet:
 
     def remove_range(self, start: int, stop: int) -> None:
         """Remove the members in `order[start:stop]`."""
-        for _, member in self.order[start:stop]:
+        if start == 0 or stop == len(self):
+            # For a slice, `SortedList` would search the position of each item, or sort the rest again.
+            removed = list(map(self.order.pop, repeat(-1 if start else 0, stop - start)))
+        else:
+            removed = self.order[start:stop]
+            del self.order[start:stop]
+        for _, member in removed:
             del self.scores[member]
             self.size -= len(member) + self.member_bytes
-        del self.order[start:stop]
 
     def copy(self) -> SortedSet:
         copied = SortedSet()

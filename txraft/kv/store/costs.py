@@ -196,7 +196,7 @@ def reply_cost(result: object) -> tuple[int, int]:
     if isinstance(result, dict):
         count, length = 2 * len(result), sum(map(len, result)) + sum(map(len, result.values()))
     elif isinstance(result, PairsResult):
-        count, length = 4 * len(result), sum(map(len, map(itemgetter(0), result)))
+        count, length = 2 * len(result), sum(map(len, result[::2]))
     elif set(map(type, result)) <= {bytes}:
         count, length = len(result), sum(map(len, result))
     else:

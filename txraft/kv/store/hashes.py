@@ -3,9 +3,25 @@
 from __future__ import annotations
 
 import math
-from collections.abc import Sequence
+from collections.abc import Iterable, Sequence
+from itertools import chain
 
-from txraft.kv.store.calls import Access, Call, CallRefused, Given, choose, integer, scan_filter, scanned
+from txraft.kv.store.calls import (
+    SLICE_MEMBERS,
+    Access,
+    Call,
+    CallRefused,
+    Given,
+    Steps,
+    begun,
+    choose,
+    finish,
+    in_slices,
+    integer,
+    matching,
+    scan_filter,
+    scanned,
+)
 from txraft.kv.store.containers import Hash
 from txraft.kv.store.decimals import add_decimals, parse_decimal
 from txraft.kv.store.values import (
@@ -124,7 +140,7 @@ def _hscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     matches = scan_filter(arguments[1:])
     fields = keys.collection(arguments[0], Hash)
     names, values = list(fields), list(fields.values())
-    return scanned(names, matches, lambda place: (names[place], values[place]))
+    return begun(scanned(matching(range(len(names)), matches, names.__getitem__, lambda at: (names[at], values[at]))))
 
 
 def _hrandfield(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -134,10 +150,20 @@ def _hrandfield(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     if len(options) > 2 or (len(options) == 2 and options[1].upper() != b"WITHVALUES"):
         return SYNTAX_ERROR
     fields = keys.collection(key, Hash)
-    chosen = choose(fields, count, seed)
     if not options:
-        return chosen[0] if chosen else None
-    return PairsResult((name, fields[name]) for name in chosen) if len(options) == 2 else chosen
+        return finish(choose(fields, 1, seed))[0] if fields else None
+    return begun((_choose_pairs if len(options) == 2 else choose)(fields, count, seed))
+
+
+def _choose_pairs(fields: Hash, count: int, seed: bytes) -> Steps:
+    # Copy the fields, because they may change between slices.
+    values = dict.copy(fields) if abs(count) > SLICE_MEMBERS else fields
+    names = yield from choose(fields, count, seed)
+
+    def pairs(part: slice) -> Iterable[bytes]:
+        return chain.from_iterable((name, values[name]) for name in names[part])
+
+    return (yield from in_slices(len(names), pairs, PairsResult()))
 
 
 CALLS = (

@@ -330,8 +330,8 @@ def _elements_of(value: object, protocol: int) -> tuple[bytes, int, Iterator[obj
         flat = chain.from_iterable(value.items())
         return (b"array", 2 * len(value), flat) if protocol == 2 else (b"map", len(value), flat)
     assert isinstance(value, list | tuple), type(value)
-    if isinstance(value, PairsResult) and protocol == 2:
-        return b"array", 2 * len(value), chain.from_iterable(value)
+    if isinstance(value, PairsResult) and protocol != 2:
+        return b"array", len(value) // 2, value.pairs()
     return b"set" if isinstance(value, SetResult) and protocol == 3 else b"array", len(value), iter(value)
 
 

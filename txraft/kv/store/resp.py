@@ -163,9 +163,10 @@ def simple_results(formats: Formats, results: Iterable[object]) -> Iterator[obje
         elif isinstance(result, MapResult):
             yield Raw(formats[Mapping](range(len(result) // 2)))
             yield from simple_results(formats, result)
+        elif isinstance(result, PairsResult) and formats is RESP3:
+            yield Raw(formats[Sequence](range(len(result) // 2)))
+            yield from simple_results(formats, result.pairs())
         else:
             assert isinstance(result, list | tuple), type(result)
-            if isinstance(result, PairsResult) and formats is not RESP3:
-                result = list(chain.from_iterable(result))
             yield Raw(formats[Sequence](result))
             yield from simple_results(formats, result)

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from collections.abc import Callable, Iterable, Mapping, Sequence
+from collections.abc import Callable, Collection, Iterable, Sequence
 from itertools import chain, filterfalse
 
 from txraft.kv.store.calls import (
@@ -14,10 +14,14 @@ from txraft.kv.store.calls import (
     Call,
     CallRefused,
     Given,
+    Steps,
+    begun,
     choose,
     count_of,
+    finish,
     in_slices,
     integer,
+    matching,
     scan_filter,
     scanned,
 )
@@ -80,7 +84,7 @@ def _spop(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         raise CallRefused(SYNTAX_ERROR)
     count = count_of(counts[0]) if counts else 1
     members = keys.collection(key, PlainSet)
-    chosen = choose(members, count, seed)
+    chosen = finish(choose(members, count, seed))
     if len(chosen) == len(members):
         keys.changed(key, PlainSet(), b"spop")
     else:
@@ -95,10 +99,10 @@ def _srandmember(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     if len(counts) > 1:
         raise CallRefused(SYNTAX_ERROR)
     count = integer(counts[0]) if counts else 1
-    chosen = choose(keys.collection(key, PlainSet), count, seed)
+    members = keys.collection(key, PlainSet)
     if counts:
-        return chosen
-    return chosen[0] if chosen else None
+        return begun(choose(members, count, seed))
+    return finish(choose(members, 1, seed))[0] if members else None
 
 
 def _distinct(keys: Keyspace, names: Sequence[bytes]) -> list[PlainSet]:
@@ -123,27 +127,26 @@ def _of_difference(keys: Keyspace, names: Sequence[bytes]) -> tuple[PlainSet, li
     return keys.collection(names[0], PlainSet), _distinct(keys, names[1:])
 
 
-def _intersection(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]]) -> Iterable[bytes]:
+def _intersection(members: Collection[bytes], others: Sequence[Collection[bytes]]) -> Collection[bytes]:
     for other in others:
         members = list(filter(other.__contains__, members))
     return members
 
 
-def _difference(members: Iterable[bytes], others: Sequence[Mapping[bytes, int]]) -> Iterable[bytes]:
+def _difference(members: Collection[bytes], others: Sequence[Collection[bytes]]) -> Collection[bytes]:
     """
     Return the `members` that are in none of `others`.
 
     The cost for each other set is proportional to its size or to that of `members`, whichever is smaller.
     """
-    left = dict.fromkeys(members)
-    for other in others:
-        for member in left.keys() & other.keys():
-            del left[member]
-    return left
+    few = len(members) // 4
+    merged = set[bytes]().union(*(other for other in others if len(other) <= few))
+    for other in filter(None, [merged, *(other for other in others if len(other) > few)]):
+        members = list(filterfalse(other.__contains__, members))
+    return members
 
 
-Operands = Callable[[Keyspace, Sequence[bytes]], tuple[PlainSet, list[PlainSet]]]
-Combine = Callable[[Iterable[bytes], Sequence[Mapping[bytes, int]]], Iterable[bytes]]
+Combine = Callable[[Collection[bytes], Sequence[Collection[bytes]]], Collection[bytes]]
 
 
 def _sunion(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -155,20 +158,22 @@ def _sunion(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         found.update(added)
         return added
 
-    return in_slices(len(members), new, SetResult)
+    return begun(in_slices(len(members), new, SetResult()))
 
 
-def _filtered(
-    operands: Operands, combine: Combine, make: Callable[[list[bytes]], object] = SetResult
-) -> Callable[[Keyspace, Sequence[bytes]], object]:
-    def find(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-        first, others = operands(keys, arguments)
-        members = list(first)
-        # Copy the other sets, because they may change between slices.
-        fixed = [dict.copy(other) if len(members) > SLICE_MEMBERS else other for other in others]
-        return in_slices(len(members), lambda part: combine(members[part], fixed), make)
+def _combined(combine: Combine, first: PlainSet, others: list[PlainSet]) -> Steps:
+    members = list(first)
+    # Copy the other sets, because they may change between slices.
+    fixed = [dict.copy(other) if len(members) > SLICE_MEMBERS else other for other in others]
+    return in_slices(len(members), lambda part: combine(members[part], fixed), SetResult())
 
-    return find
+
+def _sinter(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return begun(_combined(_intersection, *_of_intersection(keys, arguments)))
+
+
+def _sdiff(keys: Keyspace, arguments: Sequence[bytes]) -> object:
+    return begun(_combined(_difference, *_of_difference(keys, arguments)))
 
 
 def _sintercard(keys: Keyspace, arguments: Sequence[bytes]) -> object:
@@ -183,8 +188,12 @@ def _sintercard(keys: Keyspace, arguments: Sequence[bytes]) -> object:
         if options[at].upper() != b"LIMIT" or at + 1 == len(options):
             return SYNTAX_ERROR
         limit = count_of(options[at + 1], Refused(b"ERR LIMIT can't be negative"))
-    find = _filtered(_of_intersection, _intersection, lambda found: min(len(found), limit or len(found)))
-    return find(keys, arguments[1 : count + 1])
+
+    def counted() -> Steps:
+        size = len((yield from _combined(_intersection, *_of_intersection(keys, arguments[1 : count + 1]))))
+        return min(size, limit or size)
+
+    return begun(counted())
 
 
 def _store(keys: Keyspace, destination: bytes, members: Iterable[bytes], event: bytes) -> int:
@@ -209,15 +218,15 @@ def _sdiffstore(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 def _sscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     matches, members = scan_filter(arguments[1:]), list(keys.collection(arguments[0], PlainSet))
-    return scanned(members, matches)
+    return begun(scanned(matching(members, matches)))
 
 
 CALLS = (
     Call("sadd", -3, Access.WRITE, _sadd, grows=True),
     Call("scard", 2, Access.READ, _scard),
-    Call("sdiff", -2, Access.READ, _filtered(_of_difference, _difference), ALL_KEYS),
+    Call("sdiff", -2, Access.READ, _sdiff, ALL_KEYS),
     Call("sdiffstore", -3, Access.WRITE, _sdiffstore, ALL_KEYS, grows=True),
-    Call("sinter", -2, Access.READ, _filtered(_of_intersection, _intersection), ALL_KEYS),
+    Call("sinter", -2, Access.READ, _sinter, ALL_KEYS),
     Call("sintercard", -3, Access.READ, _sintercard, COUNTED_KEYS, since=3),
     Call("sinterstore", -3, Access.WRITE, _sinterstore, ALL_KEYS, grows=True),
     Call("sismember", 3, Access.READ, _sismember),

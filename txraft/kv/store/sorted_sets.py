@@ -4,12 +4,25 @@ from __future__ import annotations
 
 import math
 from bisect import bisect_left, bisect_right
-from collections.abc import Callable, Sequence
+from collections.abc import Callable, Iterable, Sequence
+from itertools import chain
 from operator import itemgetter
 
 import attrs
 
-from txraft.kv.store.calls import Access, Call, CallRefused, count_of, in_slices, integer, scan_filter, scanned
+from txraft.kv.store.calls import (
+    SLICE_MEMBERS,
+    Access,
+    Call,
+    CallRefused,
+    begun,
+    count_of,
+    in_slices,
+    integer,
+    matching,
+    scan_filter,
+    scanned,
+)
 from txraft.kv.store.containers import SortedSet
 from txraft.kv.store.values import (
     NOT_A_FLOAT,
@@ -232,7 +245,7 @@ def _range(by: bytes | None = None, is_reversed: bool = False) -> Callable[[Keys
     return zrange
 
 
-def _page(order: Sequence[tuple[float, bytes]], start: int, stop: int, options: _Options) -> object:
+def _page(order: list[tuple[float, bytes]], start: int, stop: int, options: _Options) -> object:
     if options.by:
         size = stop - start
         skipped = size if options.offset < 0 else min(options.offset, size)
@@ -241,10 +254,14 @@ def _page(order: Sequence[tuple[float, bytes]], start: int, stop: int, options: 
         stop = start + taken
     found = order[start:stop]
     if options.is_reversed:
-        found = found[::-1]
+        found.reverse()
     if options.with_scores:
-        return in_slices(len(found), lambda part: map(itemgetter(1, 0), found[part]), PairsResult)
-    return in_slices(len(found), lambda part: map(itemgetter(1), found[part]), list)
+        return begun(in_slices(len(found), lambda part: _with_scores(found[part]), PairsResult()))
+    return begun(in_slices(len(found), lambda part: map(itemgetter(1), found[part]), []))
+
+
+def _with_scores(pairs: Iterable[tuple[float, bytes]]) -> Iterable[object]:
+    return chain.from_iterable(map(itemgetter(1, 0), pairs))
 
 
 def _counted(make: Callable[[bytes, bytes], Slice]) -> Callable[[Keyspace, Sequence[bytes]], object]:
@@ -259,11 +276,11 @@ def _counted(make: Callable[[bytes, bytes], Slice]) -> Callable[[Keyspace, Seque
 def _remove_range(keys: Keyspace, key: bytes, members: SortedSet, start: int, stop: int, event: bytes) -> None:
     if start == stop:
         return
-    if stop - start == len(members):
-        # As after DEL, the members are freed in slices.
-        keys.changed(key, SortedSet(), event)
-        return
-    members.remove_range(start, stop)
+    if 2 * (stop - start) >= max(len(members), SLICE_MEMBERS):
+        # Copying the rest is quicker, because the old set is freed in slices, as after DEL.
+        members = SortedSet(members.order[:start] + members.order[stop:])
+    else:
+        members.remove_range(start, stop)
     keys.changed(key, members, event)
 
 
@@ -289,18 +306,17 @@ def _popped(is_highest: bool) -> Callable[[Keyspace, Sequence[bytes]], object]:
         start, stop = (max(len(members) - count, 0), len(members)) if is_highest else (0, min(count, len(members)))
         found = members.order[start:stop]
         _remove_range(keys, key, members, start, stop, b"zpopmax" if is_highest else b"zpopmin")
-        pairs = PairsResult((member, score) for score, member in (reversed(found) if is_highest else found))
+        pairs = _with_scores(reversed(found) if is_highest else found)
         # Without a count, the pair isn't nested in an array, even in RESP3.
-        return pairs if counts else [part for pair in pairs for part in pair]
+        return PairsResult(pairs) if counts else list(pairs)
 
     return pop
 
 
 def _zscan(keys: Keyspace, arguments: Sequence[bytes]) -> object:
     matches = scan_filter(arguments[1:])
-    order = list(keys.collection(arguments[0], SortedSet).order)
-    names = list(map(itemgetter(1), order))
-    return scanned(names, matches, lambda place: (names[place], b"%.17g" % order[place][0]))
+    order = keys.collection(arguments[0], SortedSet).order[:]
+    return begun(scanned(matching(order, matches, itemgetter(1), lambda pair: (pair[1], b"%.17g" % pair[0]))))
 
 
 CALLS = (

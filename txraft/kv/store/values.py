@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections import OrderedDict
-from collections.abc import Callable, Iterable
+from collections.abc import Callable, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
 
@@ -39,8 +39,16 @@ class SetResult(list[bytes]):
     """A result that is sent as a set in RESP3, and as an array in RESP2."""
 
 
-class PairsResult(list[tuple[bytes, object]]):
-    """Members with their scores. RESP3 has an array for each pair, and RESP2 one flat array."""
+class PairsResult(list[Any]):
+    """
+    Members with their scores or values, as member, score, member, score... RESP3 has an array for each pair.
+
+    The list is flat, because creating and freeing a million tuples would block the server.
+    """
+
+    def pairs(self) -> Iterator[tuple[bytes, object]]:
+        elements = iter(self)
+        return zip(elements, elements, strict=True)
 
 
 class MapResult(list[object]):
