@@ -34,6 +34,7 @@ from typing import Any
 
 import attrs
 import msgspec
+from msgspec.inspect import RawType
 
 from txraft.errors import CommandFailed, ConstraintError, DatabaseFailed, UpgradePending, reduce_error
 from txraft.typed.calls.round_trip import ResultCodec, may_change, require_equal, require_unchanged
@@ -45,6 +46,7 @@ from txraft.typed.values.encoding import (
     Codec,
     encode_plain,
     is_deep,
+    parts_of,
     plain_scalar,
     why_unencodable,
 )
@@ -107,13 +109,14 @@ def encode_call(method: Method, args: tuple[Any, ...], kwargs: dict[str, Any]) -
         try:
             kind, codec = about.calls[count + len(kwargs) if kwargs else count]
             call = encode_plain(kind(*args, **kwargs))
-            if len(call) <= MAX_DEPTH or not is_deep(call):
-                arrived = codec.decode_plain(call)
-                if about.has_records and encode_plain(arrived) != call:
-                    require_unchanged(_name(method), codec, call, kind(*args, **kwargs), arrived)
-                if about.untyped:
-                    _require_types_kept(method, about, kind(*args, **kwargs))
-                return call
+            arrived = codec.decode_plain(call)
+            if about.has_records and encode_plain(arrived) != call:
+                # These types can't nest, so a call can only be too deep in a field that decoding has skipped.
+                require_flat(call)
+                require_unchanged(_name(method), codec, call, kind(*args, **kwargs), arrived)
+            if about.untyped:
+                _require_types_kept(method, about, kind(*args, **kwargs))
+            return call
         except Exception as error:
             # Use the slow path, such as for a skipped default, a big integer, or an error that needs a good message.
             call = _encode_any_call(method, about, args, kwargs)
@@ -630,6 +633,8 @@ def _unfit_defaults(about: Signature) -> dict[str, str]:
 def _plain_counts(about: Signature) -> frozenset[int]:
     if about.check or about.equal or not all(codec.is_plain for _, codec in about.calls.values()):
         return frozenset()
+    if any(isinstance(part, RawType) for kind in about.types for part in parts_of(kind)):
+        return frozenset()  # Raw data may have any depth, which the fast path doesn't check.
     unnamed = sum(each.kind is each.POSITIONAL_ONLY for each in about.signature.parameters.values())
     return frozenset(range(unnamed, len(about.names) - len(about.keywords) + 1))
 

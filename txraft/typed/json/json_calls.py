@@ -254,7 +254,7 @@ def _show_one(call: bytes, limit: int) -> str | None:
 def read_call(call: bytes) -> tuple[str, list[Any]] | None:
     """Decode a call without its class. Return the method's name and plain arguments, or None if it isn't a call."""
     try:
-        call = (not is_deep(call) and unwrap(call)) or call
+        call = unwrap(call) or call
         tag, *arguments = _call.decode_exactly(b"" if is_deep(call) else call)
     except (ValueError, TypeError, RecursionError):
         return None

@@ -42,6 +42,8 @@ MAX_DEPTH = 100
 _NESTING = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0), *b"[{"])
 """The bytes that can start an array or a map, in msgpack or JSON."""
 
+_CONTAINERS = frozenset({list, tuple, dict})
+
 
 def plain_date(value: object) -> object:
     """Convert an object of a subclass of `date` or `datetime` to the base class. Return other values unchanged."""
@@ -360,12 +362,21 @@ def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:
     except _MALFORMED:
         return False
     for _ in range(depth + 1):
-        inner = [each for each in level if isinstance(each, list | tuple | dict)]
+        inner: list[Any] = []
+        # Records repeat their field names, so visit each key only once. Equal keys are equally deep.
+        keys: dict[Any, Any] = {}
+        for each in level:
+            if type(each) in _CONTAINERS:
+                if type(each) is dict:
+                    keys |= each
+                    inner += each.values()
+                else:
+                    inner += each
         if not inner:
             return False
-        level = [item for each in inner for item in each]
-        level += [item for each in inner if isinstance(each, dict) for item in each.values()]
-    return bool(level)
+        inner += keys
+        level = inner
+    return True
 
 
 def change_in(whole: object, decoded: object) -> str:
