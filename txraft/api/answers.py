@@ -18,11 +18,14 @@ from txraft.frontend.host import PortWaiter
 from txraft.typed.calls.methods import decode_outcome, unmarked
 from txraft.typed.json.description import MethodInfo
 from txraft.typed.json.json_calls import result_as_json
-from txraft.typed.json.json_values import pieces
+from txraft.typed.json.json_values import dumps, pieces
 from txraft.util.presence import Presence, with_presence
 
 LARGE_BYTES = 1024
 """A result larger than this is converted to JSON in time slices, interleaved with the server's other work."""
+
+SPLIT_BYTES = 16 << 10
+"""A result up to this size fits into one time slice, so it isn't split into pieces, which would take longer."""
 
 SLICE_S = 0.005
 """Roughly how long the server spends converting a result to JSON in one reactor turn."""
@@ -104,7 +107,7 @@ def _json_in_pieces(method: MethodInfo, outcome: bytes) -> Iterator[bytes]:
     except Exception:
         yield result_as_json(method, outcome)
     else:
-        yield from pieces(result)
+        yield from pieces(result) if len(outcome) > SPLIT_BYTES else [dumps(result)]
 
 
 class Watch(Answer):

@@ -19,7 +19,7 @@ from typing import Any
 import msgspec
 
 from txraft.typed.json.description import MethodInfo
-from txraft.typed.json.json_values import is_scalar, to_json
+from txraft.typed.json.json_values import is_scalar, scalar_to_json
 from txraft.util.fields import fields_of
 
 _EXACT = decimal.Context(decimal.MAX_PREC, Emin=decimal.MIN_EMIN, Emax=decimal.MAX_EMAX)
@@ -66,9 +66,9 @@ def _canonical(value: Any) -> Any:
     if isinstance(value, int | float | Decimal):
         return _number(Decimal(value))
     if isinstance(value, dt.datetime) and value.utcoffset() is not None:
-        return {"instant": to_json(value - dt.datetime(1970, 1, 1, tzinfo=dt.UTC))}
+        return {"instant": scalar_to_json(value - dt.datetime(1970, 1, 1, tzinfo=dt.UTC))}
     if is_scalar(value):
-        return {"other": to_json(value)}
+        return {"other": scalar_to_json(value)}
     if isinstance(value, list | tuple | deque):
         return [*map(_canonical, value)]
     if isinstance(value, set | frozenset):

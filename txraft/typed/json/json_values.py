@@ -10,7 +10,6 @@ from __future__ import annotations
 import base64
 import codecs
 import contextlib
-import datetime as dt
 import enum
 import functools
 import math
@@ -20,21 +19,26 @@ from collections import deque
 from collections.abc import Callable, Iterable, Iterator, Mapping, Sequence, Sized
 from decimal import Decimal
 from fractions import Fraction
-from itertools import islice
 from typing import Any
 from uuid import UUID
 
 import msgspec
 
-from txraft.typed.values.encoding import sorted_items
+from txraft.typed.values.encoding import plain_date, sorted_items
 from txraft.typed.values.records import RECORD, family_of, record_of
 from txraft.util.duplicates import require_unique_names
+from txraft.util.real_time import dt
 
 NOT_FINITE = ("NaN", "Infinity", "-Infinity")
 """The strings that represent non-finite floats, which JSON numbers can't express."""
 
 MAX_DIGITS = 4300
 """The maximum number of digits in a number. Python rejects longer integers, because parsing takes quadratic time."""
+
+_NATIVE = frozenset({type(None), bool, int, str, bytes, Decimal, UUID, dt.date, dt.time, dt.datetime})
+"""The types, without their subclasses, that msgspec either writes as `scalar_to_json` does, or refuses."""
+
+_CONTAINERS = list, tuple, set, frozenset, deque, Mapping
 
 _BATCH = 1000
 _MICROSECOND = dt.timedelta(microseconds=1)
@@ -90,7 +94,7 @@ _CAUSES = (
 def dumps(value: object) -> bytes:
     """Serialize any value as compact JSON, in UTF-8."""
     try:
-        return _encode(to_json(value))
+        return _encode_acyclic(value)
     except RecursionError:
         return b"".join(_encode_cyclic(value, "#", {}))
 
@@ -114,28 +118,9 @@ def count_items(value: object, share: int = _BATCH) -> int:
     return sum(count_items(item, share // (len(items) + 1)) for item in items)
 
 
-def to_json(value: Any) -> Any:
-    """
-    Convert a value to plain data that `msgspec.json.encode` can write, following txraft's mapping to JSON.
-
-    :raises RecursionError: the value contains itself, or is nested very deeply. `dumps` can write those, too.
-    """
-    kind: Any = type(value)
-    if (kind is str and value.isascii()) or (kind is int and value.bit_length() < 64) or kind is bool or value is None:
-        return value
-    if kind is list:
-        return [*map(to_json, value)]
-    if scalar := _scalar_writer(kind):
-        return scalar(value)
-    if fields := _plain_fields(kind):
-        # A fast path for the most common kind of state. It is equivalent to the code below, but three times as fast.
-        found = {}
-        for key, name in fields:
-            if (item := getattr(value, name, msgspec.UNSET)) is not msgspec.UNSET:
-                found[key] = to_json(item)
-        return found
-    names, items = children_of(value)
-    return [*map(to_json, items)] if names is None else dict(zip(names, map(to_json, items), strict=True))
+def scalar_to_json(value: object) -> Any:
+    """Convert a value that `is_scalar` to plain data that `msgspec.json.encode` can write."""
+    return _CAREFUL[type(value)](value)
 
 
 def is_scalar(value: object) -> bool:
@@ -146,11 +131,11 @@ def is_scalar(value: object) -> bool:
 
 def children_of(value: Any) -> tuple[Sequence[str] | None, Sequence[Any]]:
     """Return a container's or record's children: `(names, values)` for a JSON object, `(None, items)` for an array."""
-    if isinstance(value, list | tuple):
+    if isinstance(value, (list, tuple)):
         return None, value
-    if isinstance(value, Mapping):
+    if isinstance(value, (dict, Mapping)):
         return names_of(value), [*value.values()]
-    if isinstance(value, set | frozenset):
+    if isinstance(value, (set, frozenset)):
         return None, [*sorted_items(value)]
     if isinstance(value, deque):
         return None, [*value]
@@ -165,7 +150,10 @@ def children_of(value: Any) -> tuple[Sequence[str] | None, Sequence[Any]]:
 
 def names_of(keys: Iterable[object]) -> list[str]:
     """Convert a dict's keys to distinct JSON object keys. Collisions, as of 1 and "1", get a suffix such as ` (2)`."""
-    names = [*map(name_of, keys)]
+    names: list[Any] = [*keys]
+    if {str}.issuperset(map(type, names)) and "".join(names).isascii():
+        return names
+    names = [*map(name_of, names)]
     taken = {*names}
     if len(taken) < len(names):
         counts: dict[str, int] = {}
@@ -184,7 +172,7 @@ def name_of(key: object) -> str:
     """Convert a dict key to a JSON object key. A key that isn't a string in JSON is represented by its JSON text."""
     if type(key) is int and key.bit_length() < 64:
         return str(key)
-    written = to_json(key) if is_scalar(key) else None
+    written = scalar_to_json(key) if is_scalar(key) else None
     return written if isinstance(written, str) else dumps(key).decode()
 
 
@@ -238,7 +226,9 @@ def _seconds(value: dt.timedelta) -> object:
 
 
 def _time(value: dt.date | dt.time) -> str:
-    return value.isoformat().replace("+00:00", "Z") if _has_plain_offset(value) else msgspec.to_builtins(value)
+    if _has_plain_offset(value):
+        return value.isoformat().replace("+00:00", "Z")
+    return str(msgspec.to_builtins(plain_date(value)))
 
 
 def _has_plain_offset(value: Any) -> bool:
@@ -252,7 +242,8 @@ def _has_plain_offset(value: Any) -> bool:
 
 
 def _member(member: enum.Enum) -> object:
-    return to_json(member.value) if is_scalar(member.value) else member.name
+    value = member.value
+    return scalar_to_json(value) if is_scalar(value) else member.name
 
 
 _SCALARS: tuple[tuple[Any, Callable[[Any], object]], ...] = (
@@ -273,9 +264,12 @@ def _scalar_writer(kind: type) -> Callable[[Any], object] | None:
     for kinds, writer in _SCALARS:
         if issubclass(kind, kinds):
             return writer
-    if issubclass(kind, list | tuple | set | frozenset | deque | Mapping) or family_of(kind) == RECORD:
+    if issubclass(kind, _CONTAINERS) or family_of(kind) == RECORD:
         return None
     return lambda value: _text(reprlib.repr(value))
+
+
+# -- containers and records
 
 
 @functools.cache
@@ -292,13 +286,58 @@ def _layout(kind: Any) -> tuple[dict[str, Any], list[tuple[str, str]], bool]:
     return {options.tag_field: options.tag} if options.tag_field else {}, fields, options.array_like
 
 
-@functools.cache
-def _plain_fields(kind: Any) -> list[tuple[str, str]]:
-    """Return the fields of a record class that is an untagged JSON object, for the fast path. Empty for other types."""
-    if family_of(kind) != RECORD or issubclass(kind, Mapping | deque):
-        return []
-    tag, fields, is_array = _layout(kind)
-    return [] if tag or is_array else fields
+class _Writers(dict[type, Callable[[Any], Any]]):
+    """
+    For each type, the function that converts a value to data that msgspec writes in txraft's mapping.
+
+    Each function is built on first use. It takes one stack frame per level of nesting, which a comprehension would
+    double in Python 3.11.
+
+    :param native: the types that are left to msgspec where they are items or fields.
+    """
+
+    def __init__(self, native: frozenset[type]) -> None:
+        self._native = native
+
+    def __missing__(self, kind: type) -> Callable[[Any], Any]:
+        self[kind] = _scalar_writer(kind) or (self._container if issubclass(kind, _CONTAINERS) else self._record(kind))
+        return self[kind]
+
+    def _container(self, value: Any) -> object:
+        native = self._native
+        names, items = children_of(value)
+        found = [*items]
+        for at, item in enumerate(found):
+            if type(item) not in native:
+                found[at] = self[type(item)](item)
+        return found if names is None else dict(zip(names, found, strict=True))
+
+    def _record(self, kind: type) -> Callable[[Any], Any]:
+        native, (tag, fields, is_array) = self._native, _layout(kind)
+
+        def write(record: object) -> object:
+            found = tag.copy()
+            for key, name in fields:
+                item = getattr(record, name, msgspec.UNSET)
+                if type(item) in native:
+                    found[key] = item
+                elif item is not msgspec.UNSET:
+                    found[key] = self[type(item)](item)
+            return [*found.values()] if is_array else found
+
+        return write
+
+
+_QUICK, _CAREFUL = _Writers(_NATIVE), _Writers(frozenset())
+
+
+def _encode_acyclic(value: object) -> bytes:
+    """Serialize a value like `dumps`, but raise `RecursionError` if it contains itself or is nested very deeply."""
+    try:
+        return _encode(value if type(value) in _NATIVE else _QUICK[type(value)](value))
+    except ValueError:
+        # msgspec refuses half of a surrogate pair, and an integer of more than `MAX_DIGITS`.
+        return _encode(_CAREFUL[type(value)](value))
 
 
 # -- large, cyclic and deeply nested values
@@ -324,29 +363,42 @@ class _Pieces:
 
     def of(self, value: object, share: int, place: _Place) -> Iterator[bytes]:
         if not _is_streamed(value, share):
-            yield self._batch(None, [value], [place])
+            yield self._whole(value, place)
             return
         names, items = children_of(value)
         yield b"[" if names is None else b"{"
-        steps = iter(range(len(items)) if names is None else names)
-        size = _BATCH if len(items) > _BATCH else 1
-        for start in range(0, len(items), size):
-            yield b"," if start else b""
-            some: list[Any] = [*islice(steps, size)]
-            if size > 1:
-                yield self._batch(names and some, items[start : start + size], ((place, step) for step in some))
-            else:
-                yield b"" if names is None else _encode(some[0]) + b":"
-                yield from self.of(items[start], share // (len(items) + 1), (place, some[0]))
+        steps: Sequence[Any] = range(len(items)) if names is None else names
+        if len(items) > _BATCH:
+            for start in range(0, len(items), _BATCH):
+                some = slice(start, start + _BATCH)
+                yield b"," if start else b""
+                yield self._batch(names and names[some], items[some], ((place, step) for step in steps[some]))
+        else:
+            share, comma = share // (len(items) + 1), b""
+            for step, item in zip(steps, items, strict=True):
+                label, comma = comma if names is None else comma + _encode(step) + b":", b","
+                if _is_streamed(item, share):
+                    yield label
+                    yield from self.of(item, share, (place, step))
+                else:
+                    yield label + self._whole(item, (place, step))
         yield b"]" if names is None else b"}"
+
+    def _whole(self, value: object, place: _Place) -> bytes:
+        self._progress(1)
+        if not self._places:
+            try:
+                return _encode_acyclic(value)
+            except RecursionError:
+                pass
+        return b"".join(_encode_cyclic(value, place, self._places))
 
     def _batch(self, names: Sequence[str] | None, items: Sequence[Any], places: Iterable[_Place]) -> bytes:
         """Return the JSON of some items of an array or an object, without the brackets."""
         self._progress(len(items))
         if not self._places:
             try:
-                written = map(to_json, items)
-                return _encode([*written] if names is None else dict(zip(names, written, strict=True)))[1:-1]
+                return _encode_acyclic(items if names is None else dict(zip(names, items, strict=True)))[1:-1]
             except RecursionError:
                 pass
         texts = [b"".join(_encode_cyclic(item, place, self._places)) for item, place in zip(items, places, strict=True)]
@@ -372,7 +424,7 @@ def _encode_cyclic(whole: object, start: _Place, places: dict[int, tuple[object,
         if place is None:
             continue
         if is_scalar(value):
-            yield _encode(to_json(value))
+            yield _encode_acyclic(value)
         elif id(value) in places:
             yield _encode({"$ref": _pointer(places[id(value)][1])})
         else:
