@@ -2,6 +2,7 @@
 
 from __future__ import annotations
 
+import base64
 import enum
 import math
 import re
@@ -36,9 +37,9 @@ COMPOUND = (RECORDS, *DICTS, kinds.CollectionType, kinds.TupleType, kinds.AnyTyp
 
 def alternatives(kind: Any) -> list[Any]:
     """Return the members of a union, or a list with just the type itself, with `Annotated` metadata removed."""
-    while isinstance(kind, kinds.Metadata):
+    while type(kind) is kinds.Metadata:
         kind = kind.type
-    return [one for each in kind.types for one in alternatives(each)] if isinstance(kind, kinds.UnionType) else [kind]
+    return [one for each in kind.types for one in alternatives(each)] if type(kind) is kinds.UnionType else [kind]
 
 
 def is_plain(kind: kinds.Type) -> bool:
@@ -61,22 +62,33 @@ def choices_of(kind: Any) -> list[Any] | None:
 def pattern_of(kind: Any) -> str:
     """Return the regular expression for a type with a formatted JSON string, such as a date, or "" for other types."""
     offset = _OFFSETS.get(getattr(kind, "tz", False), f"{_OFFSETS[True]}?")
-    match kind:
-        case kinds.DateTimeType():
+    match type(kind):
+        case kinds.DateTimeType:
             return f"{_IN_RANGE}{_DATE}[Tt]{_TIME}{offset}"
-        case kinds.TimeType():
+        case kinds.TimeType:
             return _TIME + offset
-        case kinds.DateType():
+        case kinds.DateType:
             return _DATE
-        case kinds.UUIDType():
+        case kinds.UUIDType:
             return "[0-9a-fA-F]{8}(?:-[0-9a-fA-F]{4}){3}-[0-9a-fA-F]{12}"
-        case kinds.DecimalType():
+        case kinds.DecimalType:
             return r"[+-]?[0-9]+(?:\.[0-9]+)?(?:[eE][+-]?[0-9]{1,3})?"
-    return base64_pattern(kind.min_length or 0, kind.max_length) if isinstance(kind, BYTES) else ""
+    return _base64_pattern(kind.min_length or 0, kind.max_length) if isinstance(kind, BYTES) else ""
 
 
-def base64_pattern(least: int, most: int | None) -> str:
-    """Return the regular expression for `least` to `most` bytes in base64. None means no limit."""
+def bytes_in(text: str, least: int = 0, most: int | None = None) -> bytes | None:
+    """Decode `least` to `most` bytes in base64 with padding, or return None for any other text."""
+    try:
+        data = base64.b64decode(text, validate=True)
+    except ValueError:
+        return None
+    # Python accepts some surplus padding.
+    is_padded = len(text) == (len(data) + 2) // 3 * 4
+    return data if is_padded and least <= len(data) and (most is None or len(data) <= most) else None
+
+
+def _base64_pattern(least: int, most: int | None) -> str:
+    """Return the texts that `bytes_in` accepts as a regular expression, for schemas. Matching it is much slower."""
     forms = []
     for rest, end in enumerate(["", f"{_BASE64}{{2}}==", f"{_BASE64}{{3}}="]):
         low, high = max(0, -((rest - least) // 3)), None if most is None else (most - rest) // 3

@@ -14,7 +14,7 @@ from txraft.typed.json.json_forms import (
     COMPOUND,
     DICTS,
     RECORDS,
-    base64_pattern,
+    bytes_in,
     choices_of,
     is_array,
     is_number,
@@ -142,4 +142,4 @@ def _why_no_bytes(text: str) -> str:
         return "use + and / instead of - and _"
     if len(text) % 4:
         return "pad it with = to a multiple of four characters"
-    return f"it has {len(text.rstrip('=')) * 3 // 4} bytes" if re.fullmatch(base64_pattern(0, None), text) else ""
+    return "" if (data := bytes_in(text)) is None else f"it has {len(data)} bytes"

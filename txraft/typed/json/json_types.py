@@ -11,7 +11,6 @@ or `AttributeError`, as `date.fromisoformat` would, the value is used unconverte
 
 from __future__ import annotations
 
-import base64
 import contextlib
 import math
 import re
@@ -26,13 +25,13 @@ from msgspec import inspect as kinds
 from txraft.typed.json.computed_fields import annotations_of, computed_fields
 from txraft.typed.json.identities import identity
 from txraft.typed.json.json_forms import (
-    BYTES,
     COMPOUND,
     DICTS,
     MAX_SECONDS,
     RECORDS,
     SETS,
     alternatives,
+    bytes_in,
     choices_of,
     is_array,
     is_number,
@@ -105,7 +104,7 @@ def _read(value: Any, kind: kinds.Type, depth: int) -> Any:
         members.sort(key=lambda each: (not isinstance(each, exact), isinstance(each, _LAST)))
     for each in members:
         try:
-            if isinstance(each, COMPOUND):
+            if type(each) in _COMPOUND:
                 return _read_compound(value, each, depth + 1)
             return _read_scalar(value, each)
         except _WrongJsonKind:
@@ -115,33 +114,39 @@ def _read(value: Any, kind: kinds.Type, depth: int) -> Any:
 
 
 _LAST = kinds.TimeDeltaType | kinds.DecimalType
+_COMPOUND = {each for each in vars(kinds).values() if isinstance(each, type) and issubclass(each, COMPOUND)}
+"""A set is much quicker than `isinstance`, because these classes have a metaclass."""
 
 
 def _read_scalar(value: Any, kind: Any) -> Any:
-    match kind:
-        case kinds.StrType() if type(value) is str:
+    match type(kind):
+        case kinds.StrType if type(value) is str:
             return _valid_unicode(value)
-        case kinds.NoneType() if value is None:
+        case kinds.NoneType if value is None:
             return None
-        case kinds.BoolType() if type(value) is bool:
+        case kinds.BoolType if type(value) is bool:
             return value
-        case kinds.IntType():
+        case kinds.IntType:
             return _integer(value)
-        case kinds.FloatType() if is_number(value):
+        case kinds.FloatType if is_number(value):
             return _float(value)
-        case kinds.DecimalType() if is_number(value):
+        case kinds.DecimalType if is_number(value):
             return Decimal(repr(value) if type(value) is float else value)
-        case kinds.TimeDeltaType() if is_number(value) and -MAX_SECONDS <= value <= MAX_SECONDS:
+        case kinds.TimeDeltaType if is_number(value) and -MAX_SECONDS <= value <= MAX_SECONDS:
             return dt.timedelta(microseconds=round(Decimal(value) * 1_000_000))
-        case kinds.EnumType() | kinds.LiteralType():
+        case kinds.EnumType | kinds.LiteralType:
             value, choices = _integer(value) if is_number(value) else value, choices_of(kind)
             if type(value) is int if choices is None else (type(value), value) in [(type(it), it) for it in choices]:
                 return value
-        case kinds.DateTimeType() | kinds.TimeType() if type(value) is str:
+        case kinds.DateTimeType | kinds.TimeType if type(value) is str:
             value = as_rfc_3339(value, kind)
+        case kinds.BytesType | kinds.ByteArrayType | kinds.MemoryViewType if type(value) is str:
+            if (data := bytes_in(value, kind.min_length or 0, kind.max_length)) is None:
+                raise _WrongJsonKind
+            return data
     if type(value) is not str or not (pattern := pattern_of(kind)) or not re.fullmatch(pattern, value):
         raise _WrongJsonKind
-    return base64.b64decode(value) if isinstance(kind, BYTES) else value
+    return value
 
 
 def _integer(value: Any) -> int:
