@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import itertools
 import re
-from collections.abc import Iterator, Sequence
+from collections.abc import Collection, Iterator, Sequence
 from typing import Any
 
 import msgspec
@@ -21,12 +21,11 @@ from txraft.typed.versions.scripts import script_in
 
 _SECRET = re.compile(r"(password|passwd|passphrase|secret|token|(api|secret|private)[-_]?key)(_hash)?$", re.IGNORECASE)
 
-_Place = tuple[str, kinds.Type | None]
-"""
-A possible field name and type of a value, used to decide whether the value is a secret.
+_HIDEABLE = frozenset({str, bytes, list, dict})
+"""The types that may be or contain a secret. Numbers aren't redacted, because a lock's fencing token isn't a secret."""
 
-A value inside a union type has several such pairs.
-"""
+_Candidate = tuple[str, kinds.Type | None]
+"""A possible field name and type of a value. A value inside a union type has several candidates."""
 
 
 class Spelling:
@@ -39,6 +38,9 @@ class Spelling:
 
     def __init__(self, replica: Any) -> None:
         self._methods = describe_machine(replica).methods
+        self._known: dict[object, _Place] = {}
+        self._untyped = _Place.of([], self._known)
+        self._parameters: dict[str, list[_Place]] = {}
 
     def spell(self, command: bytes) -> list[str]:
         """
@@ -67,42 +69,73 @@ class Spelling:
         if (found := read_call(call.removeprefix(FROM_LEADER))) is None:
             return f"a call of {len(call):,} bytes that can't be read"
         name, arguments = found
-        parameters = self._methods[name].parameters if name in self._methods else ()
-        places = [[(each.name, each.kind)] for each in parameters]
-        shown = [*map(_without_secrets, arguments, itertools.chain(places, itertools.repeat(())))]
-        return f"{name}({readable(dumps(shown))[1:-1]})"
+        if name not in self._parameters:
+            parameters = self._methods[name].parameters if name in self._methods else ()
+            self._parameters[name] = [_Place.of([(each.name, each.kind)], self._known) for each in parameters]
+        places = itertools.chain(self._parameters[name], itertools.repeat(self._untyped))
+        return f"{name}({readable(dumps([*map(_without_secrets, arguments, places)]))[1:-1]})"
 
 
-def _places_in(places: Sequence[_Place], step: Any) -> Iterator[_Place]:
+class _Place(dict[Any, "_Place"]):
     """
-    Yield the candidate names and types of a value's child at the key or index `step`, for detecting secrets.
+    What decides whether a value in a call is a secret: the names that lead to it, and its possible types.
 
-    `places` has the candidates for the value itself. The types are needed because a record that is encoded as an array
-    doesn't contain its field names.
+    A place maps each key or index to the place of that child. Equal places are one object, so the work of finding a
+    child's place is done once for all the records in a list.
+
+    :ivar width: all indexes from this one on have the same place.
     """
-    yield str(step), None
-    # Each type only once, or a recursive union would multiply at each level.
-    for kind in {id(one): one for _, each in places for one in alternatives(each)}.values():
-        if isinstance(kind, RECORDS):
-            for at, field in enumerate(kind.fields, getattr(kind, "tag", None) is not None):
-                if step == (at if is_array(kind) else field.encode_name):
-                    yield field.name, field.type
-        elif isinstance(kind, kinds.TupleType):
-            yield from (("", each) for at, each in enumerate(kind.item_types) if at == step)
-        elif isinstance(kind, kinds.CollectionType):
-            yield "", kind.item_type
-        elif isinstance(kind, DICTS):
-            yield "", kind.value_type
+
+    def __init__(self, types: Collection[Any], is_secret: bool, known: dict[object, _Place]) -> None:
+        self._types, self.is_secret, self._known = types, is_secret, known
+        # One more than the longest tuple or record, because a tag may come first.
+        self.width = 1 + max(
+            (len(getattr(each, "fields", getattr(each, "item_types", ()))) for each in types), default=0
+        )
+
+    @classmethod
+    def of(cls, candidates: Sequence[_Candidate], known: dict[object, _Place]) -> _Place:
+        """Return the place of a value with these candidates. `known` has the places that exist already."""
+        is_secret = any(_SECRET.search(name) for name, _ in candidates)
+        # Each type only once, or a recursive union would multiply at each level.
+        types = {id(one): one for _, each in candidates if each for one in alternatives(each)}
+        if (key := (is_secret, *types)) not in known:
+            known[key] = cls(types.values(), is_secret, known)
+        return known[key]
+
+    def __missing__(self, step: Any) -> _Place:
+        self[step] = self if self.is_secret else self.of([*self._candidates_at(step)], self._known)
+        return self[step]
+
+    def _candidates_at(self, step: Any) -> Iterator[_Candidate]:
+        """Yield a child's candidates. They depend on the types, because a record in an array has no field names."""
+        yield str(step), None
+        for kind in self._types:
+            if isinstance(kind, RECORDS):
+                for at, field in enumerate(kind.fields, getattr(kind, "tag", None) is not None):
+                    if step == (at if is_array(kind) else field.encode_name):
+                        yield field.name, field.type
+            elif isinstance(kind, kinds.TupleType):
+                yield from (("", each) for at, each in enumerate(kind.item_types) if at == step)
+            elif isinstance(kind, kinds.CollectionType):
+                yield "", kind.item_type
+            elif isinstance(kind, DICTS):
+                yield "", kind.value_type
 
 
-def _without_secrets(value: Any, places: Sequence[_Place], is_secret: bool = False) -> Any:
-    is_secret = is_secret or any(_SECRET.search(name) for name, _ in places)
+def _without_secrets(value: Any, place: _Place) -> Any:
+    """Return a decoded value with its secrets redacted. Lists and dicts are changed in place."""
     if type(value) is dict:
-        return {key: _without_secrets(each, [*_places_in(places, key)], is_secret) for key, each in value.items()}
-    if type(value) is list:
-        return [_without_secrets(each, [*_places_in(places, at)], is_secret) for at, each in enumerate(value)]
-    # Numbers aren't redacted, because a lock's fencing token isn't a secret.
-    return "(hidden)" if is_secret and isinstance(value, str | bytes) else value
+        for key, item in value.items():
+            if type(item) in _HIDEABLE:
+                value[key] = _without_secrets(item, place[key])
+    elif type(value) is list:
+        for at, item in enumerate(value):
+            if type(item) in _HIDEABLE:
+                value[at] = _without_secrets(item, place[min(at, place.width)])
+    elif place.is_secret and type(value) in _HIDEABLE:
+        return "(hidden)"
+    return value
 
 
 def _migration(entry: dict[str, Any]) -> str:
