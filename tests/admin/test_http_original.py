@@ -3,13 +3,13 @@
 from __future__ import annotations
 
 import html.parser
-import re
 from typing import Any
 from urllib.parse import quote, urlencode
 
 import pytest
 
 from tests.support.http import ORIGINAL_CHANGES, Admin, follower_of, started
+from txraft.admin.tables import printable
 from txraft.errors import CommandRefused
 
 FORM = "application/x-www-form-urlencoded"
@@ -176,61 +176,10 @@ def test_the_page_of_the_log_shows_the_verdict_and_the_status():
     assert f"1 of 3 voters is down ({follower_id}, " in page.words and "Healthy" not in page.words
 
 
-def test_the_form_of_the_page_works_from_a_browser():
-    _, admin = started(size=1)
-    page = Reader(admin.ask("GET", "/stat").text)
-    [form], [field] = page.all("form"), page.all("input")
-    from_browser = {"origin": "http://127.0.0.1:29998", "sec_fetch_site": "same-origin", "content_type": FORM}
-    body = urlencode({field["name"]: "x"}).encode()
-    assert admin.ask(form["method"].upper(), "/" + form["action"], body, **from_browser).text == "OK s1.example:29998\n"
-
-
 def test_the_page_says_what_the_server_is_waiting_for():
     cluster, _ = started(size=1, passive=1)
     passive = Admin(cluster, cluster.node("s2"))
     assert "belongs to no cluster" in Reader(passive.ask("GET", "/stat").text).words
-
-
-def test_the_log_has_pages():
-    _, admin = started(size=1)
-    for number in range(30):
-        post(admin, "/append_log_entry", content=f"entry-{number}")
-    page = Reader(admin.ask("GET", "/stat?count=5").text)
-    assert "entry-" not in page.words
-    links = {"/" + link["href"] for link in page.all("a") if link["href"].startswith("stat?")}
-    assert len(links) == 4
-    for link in links:
-        assert admin.ask("GET", link).code == 200
-    shown = Reader(admin.ask("GET", "/stat?first=11&count=5&payloads=true").text)
-    assert [f"entry-{number}" in shown.words for number in (7, 8, 12, 13)] == [False, True, True, False]
-    assert admin.ask("GET", "/stat?count=0").code == 400
-
-
-def test_the_links_to_older_pages_show_every_entry_once():
-    _, admin = started(size=1)
-    for number in range(23):
-        post(admin, "/append_log_entry", content=f"entry-{number}")
-    last = admin.ask("GET", "/v1/log").json["last_index"]
-    pages, target = [], "/stat?count=5"
-    while not pages or pages[-1][-1] != 1:
-        page = admin.ask("GET", target).text
-        pages.append([int(index) for index in re.findall(r'<tr><td class="number">(\d+)</td>', page)])
-        target = "/" + html.unescape(re.search(r'href="([^"]*)">older<', page)[1])
-    assert [index for shown in pages[:-1] for index in shown] == list(range(last, pages[-2][-1] - 1, -1))
-    assert pages[-1] == list(range(5, 0, -1))
-    newer = admin.ask("GET", "/" + html.unescape(re.search(r'href="([^"]*)">newer<', page)[1])).text
-    assert re.findall(r'<tr><td class="number">(\d+)</td>', newer) == [str(index) for index in range(10, 5, -1)]
-
-
-def test_older_leads_back_from_the_page_after_the_newest_entry():
-    _, admin = started(size=1)
-    for number in range(12):
-        post(admin, "/append_log_entry", content=f"entry-{number}")
-    newest = page = admin.ask("GET", "/stat?count=5").text
-    for name in ("newer", "newer", "older"):
-        page = admin.ask("GET", "/" + html.unescape(re.search(rf'href="([^"]*)">{name}<', page)[1])).text
-    shown, expected = (re.findall(r'<tr><td class="number">(\d+)</td>', text) for text in (page, newest))
-    assert shown == expected
 
 
 @pytest.mark.parametrize("text", NASTY)
@@ -250,7 +199,9 @@ def test_values_on_the_page_are_escaped(text):
     assert not [name for _, found in page.elements for name in found if name.startswith("on")]
     pages = ("./", "application", "metrics")
     assert all(link["href"].startswith("stat") or link["href"] in pages for link in page.all("a"))
-    assert text.replace("\r\n", "\n") in page.words.replace("\r\n", "\n")
+    assert printable(text) in page.words
+    searched = Reader(admin.ask("GET", f"/stat?{urlencode({'grep': text})}").text)
+    assert searched.all("input")[0]["value"] == text and printable(text) in searched.words
     assert "Set-Cookie" not in answer.headers
 
 

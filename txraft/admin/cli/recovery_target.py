@@ -10,6 +10,7 @@ from datetime import UTC, datetime, timedelta, timezone, tzinfo
 import attrs
 
 from txraft.admin.cli.mistakes import checking_argument
+from txraft.admin.tables import timestamp
 from txraft.util.durations import UNITS_MS
 
 EXAMPLES = "51234, 1h, '10 minutes ago', 12:00, 'yesterday 14:30' or 2030-01-01T12:00:00Z"
@@ -63,21 +64,13 @@ class RecoveryTarget:
         """Return the sentence that tells the user how the value of an option, such as "--since", was understood."""
         if self.time_ms is None:
             return f"{option} {self.text} means entry {self.index}."
-        local, utc = show_local(self.time_ms), _show(self.time_ms, UTC)
+        local, utc = show_local(self.time_ms), timestamp(self.time_ms, UTC)
         return f"{option} {self.text} means {local}{'' if local == utc else f', which is {utc}'}."
 
 
 def show_local(time_ms: int) -> str:
     """Format a time in this host's zone, such as `2030-01-01T13:00:00.000+01:00`. `parse_target` accepts the result."""
-    return _show(time_ms, None)
-
-
-def _show(time_ms: int, zone: tzinfo | None) -> str:
-    try:
-        when = (datetime.fromtimestamp(0, UTC) + timedelta(milliseconds=time_ms)).astimezone(zone)
-    except (OverflowError, ValueError):
-        return f"{time_ms} ms"
-    return when.isoformat(timespec="milliseconds").replace("+00:00", "Z")
+    return timestamp(time_ms, None)
 
 
 def target_argument(text: str) -> RecoveryTarget:
@@ -126,7 +119,7 @@ def _seconds(text: str, now_s: float) -> float:
             raise ValueError(f"is not a time: {error}") from None
         meant = [each for each in meant if offset in (None, each.utcoffset()) and name in ("", f"{each:%Z}".lower())]
         if len(meant) > 1 or (meant and first > second):
-            choices = " or ".join(_show(round(each * 1000), zone) for each in sorted((first, second)))
+            choices = " or ".join(timestamp(round(each * 1000), zone) for each in sorted((first, second)))
             raise ValueError(
                 f"{'occurs twice' if first < second else 'is skipped'} when the clocks change; write {choices}"
             )

@@ -47,6 +47,21 @@ class LogPage(Fields):
     payloads: Annotated[bool, about("also return the content of the entries"), ReturnsData] = False
 
 
+class LogView(LogPage):
+    """The parameters of the web page. It begins at `first`, or ends at `last`."""
+
+    last: Index | UnsetType = UNSET
+    grep: Annotated[str, ReturnsData] = ""
+    full: bool = False
+
+
+class Append(Fields):
+    """The web page's request to append a command."""
+
+    content: str
+    id: Claim
+
+
 class LogSearch(Fields):
     first: Annotated[int, Meta(ge=1, le=2**63 - 1)] = 1
     last: Number | UnsetType = UNSET

@@ -124,15 +124,19 @@ class Application:
         """
         method, call = await self._prepare(**request)
         if id and method.is_command:
-            # A browser automatically resends a POST if a reused connection breaks.
-            if id in self._ids:
-                raise CallUnknown(OutcomeUnknown(0, "its request arrived twice, so the first answer may be lost"))
-            self._ids.append(id)
+            self.refuse_repeat(id)
         try:
             outcome = await (self._host.propose(call) if method.is_command else for_caller(self._host.read(call)))
         except OutcomeUnknown as error:
             raise CallUnknown(error) from None
         return Called(result_json=await self._result(method, outcome))
+
+    def refuse_repeat(self, id: str) -> None:
+        """Record a request's id, and raise `CallUnknown` if it has been seen recently."""
+        # A browser automatically resends a POST if a reused connection breaks.
+        if id in self._ids:
+            raise CallUnknown(OutcomeUnknown(0, "its request arrived twice, so the first answer may be lost"))
+        self._ids.append(id)
 
     async def watch(self, seen: str = "", wait_ms: int = 0, **request: Any) -> Watched:
         """

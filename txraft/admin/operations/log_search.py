@@ -39,10 +39,15 @@ MAX_BYTES = 1 << 30
 
 SHOWN_CHARACTERS = 200
 
-_LINE_BYTES = 80
-_STEP_ENTRIES = 1000
+LINE_BYTES = 80
+"""What a line adds to the size of a page, besides its text."""
+
+STEP_ENTRIES = 1000
 
 T = TypeVar("T")
+
+Calls = Callable[[EntryKind, bytes], list[str]]
+"""A function that returns the matching calls in an entry, formatted and truncated for display."""
 
 
 @attrs.frozen
@@ -68,7 +73,7 @@ class LogSearch:
     """
 
     def __init__(self, node: RaftNode, forker: IForker | None, plugin: object = None) -> None:
-        self._node, self._forker, self._plugin, self._lock = node, forker, plugin, defer.DeferredLock()
+        self._node, self._forker, self.plugin, self._lock = node, forker, plugin, defer.DeferredLock()
 
     async def page(self, archive: LogArchive | None, **request: Any) -> bytes:
         """
@@ -78,7 +83,7 @@ class LogSearch:
             node, wanted = self._node, Wanted(**request)
             if (raft := node.live_raft()) is None:
                 raise Stopped("this server is not running")
-            work = partial(_page, raft, archive, wanted, spelling_of(node.machine, self._plugin))
+            work = partial(_page, raft, archive, wanted, spelling_of(node.machine, self.plugin))
             if self._forker is None or wanted.first > min(wanted.last, raft.commit_index):
                 return work(node.settings.apply_slice_ms / 1000)
             child = self._forker.run(Bounded(partial(work, PAGE_S), MAX_BYTES))
@@ -104,7 +109,8 @@ class LogSearch:
             try:
                 data = await self._forker.run(job).addTimeout(LIMIT_S, self._node.inspector.clock)
             except defer.TimeoutError:
-                raise Stopped(f"this server couldn't read its log within {LIMIT_S} s; check its disk") from None
+                advice = "check its disk, or search with a simpler pattern"
+                raise Stopped(f"this server couldn't read its log within {LIMIT_S} s; {advice}") from None
             except ChildFailed as error:
                 raise Stopped(f"this server can't read its log: {error}") from None
         return cast(T, json.loads(data or b""))
@@ -120,14 +126,14 @@ def _page(raft: Raft, archive: LogArchive | None, wanted: Wanted, spell: Spell, 
         lacks_before=0,
     )
     if wanted.first <= min(wanted.last, raft.commit_index):
-        shorten, size, deadline = _shortener(wanted), 0, 0.0
+        calls_in, size, deadline = matcher(wanted, spell), 0, 0.0
         for run, index, data in _entries(raft, archive, wanted, page):
             # Start the clock at the first entry, so that a slow seek doesn't make every page short.
             deadline = deadline or time.monotonic() + seconds
-            for text in filter(None, map(shorten, describe(run.kind, data, spell, wanted.all))):
+            for text in calls_in(run.kind, data):
                 kind: Any = run.kind.name.lower()
                 page["lines"].append(FoundLine(index=index, term=run.term, kind=kind, time_ms=run.time_ms, call=text))
-                size += len(text) + _LINE_BYTES
+                size += len(text) + LINE_BYTES
             if size >= PAGE_BYTES or time.monotonic() >= deadline:
                 page["is_done"] = False
                 break
@@ -178,12 +184,12 @@ def runs_between(raft: Raft, archive: LogArchive | None, first: int, stop: int) 
     if first < log.first_index:
         # An empty run marks the gap, even if no entries follow it.
         yield EntryRun(log.first_index, 0, EntryKind.NOOP, log.time_ms(log.base_index), [])
-    for start in range(max(first, log.first_index), stop, _STEP_ENTRIES):
-        yield from log.runs(start, min(start + _STEP_ENTRIES, stop))
+    for start in range(max(first, log.first_index), stop, STEP_ENTRIES):
+        yield from log.runs(start, min(start + STEP_ENTRIES, stop))
 
 
-def _shortener(wanted: Wanted) -> Callable[[str], str]:
-    """Return a function that filters and truncates a call's text for display. It returns "" if no pattern matches."""
+def matcher(wanted: Wanted, spell: Spell) -> Calls:
+    """Return the `Calls` function for a search. Patterns see only the formatted text, so they can't find a secret."""
     patterns = []
     for each in wanted.grep:
         # Also match it literally, since `deposit("ann"` and `price * 2` aren't meant as regular expressions.
@@ -204,4 +210,4 @@ def _shortener(wanted: Wanted) -> Callable[[str], str]:
             shown = f"{text[:half]} ... {text[found.start() - 20 :][:half]}"
         return f"{shown} ... ({len(text):,} characters)"
 
-    return shorten
+    return lambda kind, data: [*filter(None, map(shorten, describe(kind, data, spell, wanted.all)))]
