@@ -19,6 +19,7 @@ from txraft.core.change import Change
 from txraft.errors import ChangeFailed, ChangeRefused, ChangeUnderWay, NotLeader, SnapshotRefused, Stopped
 from txraft.interfaces import REFUSED
 from txraft.node import RaftNode
+from txraft.node.reason import Reason
 from txraft.testing.world.cluster import Cluster
 
 
@@ -259,6 +260,14 @@ def test_a_dry_run_counts_a_voter_that_is_down_like_the_verdict():
         assert not any("would survive" in note for note in plan["notes"])
     planned = leader.node.change_membership(Change(removed=(down,)), dry_run=True)
     assert outcome(cluster, planned.addCallback(lambda plan: plan.before.failures_survived)) == 0
+
+
+def test_a_dry_run_counts_a_running_voter_that_cannot_serve_as_failed():
+    cluster, leader = started()
+    leader.node.checks.append(lambda: [Reason("mine", "Something is odd.", is_out=True)])
+    plan = outcome(cluster, leader.change(add=["s1"], dry_run=True))
+    assert plan["before"]["failures_survived"] == plan["after"]["failures_survived"] == 0
+    assert leader.cluster_health()["verdict"]["failures_survived"] == 0
 
 
 def test_only_the_leader_does_a_dry_run():

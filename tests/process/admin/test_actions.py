@@ -92,7 +92,8 @@ def test_a_repeated_tap_leaves_the_dry_run_open_and_a_deliberate_one_confirms(br
     # An impatient tap, just as a slow dry run answers.
     type_keys(browser, Keys.ESCAPE)
     browser.execute_script(HOLD_ANSWERS)
-    browser.press(remove, 0.8, 0.8, touch=True)
+    browser.press(remove, touch=True)
+    browser.wait_for_button(remove)
     browser.execute_script("addEventListener('pointerdown', release)")
     browser.press(remove, 0.5, touch=True)
     browser.shows("#change-plan", "Nothing has changed yet")
@@ -199,11 +200,13 @@ def test_a_double_click_on_retry_all_only_asks(browser, failed_jobs):
     browser.wait_for_button(RETRY_ALL)
     type_keys(browser, Keys.ENTER)
     browser.shows("#failed", "Queued again: 2 jobs.")
-    assert browser.has_focus("#failed button")
+    assert browser.has_focus(RETRY_ALL) and browser.text(RETRY_ALL) == "Retry all"
     job = jobs.claim("worker")
     jobs.fail(job.id, job.token, "second error")
     browser.shows("#failed li:first-child", "second error")
     browser.shows("#failed li:last-child", "Queued again")
+    type_keys(browser, Keys.ESCAPE)
+    wait_until(lambda: browser.has_focus("#queues h2"), "the queues have the focus")
 
 
 def test_the_row_of_a_retried_job_shows_how_it_ended(browser, failed_jobs):

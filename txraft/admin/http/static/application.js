@@ -62,7 +62,9 @@ async function showFigures() {
 /** Return what keeps this page from working; empty if nothing does. */
 function obstacle() {
   if (lost) return `${lost.message} What you see below is out of date.`;
-  if (health.verdict.state === "unavailable") return health.verdict.summary;
+  const { verdict, servers } = health, down = servers.filter((each) => each.state === "down").map((each) => each.server_id);
+  // The summary would count the seconds of an outage, and a screen reader would announce each one.
+  if (verdict.state === "unavailable") return verdict.outlook ? `${verdict.outlook} Down: ${down.join(", ")}.` : verdict.summary;
   return asked.refusal ? `This server can't call methods or show the state now. ${asked.refusal.message}` : "";
 }
 

@@ -86,7 +86,7 @@ function makeSection(id, { title, columns }) {
   const titles = ["Part", ...columns].map((text) =>
     make("th", { textContent: text.replace("#", ""), className: text.startsWith("#") ? "number" : "" }),
   );
-  const heading = make("h2", { id: `${id}-title` }, title);
+  const heading = make("h2", { id: `${id}-title`, tabIndex: -1 }, title);
   const table = make("table", {}, make("thead", {}, make("tr", {}, ...titles)), make("tbody"));
   const section = make("section", { id, className: "part", hidden: true },
     make("div", { className: "title" }, heading, make("span", { className: "quiet" })),
@@ -155,13 +155,15 @@ const close = make("button", { type: "button", onclick: () => dialog.close() }, 
 const dialog = make("dialog", { id: "failed" }, title, note, list, make("div", { className: "buttons" }, more, all, close));
 dialog.setAttribute("aria-labelledby", title.id);
 document.body.append(dialog);
+// The browser returns the focus to the number of failed jobs, but a retry may make that button disappear.
+dialog.addEventListener("close", () => shown.following && byId("queues-title").focus());
 
 // The queue of the open dialog. An answer that arrives for an earlier one is dropped.
 let shown = null;
 
 function openFailed(queue) {
   // `rows` has a `Row` for each job by id, in ascending order. `following` identifies the latest call of `follow`.
-  shown = { part: queue.part, queue: queue.name, after: 0, isSure: false, rows: new Map(), following: null };
+  shown = { part: queue.part, queue: queue.name, after: 0, isAsking: false, rows: new Map(), following: null };
   title.textContent = `Failed jobs: ${[queue.part, name(queue.name)].filter(Boolean).join(" › ")}`;
   list.replaceChildren();
   more.hidden = all.hidden = true;
@@ -169,7 +171,7 @@ function openFailed(queue) {
   say("Loading");
   if (!dialog.open) dialog.showModal();
   close.focus();
-  load(shown);
+  act(more, () => load(shown));
 }
 
 function say(text, isBad = false) {
@@ -211,7 +213,8 @@ class Row {
   constructor(place, job) {
     this.facts = make("span", { className: "quiet", ariaLive: "polite" });
     this.error = make("pre", { className: "error" });
-    this.button = make("button", { type: "button", onclick: () => act(this.button, () => retryOne(place, this)) }, "Retry");
+    this.button = make("button", { type: "button" }, "Retry");
+    this.button.onclick = () => act(this.button, () => retry(place, { ids: [job.id] }, [this]));
     const top = make("div", { className: "top" }, make("strong", {}, `Job ${job.id}`), this.facts);
     this.element = make("li", { tabIndex: -1 }, top);
     if (isOperator) {
@@ -242,28 +245,24 @@ class Row {
   }
 }
 
-/** Retry the jobs that the request fields `which` select, and follow their `rows`. Return whether that succeeded. */
+/** Retry the jobs that the request fields `which` select, and follow their `rows`. */
 async function retry(place, which, rows) {
   try {
     const answer = await ask("/v1/jobs/retry", { part: place.part, ...which });
-    if (place !== shown) return false;
+    if (place !== shown) return;
     say(which.all ? `Queued again: ${count(answer.count, "job")}.` : "");
     for (const row of rows) row.isRetried = true;
     follow(place);
-    return true;
   } catch (error) {
     if (place === shown) say(error.message, true);
-    return false;
   }
 }
 
-const retryOne = (place, row) => retry(place, { ids: [row.job.id] }, [row]);
-
+// This also retries the failed jobs that aren't shown, so ask for confirmation first.
 async function retryAll(place) {
-  if (!place.isSure) {
-    place.isSure = true;
-    all.textContent = "Yes, run all of them again";
-  } else if (await retry(place, { queue: place.queue, all: true }, place.rows.values())) withdraw(all, close);
+  place.isAsking = !place.isAsking;
+  all.textContent = place.isAsking ? "Yes, run all of them again" : "Retry all";
+  if (!place.isAsking) await retry(place, { queue: place.queue, all: true }, place.rows.values());
 }
 
 /** Update the rows of the retried jobs until they have ended, the dialog is closed, or a later retry takes over. */

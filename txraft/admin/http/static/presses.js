@@ -14,7 +14,7 @@ const NEAR_PX = 48;
 
 /** The time at which each button's rest ends. It is Infinity while the button's action runs. */
 const restEnds = new Map();
-/** The position and time of the last click or tap on a button; null after any other input. */
+/** Where a button was last clicked or tapped, and when that spot began to rest; null after any other input. */
 let lastTap = null;
 
 const explanation = make("p", { id: "ignored", className: "panel", role: "alert" });
@@ -25,6 +25,8 @@ export async function act(button, action) {
   try {
     await action();
   } finally {
+    // The answer may put another button under the pointer.
+    if (lastTap) lastTap.timeStamp = performance.now();
     rest(button, performance.now() + REST_MS);
   }
 }
