@@ -1,7 +1,6 @@
 """The quick code for depth, JSON, secrets and base64 agrees with a plain statement of each rule, on seeded inputs."""
 
 import base64
-import dataclasses
 import datetime as dt
 import enum
 import itertools
@@ -87,11 +86,6 @@ def test_a_replaced_key_or_a_record_as_a_key_is_never_too_deep():
     assert not is_deep(b"\x81" + pack(Point(1)) + deep)
 
 
-@dataclasses.dataclass(frozen=True)
-class Labelled(Point):
-    label: Any = None
-
-
 class Depths(Machine):
     @command
     def point(self, value: Point) -> None: ...
@@ -103,7 +97,7 @@ class Depths(Machine):
 def test_a_client_refuses_depth_that_the_types_do_not_show():
     deep = b"\x91" * 150 + b"\x00"
     for method, value in (
-        (Depths.point, Labelled(1, label=msgspec.msgpack.decode(deep))),
+        (Depths.point, {"x": 1, "unknown": msgspec.msgpack.decode(deep)}),
         (Depths.raw, msgspec.Raw(deep)),
     ):
         with pytest.raises(TypeError, match="the arguments are nested in more than 100 levels"):

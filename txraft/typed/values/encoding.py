@@ -18,11 +18,13 @@ import reprlib
 import sys
 import typing
 from collections.abc import Collection, Iterable, Iterator, Sequence
+from decimal import Decimal
 from enum import Enum
 from itertools import chain
 from operator import attrgetter
 from types import UnionType
 from typing import Annotated, Any, Literal, Union
+from uuid import UUID
 
 import msgspec
 from msgspec import inspect
@@ -86,7 +88,7 @@ _MALFORMED = ValueError, msgspec.DecodeError
 
 PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 """The scalar types, whose values contain no other values."""
-_WITHOUT_SETS = frozenset({*PLAIN, dt.timedelta, dt.datetime})
+_WITHOUT_SETS = frozenset({*PLAIN, dt.timedelta, dt.datetime, dt.date, dt.time, Decimal, UUID})
 
 
 class Codec:
