@@ -61,6 +61,7 @@ from txraft.typed.calls.wire import (
     encode_all,
 )
 from txraft.typed.port import HELLO_S, listen
+from txraft.util import slices
 
 SESSION = "7-0000abcd"
 
@@ -397,6 +398,27 @@ def test_a_lost_connection_ends_its_watches() -> None:
     client = Client()
     client.send(Watch(1, b"get", b""))
     client.protocol.connectionLost()
+    assert not client.protocol._watches
+
+
+def test_watches_that_end_together_are_answered_in_one_write(monkeypatch: Any) -> None:
+    client, writes = Client(), []
+    client.send(*[Watch(number, b"get", b"") for number in range(3)])
+    watches = [*client.protocol._watches.values()]
+    monkeypatch.setattr(client.protocol, "send", writes.append)
+    client.send(Forget(0), Forget(2))
+    [written] = writes
+    assert [(type(each), each.id) for each in Reader(Reply, 1000).feed(written)] == [(Refused, 0), (Refused, 2)]
+    assert [each.called for each in watches] == [True, False, True]
+
+
+def test_a_lost_connection_ends_many_watches_over_several_turns(monkeypatch: Any) -> None:
+    monkeypatch.setattr(slices, "SLICE_S", 0)
+    client = Client()
+    client.send(*[Watch(number, b"get", b"") for number in range(3)])
+    client.protocol.connectionLost()
+    assert len(client.protocol._watches) == 2
+    client.protocol.host.reactor.advance(0)
     assert not client.protocol._watches
 
 
