@@ -170,6 +170,16 @@ class TargetTests(SynchronousTestCase):
         os.chdir(self.directory)
         self.assertEqual(find_target([], config, None).servers, ("127.0.0.1:29998",))
 
+    def test_the_state_machine_is_imported_only_to_judge_an_unknown_key(self) -> None:
+        self.write("machine_for_keys.py", "from txraft.kv.plugin import KeyValuePlugin\nplugin = KeyValuePlugin()\n")
+        self.patch(sys, "path", [*sys.path, self.directory])
+        lines = "state_machine=machine_for_keys:plugin\n"
+        find_target([], self.write("raft.conf", f"{lines}http_server_port=1234\n"), None)
+        self.assertNotIn("machine_for_keys", sys.modules)
+        misspelled = self.write("raft.conf", f"{lines}http_sever_port=1234\n")
+        [problem] = self.assertRaises(ExceptionGroup, find_target, [], misspelled, None).exceptions
+        self.assertIn("did you mean http_server_port?", str(problem))
+
     def test_raftctl_works_in_another_directory_than_the_state_machine(self) -> None:
         config = self.write("raft.conf", "state_machine=machine_elsewhere:Bank\nhttp_server_port=1234\n")
         self.assertEqual(find_target([], config, None).servers, ("127.0.0.1:1234",))

@@ -177,8 +177,11 @@ def find_target(
     :raises ExceptionGroup: of `ConfigError`: raft.conf has errors.
     :raises ConfigError: the token file can't be used, or `http_server_port` is off in raft.conf.
     """
-    with StartDirectory():
-        config = None if config_path is None else load_config(config_path, (), functools.cache(_machine_name))
+    config = None if config_path is None else load_config(config_path, (), lambda wanted: None)
+    # Importing the state machine can take seconds, and only tells whether an unknown key is its own, or misspelled.
+    if config is not None and config.places.keys() - KEYS.keys():
+        with StartDirectory():
+            config = load_config(config_path, (), functools.cache(_machine_name))
     return _target(servers, config, token_path, tls_dir)
 
 
