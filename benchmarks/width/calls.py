@@ -113,7 +113,7 @@ ROWS = [
     Row("argument", "a command with n orders", "msgspec's encoding and decoding", 1000, argument),
     Row("result", "a query that returns n orders", "msgspec's encoding and decoding", 1000, result),
     Row("untyped", "a command with n untyped dicts", "the same as `TypedDict`s", 1000, untyped),
-    Row("http-argument", "a command with n orders, over HTTP", "a Python client", 1000, http_argument),
+    Row("http-argument", "a command with n orders, over HTTP", "a Python client", 30, http_argument),
     Row("http-result", "a query that returns n orders, over HTTP", "a Python client", 1000, http_result),
     Row("http-bytes", "a command with n bytes, over HTTP", "a Python client", 100_000, http_bytes),
     Row("follower", "a command with n orders, at a follower of three servers", "at the leader", 100, through_follower),

@@ -3,6 +3,7 @@
 from __future__ import annotations
 
 import contextlib
+import gc
 import resource
 import time
 from collections.abc import Callable, Iterator, Sequence
@@ -43,6 +44,8 @@ class Side:
 
     def cpu_s(self, seconds: float) -> float:
         """Repeat the operation for about this long, and return the CPU time of one run."""
+        # Otherwise a full collection of both sides' test data would count for whichever side is running.
+        gc.freeze()
         helpers_s, own_s = sum(map(_cpu_s_of, self.helpers)), _own_cpu_s()
         runs, deadline = 0, time.monotonic() + seconds
         while not runs or time.monotonic() < deadline:
