@@ -5,7 +5,7 @@ from __future__ import annotations
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
-from tests.process.admin.test_application_page import control, row, run, start
+from tests.support.application_page import control, row, run, start
 from tests.support.observed import CALM, card, chromium, make_servers, start_healthy
 from tests.support.processes import DEADLINE_S, wait_until
 from txraft.client import connect

@@ -9,6 +9,7 @@ from __future__ import annotations
 import pytest
 from selenium.webdriver import ActionChains, Keys
 
+from tests.support.application_page import control, row, run, start
 from tests.support.observed import CALM, chromium, get, make_servers, start_healthy
 from tests.support.processes import ask, wait_until
 
@@ -59,34 +60,6 @@ class Shop(Machine):
     def echo(self, items: list[Item], speed: Speed, note: str | None = "none") -> tuple[list[Item], Speed, str | None]:
         return items, speed, note
 '''
-
-
-def start(directory, stack, source, *lines):
-    (directory / "shop.py").write_text(source)
-    [server] = make_servers(directory, *CALM, "state_machine=shop:Shop", *lines, count=1, port_key="client_port")
-    server.paths = (directory,)
-    start_healthy([server], stack)
-    return server
-
-
-def row(method):
-    return f'.method[data-key="{method}"]'
-
-
-def control(method, name):
-    return f'{row(method)} [data-name="{name}"] .control > :first-child'
-
-
-def run(browser, method, **texts):
-    """Fill in a form and send it, with the keyboard."""
-    browser.shows(f"{row(method)} summary", method)
-    if not browser.text(f"{row(method)} form"):
-        browser.find(f"{row(method)} summary").send_keys(Keys.ENTER)
-    for name, text in texts.items():
-        field = browser.find(control(method, name))
-        field.send_keys(*(() if field.tag_name == "select" else (Keys.CONTROL, "a", Keys.NULL, Keys.DELETE)), text)
-    browser.wait_for_button(f"{row(method)} .primary")
-    browser.find(f"{row(method)} .primary").send_keys(Keys.ENTER)
 
 
 def assert_is_sound(browser):
