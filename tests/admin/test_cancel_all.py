@@ -2,6 +2,7 @@
 
 import json
 import signal
+from datetime import timedelta
 from types import SimpleNamespace
 
 import pytest
@@ -51,6 +52,13 @@ def left(site):
 def test_only_the_chosen_jobs_are_cancelled(site, monkeypatch, words, counts):
     assert site.raftctl(monkeypatch, "cancel", "--all", *words) == (0, f"Cancelled: {15 - sum(counts)} waiting jobs.\n")
     assert left(site) == counts
+
+
+def test_jobs_are_cancelled_in_the_order_in_which_they_are_due(site, monkeypatch):
+    ids = {days: site.call(Office.bills.put, 0, queue="late", delay=timedelta(days)) for days in (3, 5, 1, 4, 2)}
+    site.servers.lose_answer_of = "/v1/jobs/cancel"
+    site.raftctl(monkeypatch, "cancel", "--all", "--queue", "late")
+    assert [job.id for job in site.call_query(Office.bills.listing) if job.queue == "late"] == [ids[5], ids[4]]
 
 
 def test_an_unknown_part_is_refused(site, monkeypatch):

@@ -9,6 +9,7 @@ from __future__ import annotations
 import contextlib
 import signal
 import sys
+import time
 
 from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
@@ -46,9 +47,11 @@ async def cancel_all(client: AdminClient, screen: Screen, part: str | None, queu
     return 0
 
 
-async def _page(client: AdminClient, choice: Answer, after: int) -> list[int]:
+async def _page(client: AdminClient, choice: Answer, after: int) -> dict[int, float]:
+    """Return the ids of the next waiting jobs, each with its due time on this process's clock."""
     answer = await client.list_jobs("waiting", **choice, after=after, count=PAGE_JOBS, payloads="false")
-    return [job["id"] for job in answer["jobs"]]
+    now = time.monotonic()
+    return {job["id"]: now + job["due_s"] for job in answer["jobs"]}
 
 
 async def _last_id(client: AdminClient, choice: Answer) -> int:
@@ -58,20 +61,26 @@ async def _last_id(client: AdminClient, choice: Answer) -> int:
         after = 2 * low if high is None else (low + high) // 2
         page = await _page(client, choice, after)
         if 0 < len(page) < PAGE_JOBS:
-            return page[-1]
-        low, high = (page[-1], high) if page else (low, after)
+            return max(page)
+        low, high = (max(page), high) if page else (low, after)
     return high
 
 
 async def _ids_up_to(client: AdminClient, screen: Screen, choice: Answer, last: int) -> list[int]:
-    ids, after = list[int](), 0
+    """
+    Return the ids of the waiting jobs up to `last`, roughly in the order in which they are due.
+
+    A server removes a queue's first job quickly. Cancelling in another order makes it rebuild the queue's heap, which
+    can cause an election with a million jobs.
+    """
+    dues, after = dict[int, float](), 0
     while after < last and (page := await _page(client, choice, after)):
-        ids += [each for each in page if each <= last]
-        after = page[-1]
+        dues |= {each: due for each, due in page.items() if each <= last}
+        after = max(page)
         if screen.is_terminal:
-            screen.progress.show_text(f"Found {_jobs(len(ids))}.")
+            screen.progress.show_text(f"Found {_jobs(len(dues))}.")
     screen.progress.end()
-    return ids
+    return sorted(dues, key=dues.__getitem__)
 
 
 def _is_confirmed(screen: Screen, question: str) -> bool:
