@@ -84,6 +84,7 @@ def _without_fake(value: object) -> object:
 
 encode_plain = _encode = msgspec.msgpack.Encoder(enc_hook=_without_fake).encode
 _BYTES = bytes, bytearray
+_NODES = inspect.Type, inspect.Field, tuple
 _MALFORMED = ValueError, msgspec.DecodeError
 
 PLAIN = frozenset({type(None), bool, int, float, str, bytes})
@@ -450,17 +451,32 @@ def type_info(kind: Any) -> inspect.Type:
     """
     Return msgspec's description of a type annotation, with support for all attrs classes.
 
-    `msgspec.inspect.type_info` alone can't describe some of them, and overflows the stack on a recursive alias.
+    `msgspec.inspect.type_info` alone can't describe some of them, and overflows the stack on a recursive alias. All
+    callers share the description, so don't change it.
 
     :raises TypeError: msgspec can't decode the type.
     """
+    return _nodes_of(kind)[0]
+
+
+def _nodes_of(kind: Any) -> Sequence[inspect.Type]:
+    try:
+        hash(kind)
+    except TypeError:
+        # `Annotated` may hold unhashable metadata, so bypass the cache.
+        return _analyse.__wrapped__(kind, "")
+    return _analyse(kind, repr(kind))
+
+
+@functools.lru_cache(4096)
+def _analyse(kind: Any, spelling: str) -> Sequence[inspect.Type]:
+    """Return the nodes of a type. `spelling` separates equal types such as `int | str` and `str | int`."""
     decoded = stand_in(kind)
     info = inspect.type_info(decoded)
-    if "freezegun" in sys.modules:
-        info = _with_dates(info, set())
-    for part in [*_parts(info, set())] if decoded is not kind else ():
+    parts = tuple(nodes_in(_with_dates(info, set()) if "freezegun" in sys.modules else info))
+    for part in parts if decoded is not kind else ():
         describe_original(part)
-    return info
+    return parts
 
 
 def _with_dates(node: Any, seen: set[int]) -> Any:
@@ -474,19 +490,26 @@ def _with_dates(node: Any, seen: set[int]) -> Any:
     return tuple(_with_dates(each, seen) for each in node) if type(node) is tuple else node
 
 
-def parts_of(kind: Any) -> list[inspect.Type]:
+def parts_of(kind: Any) -> Sequence[inspect.Type]:
     """Return the `msgspec.inspect` nodes of a type and of all types nested in it."""
     try:
-        return list(_parts(type_info(kind), set()))
+        return _nodes_of(kind)
     except TypeError as error:
         if "more than one dataclass" in str(error):
             raise TypeError(f"{error}; make each of these classes a `msgspec.Struct` with `tag=True`") from None
         raise
 
 
-def nodes_in(node: inspect.Type) -> Iterator[inspect.Type]:
-    """Yield a node of `type_info`, and the nodes of all types nested in it."""
-    return _parts(node, set())
+def nodes_in(root: object) -> Iterator[inspect.Type]:
+    """Yield a node of `type_info`, and the nodes nested in it, depth first. Types may contain themselves."""
+    waiting, seen = [root], set()
+    while waiting:
+        if id(node := waiting.pop()) not in seen:
+            seen.add(id(node))
+            if isinstance(node, inspect.Type):
+                yield node
+            inner = node if isinstance(node, tuple) else msgspec.structs.astuple(node)
+            waiting += [each for each in reversed(inner) if isinstance(each, _NODES)]
 
 
 def classes_in(kinds: Iterable[Any]) -> list[type]:
@@ -513,22 +536,7 @@ def why_unencodable(value: object) -> str:
 
 
 def _contains_itself(part: inspect.Type) -> bool:
-    return any(each is part for each in _parts(getattr(part, "fields", ()), set()))
-
-
-def _parts(node: object, seen: set[int]) -> Iterator[inspect.Type]:
-    """Yield a type and all types that it consists of. Types may contain themselves."""
-    if id(node) in seen:
-        return
-    seen.add(id(node))
-    if isinstance(node, inspect.Type):
-        yield node
-    if isinstance(node, inspect.Type | inspect.Field):
-        for name in node.__struct_fields__:
-            yield from _parts(getattr(node, name), seen)
-    elif isinstance(node, tuple):
-        for item in node:
-            yield from _parts(item, seen)
+    return any(each is part for each in nodes_in(getattr(part, "fields", ())))
 
 
 def sorted_items(items: Collection[Any]) -> Collection[Any]:
