@@ -234,7 +234,9 @@ class Site(msgspec.Struct, rename={"password": "a", "plain": "token", "sites": "
 
 class Vault(Machine):
     @command
-    def put(self, a: Site, b: Grant | Group, c: list[Annotated[Login, "x"]], d: Named, token: Any, e: Any) -> None: ...
+    def put(
+        self, a: Site, b: Grant | Group, c: list[Annotated[Login, "x"]], d: Named, token: Any, e: Grant
+    ) -> None: ...
 
 
 KEYS = [
@@ -277,7 +279,7 @@ def test_the_types_of_a_list_are_searched_for_secrets_only_once():
     with counted(lambda frame: frame.f_code.co_name) as calls:
         [shown] = spelling.spell(call)
     assert shown.count('["ann", "(hidden)"]') == 100
-    assert_within([calls["__missing__"]], [8])
+    assert_within([calls["of"]], [12])
 
 
 # -- base64

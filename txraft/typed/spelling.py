@@ -82,16 +82,14 @@ class _Place(dict[Any, "_Place"]):
 
     A place maps each key or index to the place of that child. Equal places are one object, so the work of finding a
     child's place is done once for all the records in a list.
-
-    :ivar width: all indexes from this one on have the same place.
     """
 
     def __init__(self, types: Collection[Any], is_secret: bool, known: dict[object, _Place]) -> None:
         self._types, self.is_secret, self._known = types, is_secret, known
-        # One more than the longest tuple or record, because a tag may come first.
-        self.width = 1 + max(
-            (len(getattr(each, "fields", getattr(each, "item_types", ()))) for each in types), default=0
-        )
+        fields = [field for each in types for field in getattr(each, "fields", ())]
+        width = len(fields) + sum(len(getattr(each, "item_types", ())) for each in types)
+        # The steps that a record or a tuple may single out, even after a tag. None stands for all the others.
+        self._steps = {None, *range(1 + width), *(field.encode_name for field in fields)}
 
     @classmethod
     def of(cls, candidates: Sequence[_Candidate], known: dict[object, _Place]) -> _Place:
@@ -104,6 +102,8 @@ class _Place(dict[Any, "_Place"]):
         return known[key]
 
     def __missing__(self, step: Any) -> _Place:
+        if step not in self._steps and not (type(step) is str and _SECRET.search(step)):
+            return self[None]
         self[step] = self if self.is_secret else self.of([*self._candidates_at(step)], self._known)
         return self[step]
 
@@ -125,14 +125,10 @@ class _Place(dict[Any, "_Place"]):
 
 def _without_secrets(value: Any, place: _Place) -> Any:
     """Return a decoded value with its secrets redacted. Lists and dicts are changed in place."""
-    if type(value) is dict:
-        for key, item in value.items():
+    if type(value) is dict or type(value) is list:
+        for step, item in value.items() if type(value) is dict else enumerate(value):
             if type(item) in _HIDEABLE:
-                value[key] = _without_secrets(item, place[key])
-    elif type(value) is list:
-        for at, item in enumerate(value):
-            if type(item) in _HIDEABLE:
-                value[at] = _without_secrets(item, place[min(at, place.width)])
+                value[step] = _without_secrets(item, place[step])
     elif place.is_secret and type(value) in _HIDEABLE:
         return "(hidden)"
     return value

@@ -500,7 +500,7 @@ def parts_of(kind: Any) -> Sequence[inspect.Type]:
         raise
 
 
-def nodes_in(root: object) -> Iterator[inspect.Type]:
+def nodes_in(root: Any) -> Iterator[inspect.Type]:
     """Yield a node of `type_info`, and the nodes nested in it, depth first. Types may contain themselves."""
     waiting, seen = [root], set()
     while waiting:
