@@ -301,3 +301,9 @@ def test_the_examples_of_the_guide(tmp_path, monkeypatch):
     exec(f"{first}{textwrap.indent(death, '    ')}\n{second}", names)
     names["test_a_mail_follows_a_week_after_the_order"]()
     names["test_a_deposit"](monkeypatch)
+
+
+def test_another_cluster_of_the_same_class_resolves_no_annotations(monkeypatch):
+    InMemory(Shop)
+    monkeypatch.setattr("typing.get_type_hints", lambda kind, **_: pytest.fail(f"{kind} was resolved again"))
+    InMemory(Shop)

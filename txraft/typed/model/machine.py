@@ -8,7 +8,7 @@ import functools
 import inspect
 import itertools
 import typing
-from collections.abc import Callable, Iterator
+from collections.abc import Callable, Iterator, Mapping
 from random import Random
 from types import FunctionType, MappingProxyType, NoneType
 from typing import Any, Concatenate, Generic, ParamSpec, TypeVar, cast
@@ -179,7 +179,7 @@ class Machine:
             and not isinstance(getattr(type(self), name, None), property)
         ):
             if name == "__orig_class__":  # `Jobs[Order]()` assigns this.
-                _record_types(self, value)
+                _record_types(self, value, was_built=False)
                 return
             raise AttributeError(
                 f"{type(self).__name__}.{name} is not part of the state; "
@@ -516,22 +516,23 @@ class Unsaved:
         return Unsaved, ()
 
 
-def _record_types(made: Machine, kind: Any, is_complete: bool = True) -> None:
+def _record_types(made: Machine, kind: Any, is_complete: bool = True, was_built: bool = True) -> None:
     """
     Set `DECLARED_TYPE` in each built-in part of a machine, and in the machine itself if it is one.
 
     :param is_complete: False for a plain object of a generic class, whose type arguments only a type checker may know.
+    :param was_built: False if the object wasn't built from `kind`. The cache of `checked_parts` then mustn't retain it.
     """
     if extends_builtin_part(type(made)) and (is_complete or not getattr(kind, "__parameters__", ())):
         vars(made)[DECLARED_TYPE] = Unsaved(kind)
-    for name, inner in part_types(kind).items():
-        _record_types(vars(made)[name], inner, is_complete)
+    for name, inner in (checked_parts if was_built else part_types)(kind).items():
+        _record_types(vars(made)[name], inner, is_complete, was_built)
 
 
 def _fill(made: Machine, machine: Any, is_part: bool) -> None:
     """Initialize `made`, a new instance of the class `machine`: create its attributes, its parts and any database."""
     vars(made).update(msgspec.structs.asdict(state_type(machine, is_part)()))
-    for name, kind in _checked_parts(machine).items():
+    for name, kind in checked_parts(machine).items():
         initial = getattr(type(made), name).txraft_initial
         try:
             part = vars(made)[name] = _build(kind, is_part=True) if initial is None else copy.deepcopy(initial)
@@ -560,12 +561,16 @@ def _fill(made: Machine, machine: Any, is_part: bool) -> None:
 @functools.cache
 def has_store(machine: Any) -> bool:
     """Return whether a machine class has a `Database` part, at any depth."""
-    return any(hasattr(class_of(each), NEW_STORE) or has_store(each) for each in _checked_parts(machine).values())
+    return any(hasattr(class_of(each), NEW_STORE) or has_store(each) for each in checked_parts(machine).values())
 
 
 @functools.cache
-def _checked_parts(machine: Any) -> dict[str, Any]:
-    """Validate a class's parts, and return their types by name. :raises TypeError: a part's declaration is invalid."""
+def checked_parts(machine: Any) -> Mapping[str, Any]:
+    """
+    Return the `part_types` of a class that is being instantiated, after validating them. The result is cached.
+
+    :raises TypeError: a part's declaration is invalid.
+    """
     owner, parts = class_of(machine), part_types(machine)
     _name_parts(owner, parts)
     for name, kind in parts.items():
@@ -580,7 +585,7 @@ def _checked_parts(machine: Any) -> dict[str, Any]:
             )
         if _contains(kind, owner, set()):
             raise TypeError(f"{owner.__name__}.{name}: a machine can't be a part of itself; use a dataclass")
-    return parts
+    return MappingProxyType(parts)
 
 
 def _contains(machine: Any, wanted: type, seen: set[type]) -> bool:

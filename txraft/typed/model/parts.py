@@ -18,7 +18,14 @@ from typing import Any
 import attrs
 
 from txraft.typed.calls.methods import INHERITED_IN, signature_of
-from txraft.typed.model.machine import Machine, attributes_of, extends_builtin_part, part_types, type_arguments
+from txraft.typed.model.machine import (
+    Machine,
+    attributes_of,
+    checked_parts,
+    extends_builtin_part,
+    part_types,
+    type_arguments,
+)
 from txraft.typed.values.generics import class_of, substitute
 from txraft.typed.values.refusals import why_refused
 from txraft.util.decorators import functions_of, undecorated
@@ -128,7 +135,13 @@ def _layout_of(machine: Any) -> Layout:
 
 def parts_in(machine: Machine) -> dict[str, Machine]:
     """Return a machine and all machines nested in it, by path. The machine itself has the empty path."""
-    return {path: _at(machine, path) for path, _ in _kinds(type(machine), "", ())}
+    return {path: _at(machine, path) for path in _paths(type(machine), "")}
+
+
+def _paths(machine: Any, path: str) -> Iterator[str]:
+    yield path
+    for name, kind in checked_parts(machine).items():
+        yield from _paths(kind, full_name(path, name))
 
 
 def state_of(machine: Machine, kind: Any) -> dict[str, Any]:
