@@ -46,7 +46,19 @@ class Head(msgspec.Struct, frozen=True, array_like=True):
     floor: Floor = Floor()
 
 
-heads = Codec(Head)
+class _HeadCodec(Codec):
+    """
+    Encodes a `Head` without searching it for sets, which would take longer than writing a small state.
+
+    Its only untyped values are the descriptions of types, which have been decoded from the log, and so contain no sets.
+    """
+
+    def __init__(self) -> None:
+        super().__init__(Head)
+        self._has_sets = False
+
+
+heads = _HeadCodec()
 
 
 def is_typed_snapshot(first_chunk: bytes) -> bool:
