@@ -39,5 +39,9 @@ class Store(Orders):
         return list(itertools.islice(self.orders.values(), count))
 
     @query
+    def blank(self, size: int) -> bytes:
+        return b" " * size
+
+    @query
     def has(self, number: int) -> bool:
         return number in self.orders

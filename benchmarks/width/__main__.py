@@ -22,6 +22,8 @@ from benchmarks.width import calls, connections, data, plugin, tools
 from benchmarks.width.pairs import Row, Side
 
 ROWS = {row.name: row for module in (calls, connections, plugin, data, tools) for row in module.ROWS}
+LIMIT_S = 15
+"""A slow operation gets no further turns once its pairs have taken this much CPU time."""
 HEADING = (
     "| row | operation | baseline | n | ms | ratio | ms at 10 n | ratio at 10 n |\n|---|---|---|--:|--:|--:|--:|--:|"
 )
@@ -33,7 +35,9 @@ def rounded(number: float) -> str:
 
 def compared(operation: Side, baseline: Side, options: argparse.Namespace) -> str:
     """Return the table cells with the operation's CPU time in milliseconds, and its ratio to the baseline's."""
-    pairs = [(operation.cpu_s(options.seconds), baseline.cpu_s(options.seconds)) for _ in range(options.turns)]
+    pairs: list[tuple[float, float]] = []
+    while len(pairs) < options.turns and sum(map(sum, pairs)) < LIMIT_S:
+        pairs.append((operation.cpu_s(options.seconds), baseline.cpu_s(options.seconds)))
     milliseconds = 1000 * statistics.median(ours for ours, _ in pairs)
     return f"{rounded(milliseconds)} | {rounded(statistics.median(ours / other for ours, other in pairs))}"
 

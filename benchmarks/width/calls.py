@@ -44,6 +44,16 @@ def result(sizes: Sequence[int]) -> Pairs:
             yield cluster.side(partial(store.first, size)), round_trip(size)
 
 
+def bytes_result(sizes: Sequence[int]) -> Pairs:
+    def encode_and_decode(size: int) -> None:
+        msgspec.msgpack.decode(msgspec.msgpack.encode(b" " * size))
+
+    with started() as cluster:
+        store = cluster.client()
+        for size in sizes:
+            yield cluster.side(partial(store.blank, size)), Side(partial(encode_and_decode, size))
+
+
 def untyped(sizes: Sequence[int]) -> Pairs:
     with started() as cluster:
         store = cluster.client()
@@ -112,6 +122,7 @@ def embedded(sizes: Sequence[int]) -> Pairs:
 ROWS = [
     Row("argument", "a command with n orders", "msgspec's encoding and decoding", 1000, argument),
     Row("result", "a query that returns n orders", "msgspec's encoding and decoding", 1000, result),
+    Row("bytes", "a query that returns n bytes", "msgspec's encoding and decoding", 4_000_000, bytes_result),
     Row("untyped", "a command with n untyped dicts", "the same as `TypedDict`s", 1000, untyped),
     Row("http-argument", "a command with n orders, over HTTP", "a Python client", 30, http_argument),
     Row("http-result", "a query that returns n orders, over HTTP", "a Python client", 1000, http_result),

@@ -5,10 +5,12 @@ from __future__ import annotations
 import pathlib
 import pickle
 import sys
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from functools import partial
 
+import msgspec
 from bank import Bank
+from shapes import Order
 
 from benchmarks.state.deployments import get
 from benchmarks.state.source_check import write_project
@@ -18,9 +20,10 @@ from benchmarks.support.servers import Server
 from benchmarks.width.calls import orders
 from benchmarks.width.clusters import CHECKOUT, STORE, Cluster, fill, program, started
 from benchmarks.width.pairs import Pairs, Row, Side
-from txraft import Machine
+from txraft import Machine, command
 from txraft.parts import Database, Jobs, Locks, Schedule
 from txraft.testing import InMemory
+from txraft.typed.state_machine import TypedStateMachine
 
 RAFTCTL = sys.executable, "-P", "-c", "import sys; from txraft.admin.cli.raftctl import main; sys.exit(main())"
 CHECK_CONFIG = *servers.TWISTD, "raftcore", "--config", "raft.conf", "--check-config"
@@ -55,8 +58,8 @@ def on_state(arguments: str, then: str, sizes: Sequence[int]) -> Pairs:
         store = cluster.client()
         for size in sizes:
             fill(store, size)
-            command = raftctl(cluster, *arguments.split())
-            changed = cluster.side(partial(lambda run: (store.place(0), run()), command.run))
+            tool = raftctl(cluster, *arguments.split())
+            changed = cluster.side(partial(lambda run: (store.place(0), run()), tool.run))
             yield changed, unpickling(cluster.leader.directory, size, then)
 
 
@@ -94,6 +97,37 @@ def source_check(sizes: Sequence[int]) -> Pairs:
             yield program(*CHECK_CONFIG, cwd=name), program(sys.executable, "-c", "import large", cwd=name)
 
 
+def status(sizes: Sequence[int]) -> Pairs:
+    with started() as cluster:
+        for size in sizes:
+            with servers.scratch_directory() as name:
+                write_project(pathlib.Path(name), size)
+                port = cluster.leader.admin_port
+                (pathlib.Path(name) / "large.conf").write_text(f"state_machine=large:Shop\nhttp_server_port={port}\n")
+                flags = "--config=large.conf", f"--server=127.0.0.1:{port}"
+                with_config, with_server = (program(*RAFTCTL, "status", flag, cwd=name) for flag in flags)
+                yield with_config, with_server
+
+
+def large_class(sizes: Sequence[int]) -> Pairs:
+    def new_command(name: str) -> Callable[..., None]:
+        def method(self: Machine, key: str, order: Order) -> Order | None: ...
+
+        method.__name__ = name
+        return command(method)
+
+    def load(count: int) -> None:
+        methods = {f"take_{number}": new_command(f"take_{number}") for number in range(count)}
+        TypedStateMachine(type("Large", (Machine,), methods)).active_marks()
+
+    def build_decoders(count: int) -> None:
+        for _ in range(count):
+            msgspec.msgpack.Decoder(msgspec.defstruct("Call", [("key", str), ("order", Order)]))
+
+    for size in sizes:
+        yield Side(partial(load, size)), Side(partial(build_decoders, size))
+
+
 def check_config(sizes: Sequence[int]) -> Pairs:
     """The plugin isn't protected, so the check restores its snapshot although the code is unchanged."""
     with started(1, "state_machine=bank_plugin:plugin", "bank_port") as cluster:
@@ -107,8 +141,8 @@ def check_config(sizes: Sequence[int]) -> Pairs:
 def simulate(sizes: Sequence[int]) -> Pairs:
     with servers.scratch_directory() as name:
         for size in sizes:
-            command = *RAFTCTL, "simulate", "--jobs=1", "--first-seed=1", f"--seeds={size}"
-            yield program(*command, "--machine=bank:Bank", cwd=name), program(*command, cwd=name)
+            seeds = *RAFTCTL, "simulate", "--jobs=1", "--first-seed=1", f"--seeds={size}"
+            yield program(*seeds, "--machine=bank:Bank", cwd=name), program(*seeds, cwd=name)
 
 
 class Office(Machine):
@@ -145,6 +179,8 @@ ROWS = [
         partial(on_state, "backup --force backup", "pickle.dumps(orders)"),
     ),
     Row("new-server", "a new server that starts, joins and gets n orders", UNPICKLING, 5000, new_server),
+    Row("status", "`raftctl status --config`, with n modules of ten methods", "with `--server`", 4, status),
+    Row("large-class", "loading a class with n commands, and greeting a client", "n msgspec decoders", 30, large_class),
     Row("source-check", "`--check-config`, with n modules of ten methods", "their import", 4, source_check),
     Row(
         "check-config",
