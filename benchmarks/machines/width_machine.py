@@ -43,5 +43,5 @@ class Store(Orders):
         return b" " * size
 
     @query
-    def has(self, number: int) -> bool:
-        return number in self.orders
+    def count_after(self, number: int) -> int:
+        return len(self.orders) - number

@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import asyncio
 import contextlib
-from collections.abc import Iterator, Sequence
+from collections.abc import Awaitable, Callable, Sequence
 from functools import partial
 from typing import Any
 
@@ -52,68 +52,39 @@ def accounts(sizes: Sequence[int]) -> Pairs:
                 yield visits(checked, 1), visits(unchecked, 1)
 
 
-@contextlib.contextmanager
-def async_client(cluster: Cluster, loop: asyncio.Runner) -> Iterator[AsyncClient[Store]]:
-    client, stack = AsyncClient(Store, f"127.0.0.1:{cluster.leader.port}"), contextlib.AsyncExitStack()
-    loop.run(stack.enter_async_context(client))
-    yield client
-    loop.run(stack.aclose())
-
-
 async def ask(client: AsyncClient[Store], count: int) -> None:
     """Run a command, and then this many different queries."""
     await client.call(Store.place, 1)
-    await asyncio.gather(*(client.call(Store.has, -number) for number in range(1, count + 1)))
+    await asyncio.gather(*(client.call(Store.count_after, number) for number in range(count)))
 
 
-async def start_watches(client: AsyncClient[Store], count: int) -> asyncio.Future[list[bool]]:
-    """Watch the queries of `ask`, whose results never change. Cancel the returned future to end the watches."""
-    streams = [aiter(client.watch(Store.has, -number)) for number in range(1, count + 1)]
+async def watch(client: AsyncClient[Store], count: int) -> None:
+    """Watch the queries of `ask` until a command has changed their results, and then cancel the waiting watches."""
+    streams = [aiter(client.watch(Store.count_after, number)) for number in range(count)]
     await asyncio.gather(*map(anext, streams))
+    await asyncio.gather(*map(anext, streams), client.call(Store.place, 1))
     waiting = asyncio.gather(*map(anext, streams))
-    await client.call(Store.place, 1)
-    return waiting
-
-
-async def end_watches(client: AsyncClient[Store], waiting: asyncio.Future[list[bool]]) -> None:
-    waiting.cancel()
-    await asyncio.gather(waiting, return_exceptions=True)
     await client.call(Store.count)
+    waiting.cancel()
+    await asyncio.gather(waiting, client.call(Store.count), return_exceptions=True)
 
 
-def new_watches(sizes: Sequence[int]) -> Pairs:
-    def start_and_end(count: int) -> None:
-        loop.run(end_watches(client, loop.run(start_watches(client, count))))
+def watches(sizes: Sequence[int]) -> Pairs:
+    def run(work: Callable[[AsyncClient[Store], int], Awaitable[None]], count: int) -> None:
+        async def connected() -> None:
+            async with AsyncClient(Store, f"127.0.0.1:{cluster.leader.port}") as client:
+                await work(client, count)
 
-    with started() as cluster, asyncio.Runner() as loop, async_client(cluster, loop) as client:
+        asyncio.run(connected())
+
+    with started() as cluster:
         for size in sizes:
-            yield cluster.side(partial(start_and_end, size)), cluster.side(lambda n=size: loop.run(ask(client, n)))
-
-
-def watched_command(sizes: Sequence[int]) -> Pairs:
-    async def change() -> None:
-        # The server evaluates watches in turn, so this one comes after all the others.
-        await watcher.call(Store.place, 1)
-        await anext(counts)
-
-    with (
-        started() as watched,
-        started() as polled,
-        asyncio.Runner() as loop,
-        async_client(watched, loop) as watcher,
-        async_client(polled, loop) as poller,
-    ):
-        counts = aiter(watcher.watch(Store.count))
-        for size in sizes:
-            waiting = loop.run(start_watches(watcher, size))
-            yield watched.side(lambda: loop.run(change())), polled.side(lambda n=size: loop.run(ask(poller, n)))
-            loop.run(end_watches(watcher, waiting))
+            yield cluster.side(partial(run, watch, size)), cluster.side(partial(run, ask, size))
 
 
 ROWS = [
     Row("tls-connect", "n new clients with TLS, and a query for each", "without TLS", 3, tls),
     Row("login", "n new clients that log in, and a query for each", "without users", 3, login),
     Row("accounts", "a new client's account check and query, beside n clients", "`accept_no_tls=yes`", 30, accounts),
-    Row("new-watches", "starting and ending n different watches", "a command and n queries", 900, new_watches),
-    Row("watches", "a command, while a client has n watches", "a command and n queries", 300, watched_command),
+    Row("watches", "n different watches that start, change once and end", "a command and n queries", 900, watches),
 ]
