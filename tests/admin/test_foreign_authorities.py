@@ -47,7 +47,7 @@ USABLE = {
     "own key identifier": f"{ROOT} -addext subjectKeyIdentifier=0102 -addext authorityKeyIdentifier=none",
     "utf-16 name": long(encoded("pkix")),
     "intermediate after its root": f"{CHAIN}; cat root.pem ca.pem > both; mv both ca.pem",
-    "renewed": long(f"{ROOT} -subj /CN=old -days 1 -out old; {OWN_KEY} -out new; cat old new > ca.pem"),
+    "renamed": long(f"{ROOT} -subj /CN=old -days 1 -out old; {OWN_KEY} -out new; cat old new > ca.pem"),
     "name constraints": f"{ROOT} -addext 'nameConstraints=permitted;DNS:.internal,permitted;IP:10.0.0.0/255.0.0.0'",
     "text, key and CRLF": f"{ROOT}; openssl x509 -text -in ca.pem | cat - ca.key | sed 's/$/\r/' > all; mv all ca.pem",
 }
@@ -84,6 +84,23 @@ def test_the_end_of_an_authority_is_printed_if_it_comes_first(tmp_path, capsys):
     assert f"ann: valid only until {end:%Y-%m-%d %H:%M} UTC, when its authority expires" in capsys.readouterr().out
 
 
+def test_init_also_prints_the_end_of_an_authority(tmp_path, capsys):
+    shell(tmp_path / "certs", f"{ROOT} -days 30")
+    end = x509.load_pem_x509_certificate((tmp_path / "certs" / "ca.pem").read_bytes()).not_valid_after_utc
+    assert raftctl.main(["init", "--dir", str(tmp_path), "10.0.0.1"]) == 0
+    assert capsys.readouterr().out.count(f"valid only until {end:%Y-%m-%d %H:%M} UTC") == 1
+
+
+def test_a_renewed_authority_is_preferred_to_its_earlier_certificate(tmp_path, capsys):
+    renew = f"{OWN_KEY} -subj /CN=middle -CA root.pem -CAkey root.key -days 3000 -out new.pem"
+    shell(tmp_path, f"{CHAIN} -days 1; {renew}; cat root.pem new.pem >> ca.pem")
+    assert certs(tmp_path) == 0
+    assert "ann: valid for 825 days" in capsys.readouterr().out
+    renewed = x509.load_pem_x509_certificate((tmp_path / "new.pem").read_bytes())
+    credentials = read_tls_dir(parse_config(f"interface=10.0.0.1\ntls_dir={tmp_path / US}", "raft.conf"))
+    assert credentials.chain == credentials.verified[1:-1] == (renewed,)
+
+
 def test_init_recognises_its_servers_although_their_copy_of_the_authority_has_no_text(tmp_path, capsys):
     shell(tmp_path / "certs", USABLE["text, key and CRLF"])
     assert raftctl.main(["init", "--dir", str(tmp_path), "10.0.0.1", "10.0.0.2", "10.0.0.3"]) == 0
@@ -98,7 +115,7 @@ def test_init_recognises_its_servers_although_their_copy_of_the_authority_has_no
         (f"{ROOT}; openssl pkey -in ca.key -aes256 -passout pass:abcd -out k; mv k ca.key", "ca.key has a password"),
         (f"{ROOT}; openssl x509 -in ca.pem -key ca.key -days -1 -out c; mv c ca.pem", "CN=root has expired on"),
         (f"{CHAIN} -addext basicConstraints=CA:FALSE", "belongs to CN=middle, which is no authority"),
-        (CHAIN, "ca.pem has an intermediate authority, but not its root; append the certificate of CN=root"),
+        (CHAIN, "but not its root. Append the certificate of CN=root only if everyone"),
         # The server's certificate would work, but isn't written either.
         (f"{ROOT} -addext 'nameConstraints=excluded;URI:olga'", "for olga has a name that its authority's name"),
         long(ROOT.replace("keyCertSign", "digitalSignature"), "CN=root may not sign certificates"),

@@ -73,11 +73,12 @@ class Authority:
     """
 
     def __init__(self, certificates: str, key: str) -> None:
-        self._own = load_credentials(certificates, key, certificates, ("ca.pem", "ca.key", "ca.pem"))
-        # A renewed authority may have kept its key.
-        matching = (each for each in self._own.authorities if has_key(each, self._own.key))
-        self._issuer = max(matching, key=lambda each: each.not_valid_after_utc)
-        self.trusted = _pem(self._own.authorities)
+        own = load_credentials(certificates, key, certificates, ("ca.pem", "ca.key", "ca.pem"))
+        self._key = own.key
+        # A renewed authority may have kept its key. OpenSSL uses the first valid match, so the latest expiry is first.
+        self._authorities = tuple(sorted(own.authorities, key=lambda each: each.not_valid_after_utc, reverse=True))
+        self._issuer = next(each for each in self._authorities if has_key(each, self._key))
+        self.trusted = _pem(self._authorities)
         try:
             self._name = self._issuer.subject
         except ValueError:
@@ -129,7 +130,7 @@ class Authority:
         if names:
             builder = builder.add_extension(x509.SubjectAlternativeName(names), critical=False)
         certificate = self._sign(builder)
-        credentials = Credentials(certificate, key, self._own.authorities)
+        credentials = Credentials(certificate, key, self._authorities)
         chain = verified_chain(credentials, f"a certificate for {name}", "ca.pem", is_server)
         end = min(each.not_valid_after_utc for each in chain)
         return Pair(_pem(chain[:-1]), _key_pem(key), end if end < certificate.not_valid_after_utc else None)
@@ -139,11 +140,11 @@ class Authority:
         try:
             own = self._issuer.extensions.get_extension_for_class(x509.SubjectKeyIdentifier).value
         except x509.ExtensionNotFound:
-            return x509.AuthorityKeyIdentifier.from_issuer_public_key(self._own.key.public_key())
+            return x509.AuthorityKeyIdentifier.from_issuer_public_key(self._key.public_key())
         return x509.AuthorityKeyIdentifier.from_issuer_subject_key_identifier(own)
 
     def _sign(self, builder: x509.CertificateBuilder) -> x509.Certificate:
-        issuer, key = self._issuer, self._own.key
+        issuer, key = self._issuer, self._key
         if isinstance(key, ed25519.Ed25519PrivateKey | ed448.Ed448PrivateKey):
             return builder.sign(key, None)
         digest: Any = hashes.SHA256()

@@ -230,7 +230,11 @@ def _why_invalid(certificate: x509.Certificate, error: int, depth: int, own: str
             f"authority, append its certificate to {own}"
         )
     if error == _CODES.ERR_UNABLE_TO_GET_ISSUER_CERT:
-        return f"{authorities} has an intermediate authority, but not its root; append the certificate of {issuer}"
+        return (
+            f"{authorities} has an intermediate authority, but not its root. Append the certificate of {issuer} only "
+            "if everyone with a certificate under that root may access the cluster; otherwise give the cluster its own "
+            "root authority"
+        )
     if error == _CODES.ERR_CERT_HAS_EXPIRED:
         advice = f"renew it with {how_to_renew(certificate)}" if depth == 0 else "replace the authority"
         return f"{what} has expired on {certificate.not_valid_after_utc:%Y-%m-%d}: {advice}"

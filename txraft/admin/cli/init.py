@@ -132,6 +132,8 @@ def _write_cluster(options: argparse.Namespace, servers: Sequence[Address]) -> l
     contacts = [*others.listed()] if options.auto_join else []
     members = [*dict.fromkeys([*contacts, *given_ids])] if contacts or not known else []
     made = certs.write_certificates(str(home / "certs"), new_ids, clients, operators=operators)
+    if end := next(iter(made.values())).authority_end:
+        notes.append(f"The certificates are valid only until {end:%Y-%m-%d %H:%M} UTC, when their authority expires.")
     for server, certificate in zip(new, made, strict=False):
         _copy_files(pathlib.Path(certificate), directories[server] / "tls")
     for server in new:
