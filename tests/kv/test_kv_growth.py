@@ -12,7 +12,7 @@ from txraft.core.log import EntryKind, EntryRun
 from txraft.frontend import ConnectionLimits
 from txraft.kv.store import containers
 from txraft.kv.store.calls import finish
-from txraft.kv.store.entries import Op, Query, pack_fields, pack_set
+from txraft.kv.store.entries import Op, Query, pack_fields, pack_set, pack_set_expiring
 from txraft.kv.store.garbage import SLICE_ITEMS
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.kv.store.values import NOT_A_FLOAT
@@ -171,6 +171,17 @@ def test_removing_a_range_equals_removing_its_members_and_frees_most_of_a_set_in
     assert (by_range.snapshot(), by_range.used_bytes) == (by_member.snapshot(), by_member.used_bytes)
     assert by_range.get(b"big").scores == by_member.get(b"big").scores
     assert by_range.free_slice() == (stop - start > len(MEMBERS) // 2)
+
+
+def test_randomkey_skips_expired_keys_in_slices():
+    machine = machine_of()
+    machine.advance(1, 1, 1)
+    machine.apply(2, [pack_set_expiring(member, b"", 5) for member in MEMBERS], 0)
+    machine.advance(9000, 10, 10)
+    steps = ask(machine, b"randomkey", b"seed")
+    assert isinstance(steps, GeneratorType)
+    machine.advance(9001, 11, 11)
+    assert finish(steps) is None
 
 
 def test_a_few_long_keys_are_searched_in_slices():

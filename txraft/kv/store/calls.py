@@ -201,7 +201,7 @@ def _shuffled(size: int, count: int, draw: Callable[[], float]) -> Iterator[int]
     for place in range(count):
         other = place + int(draw() * (size - place))
         yield swapped.get(other, other)
-        swapped[other] = swapped.pop(place, place)
+        swapped[other] = swapped.get(place, place)
 
 
 def integer(text: bytes, error: Refused = NOT_AN_INTEGER) -> int:

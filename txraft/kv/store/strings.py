@@ -10,6 +10,7 @@ from txraft.kv.store.calls import (
     Access,
     Call,
     Given,
+    begun,
     draw_from,
     integer,
 )
@@ -147,7 +148,7 @@ def _copy(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _randomkey(keys: Keyspace, arguments: Sequence[bytes]) -> object:
-    return keys.random_key(draw_from(arguments[0]))
+    return begun(keys.random_key(draw_from(arguments[0])))
 
 
 CALLS = (

@@ -9,7 +9,7 @@ from __future__ import annotations
 import math
 import re
 from collections import OrderedDict
-from collections.abc import Callable, Iterable, Iterator
+from collections.abc import Callable, Generator, Iterable, Iterator
 from itertools import chain, islice
 from typing import Any, NamedTuple, TypeVar
 
@@ -271,9 +271,11 @@ class Keyspace:
         """Return whether `key` exists and hasn't expired."""
         return key in self._state and not (self._has_expired_keys and self._is_expired(key))
 
-    def random_key(self, draw: Callable[[], float]) -> bytes | None:
+    def random_key(self, draw: Callable[[], float]) -> Generator[None, None, bytes | None]:
         """
-        Return a random key, or None if there are no keys. `draw` returns random floats in [0, 1).
+        Return a random key, or None if there are no keys, as a generator that yields while it skips many expired keys.
+
+        `draw` returns random floats in [0, 1).
 
         A dict can't find its n-th key quickly, so queries share a cached list of the keys, which may be missing the
         newest ones. A log entry must get the same key on every server, so it iterates over the dict.
@@ -287,7 +289,13 @@ class Keyspace:
             self._garbage.add([self._listed], self.used_bytes, self.used_bytes)
             self._listed, self._draws_left = list(self._state), size // 100
         place = int(draw() * size)
-        return next(filter(self.holds, chain(islice(self._state, place, None), islice(self._state, place))), None)
+        keys = list(self._state) if self._has_expired_keys else self._state
+        for count, key in enumerate(chain(islice(keys, place, None), islice(keys, place)), 1):
+            if self.holds(key):
+                return key
+            if not count % _FEW_KEYS:
+                yield
+        return None
 
     def for_update(self, key: bytes, kind: type[Container]) -> Container:
         """
