@@ -92,4 +92,8 @@ class BankPlugin(Plugin):
         host.listen(BankConnection, port=int(options["bank_port"]))
 
 
-plugin = BankPlugin()
+class UnprotectedPlugin(BankPlugin):
+    protected = False
+
+
+plugin, unprotected = BankPlugin(), UnprotectedPlugin()

@@ -130,12 +130,12 @@ def large_class(sizes: Sequence[int]) -> Pairs:
 
 def check_config(sizes: Sequence[int]) -> Pairs:
     """The plugin isn't protected, so the check restores its snapshot although the code is unchanged."""
-    with started(1, "state_machine=bank_plugin:plugin", "bank_port") as cluster:
+    with started(1, "state_machine=bank_plugin:unprotected", "bank_port") as cluster:
         for size in sizes:
             inside(cluster.leader, b"open", size, 256)
             cluster.admin("snapshot", {})
-            directory = cluster.leader.directory
-            yield program(*CHECK_CONFIG, cwd=directory), program(sys.executable, "-P", "-c", "import bank_plugin")
+            check = partial(program, *CHECK_CONFIG, cwd=cluster.leader.directory)
+            yield check(), check("--set", "data_dir=empty")
 
 
 def simulate(sizes: Sequence[int]) -> Pairs:
@@ -185,7 +185,7 @@ ROWS = [
     Row(
         "check-config",
         "`--check-config`, with a plugin's snapshot of n accounts",
-        "the plugin's import",
+        "without data",
         10_000,
         check_config,
     ),
