@@ -1,6 +1,7 @@
 """The early checks that keep the replay short if digests are costly, in a simulated cluster."""
 
 from itertools import pairwise
+from types import SimpleNamespace
 
 import attrs
 import pytest
@@ -19,6 +20,7 @@ from tests.support.working_worlds import (
 )
 from txraft.deploy.replicas import checks
 from txraft.node.snapshots import policy
+from txraft.sessions.comparisons import Announcement
 
 DIGEST_S = 0.6
 
@@ -140,3 +142,16 @@ def test_a_leader_that_cannot_take_snapshots_announces_only_for_new_commands():
     before = last_check(world)
     world.run(20 * DIGEST_S)
     assert last_check(world) == before
+
+
+def test_no_command_is_applied_while_the_announced_snapshot_reads_the_live_state():
+    world = checked_world(size=1)
+    node = world.node("s1")
+    taker = node.snapshots.taker
+    # This is how a server without a fork writes a typed class.
+    taker._forker, taker._image, taker._stream = None, None, SimpleNamespace(chunks=node.machine.image)
+    work(world, 2)
+    node.replicas.checks.propose_quietly(Announcement())
+    node.propose(b"[99, 1]")
+    world.wait(lambda: taker.holds_state)
+    assert node.raft.applied_index == taker.attempt.unchecked_index < node.raft.commit_index
