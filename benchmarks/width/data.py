@@ -5,7 +5,7 @@ from __future__ import annotations
 import contextlib
 import sqlite3
 import subprocess
-from collections.abc import Sequence
+from collections.abc import Callable, Sequence
 from dataclasses import dataclass
 from functools import partial
 
@@ -97,8 +97,16 @@ def listing(queue: str | None, sizes: Sequence[int]) -> Pairs:
         )
 
 
-def redis_command(arguments: str, sizes: Sequence[int]) -> Pairs:
-    """Run a command on the sorted set `scores`."""
+def zscan(client: redis.Redis) -> object:
+    # The servers choose different page sizes, so only a whole scan is comparable.
+    return [*client.zscan_iter("scores", count=1000)]
+
+
+def zrange(client: redis.Redis) -> object:
+    return client.zrange("scores", 0, -1, withscores=True)
+
+
+def sorted_set(read: Callable[[redis.Redis], object], sizes: Sequence[int]) -> Pairs:
     (port,) = servers.free_ports(1)
     with started(1, "", "kv_port") as cluster, contextlib.ExitStack() as stack:
         command = ["redis-server", "--bind", "127.0.0.1", "--port", str(port), "--save", ""]
@@ -113,8 +121,7 @@ def redis_command(arguments: str, sizes: Sequence[int]) -> Pairs:
                 for first in range(0, size, BATCH):
                     numbers = range(first, min(size, first + BATCH))
                     client.zadd("scores", {f"player {number}": number * 7919 % 10_007 for number in numbers})
-            run_ours, run_theirs = (partial(client.execute_command, *arguments.split()) for client in (ours, theirs))
-            yield cluster.side(run_ours), Side(run_theirs, [process])
+            yield cluster.side(partial(read, ours)), Side(partial(read, theirs), [process])
 
 
 ROWS = [
@@ -122,8 +129,6 @@ ROWS = [
     Row("listing-rare", "the same, for a queue with few jobs", "sqlite3, no index", 20_000, partial(listing, "rare")),
     Row("sql-insert", "a command that inserts n rows, in `InMemory`", "sqlite3", 1000, sql_insert),
     Row("sql-select", "a query that reads n rows as records, in `InMemory`", "sqlite3", 1000, sql_select),
-    *(
-        Row(name, f"`{text}`, with n members", "redis-server", 20_000, partial(redis_command, text))
-        for name, text in [("zscan", "ZSCAN scores 0"), ("zrange", "ZRANGE scores 0 -1 WITHSCORES")]
-    ),
+    Row("zscan", "a whole `ZSCAN` of n members, by redis-py", "redis-server", 20_000, partial(sorted_set, zscan)),
+    Row("zrange", "`ZRANGE` of all n members, by redis-py", "redis-server", 20_000, partial(sorted_set, zrange)),
 ]
