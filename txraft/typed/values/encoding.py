@@ -85,7 +85,6 @@ def _without_fake(value: object) -> object:
 encode_plain = _encode = msgspec.msgpack.Encoder(enc_hook=_without_fake).encode
 _BYTES = bytes, bytearray
 _NODES = inspect.Type, inspect.Field, tuple
-_MALFORMED = ValueError, msgspec.DecodeError
 
 PLAIN = frozenset({type(None), bool, int, float, str, bytes})
 """The scalar types, whose values contain no other values."""
@@ -179,13 +178,13 @@ class Codec:
         """
         try:
             return self.decode_plain(data)
-        except _MALFORMED as error:
+        except ValueError as error:
             if data[:1] != JSON:
-                raise _as_value_error(error) from None
+                raise error from None
         try:
             return self._json(data[1:])
-        except _MALFORMED as error:
-            raise _as_value_error(error) from None
+        except ValueError as error:
+            raise error from None
 
     def decode_exactly(self, data: bytes) -> Any:
         """Decode what `encode_exactly` has written: msgpack, JSON, or the format `LONG` for integers over 64 bits."""
@@ -193,13 +192,8 @@ class Codec:
             return self.decode(data)
         try:
             return convert(_unpack(data[len(LONG) :]), self._kind, self._source, builtin_types=_BYTES)
-        except _MALFORMED as error:
-            raise _as_value_error(error) from None
-
-
-def _as_value_error(error: Exception) -> ValueError:
-    """Return a decoding error as a `ValueError`. Before version 0.21, msgspec's errors didn't inherit from it."""
-    return error if isinstance(error, ValueError) else ValueError(str(error))
+        except ValueError as error:
+            raise error from None
 
 
 class StateCodec(Codec):
@@ -362,7 +356,7 @@ def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:
         level = [msgspec.json.decode(data[1:]) if data[:1] == JSON else msgspec.msgpack.decode(data)]
     except RecursionError:
         return True
-    except _MALFORMED:
+    except ValueError:
         return False
     for _ in range(depth + 1):
         inner: list[Any] = []
