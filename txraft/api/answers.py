@@ -25,7 +25,7 @@ LARGE_BYTES = 1024
 """A result larger than this is converted to JSON in time slices, interleaved with the server's other work."""
 
 SPLIT_BYTES = 16 << 10
-"""A result up to this size fits into one time slice, so it isn't split into pieces, which would take longer."""
+"""A result up to this size usually fits into one time slice, so it is converted in one piece, which is quicker."""
 
 SLICE_S = 0.005
 """Roughly how long the server spends converting a result to JSON in one reactor turn."""

@@ -328,7 +328,9 @@ class _Writers(dict[type, Callable[[Any], Any]]):
         return write
 
 
-_QUICK, _CAREFUL = _Writers(_NATIVE), _Writers(frozenset())
+_QUICK = _Writers(_NATIVE)
+_CAREFUL = _Writers(frozenset())
+"""Converts every scalar in Python, so it also handles the values that msgspec refuses."""
 
 
 def _encode_acyclic(value: object) -> bytes:
