@@ -155,3 +155,12 @@ def test_no_command_is_applied_while_the_announced_snapshot_reads_the_live_state
     node.propose(b"[99, 1]")
     world.wait(lambda: taker.holds_state)
     assert node.raft.applied_index == taker.attempt.unchecked_index < node.raft.commit_index
+
+
+def test_an_operators_check_does_not_make_the_leader_wait_for_a_regular_one():
+    world = checked_world(size=1)
+    node = world.node("s1")
+    node.replicas.append_check(node.raft)
+    world.run(0.5)
+    work(world, 7)
+    assert with_extras(world)

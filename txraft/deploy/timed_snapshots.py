@@ -97,10 +97,14 @@ class TimedSnapshotGate:
             self._announced_s = 0.0
         # Count only the newer commands, or a leader that can't take snapshots would keep announcing under any load.
         replay_s = self._taker.replay_s - self._announced_s
-        if replay_s <= self._taker.limit_s or not isinstance(raft.role, Leader) or self.is_check_near():
+        if replay_s <= self._taker.limit_s or not isinstance(raft.role, Leader):
+            return
+        findings, checks = self._replicas.findings, self._replicas.checks
+        # The leader knows its schedule. `is_check_near` also guesses, and is wrong after an operator's check.
+        if checks.is_announced(findings) or self._is_nearly_over(checks.pause_s(findings) or 0.0):
             return
         if replay_s > self._taker.due_s() and self._upgrades.all_know(Feature.ANNOUNCED_CHECKS):
-            self._replicas.checks.announce_if_due(raft.role, self._replicas.findings, replay_s)
+            checks.announce_if_due(raft.role, findings, replay_s)
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
         """Start a snapshot at an announcement, and record any agreement. Call this after each run of CHECK entries."""
@@ -165,5 +169,9 @@ class TimedSnapshotGate:
             # Use the observed interval if it is shorter: an operator, or a leader with a different `check_percent`, may
             # cause more frequent checks. An early check predicts nothing, since the next one depends on the load.
             pause_s = min(pause_s, (findings.current.at.time_ms - findings.previous.at.time_ms) / 1000)
+        return self._is_nearly_over(pause_s)
+
+    def _is_nearly_over(self, pause_s: float) -> bool:
+        """Return whether an interval of this length since the last check is about to end, or has ended."""
         waited_s = self._server.clock.seconds() - self._replicas.own.checked_at
         return waited_s + DELAY_S >= (1 - LEAD_SHARE) * pause_s
