@@ -34,7 +34,6 @@ from txraft.parts import (
 from txraft.typed.calls.methods import encode_call, encode_result, signature_of
 from txraft.typed.model import hooks
 from txraft.typed.model.machine import attributes_of
-from txraft.typed.model.parts import set_state
 from txraft.typed.model.transactions import Undo
 
 
@@ -374,42 +373,49 @@ def test_calls_cost_the_same_with_many_jobs_apart_from_the_heap(size: int) -> No
 
 
 def page_costs_with(size: int) -> list[int]:
-    """Return the lines that various pages cost just after a restore, with this many jobs and a gap in their ids."""
-    jobs, restored = Jobs(), Jobs()
-    jobs.put("old", delay=seconds(1))
+    """Return the lines that various pages cost, with this many jobs and a gap in their ids."""
+    jobs = Jobs()
+    jobs.put("old", queue="rare")
     jobs._raise_counters(2**40)
-    for queue in ["", "later"]:
-        for number in range(size // 2):
-            jobs.put(number, queue=queue, attempts=1)
+    for number in range(size):
+        jobs.put(number, attempts=1)
     jobs.put("last", queue="rare")
     for _ in range(size // 4):
         jobs.fail(*astuple(jobs.claim("worker"))[:2], "oops")
-    set_state(restored, state_of(jobs))
     pages = [
-        restored.listing,
-        restored.failed,
-        lambda: restored.listing(after=2**40 + size // 2),
-        lambda: restored.listing("later"),
-        lambda: restored.listing("rare"),
-        lambda: restored.listing(state="waiting"),
-        lambda: restored.listing(state="running"),
+        lambda: jobs.failed(limit=5, after=2**40),
+        lambda: jobs.listing(limit=5, after=2**40),
+        lambda: jobs.listing("", "waiting", 5, after=2**40 + size // 2),
+        lambda: jobs.listing(after=2**40 + size - 5),
+        lambda: jobs.listing("rare"),
+        lambda: jobs.listing(state="running"),
     ]
     return [*map(lines_of, pages)]
 
 
 def test_a_page_costs_the_same_with_many_jobs() -> None:
-    for few, many in zip(page_costs_with(2048), page_costs_with(4096), strict=True):
-        assert many < few + 50
+    assert page_costs_with(1000) == page_costs_with(2000)
 
 
-def test_pages_have_all_matching_jobs_in_order(monkeypatch) -> None:
-    monkeypatch.setattr("txraft.parts.jobs.index.BLOCK_IDS", 4)
+def test_a_page_after_a_gap_only_compares_the_ids_of_later_jobs() -> None:
+    jobs = Jobs()
+    jobs._raise_counters(2**40)
+    for number in range(2000):
+        jobs.put(number, delay=seconds(2000 - number))
+    assert lines_of(lambda: jobs.listing(limit=5)) < 3 * 2000
+
+
+@pytest.mark.parametrize("near_share", [1, 4])
+def test_pages_have_all_matching_jobs_in_order(near_share: int, monkeypatch) -> None:
+    monkeypatch.setattr("txraft.parts.jobs.state.NEAR_SHARE", near_share)
     monkeypatch.setattr(hooks, "_report", lambda *_: None)
-    rng, jobs = random.Random(1), Shop().jobs
+    rng, jobs = random.Random(near_share), Shop().jobs
     for _ in range(400):
         random_step(jobs, rng)
+        # A rollback can change the order of the jobs.
+        jobs._jobs = dict(rng.sample([*jobs._jobs.items()], len(jobs._jobs)))
         queue, state = rng.choice([None, "", "q"]), rng.choice([None, "waiting", "running", "failed"])
-        after, limit = rng.randint(-1, jobs._last_id), rng.randrange(9)
+        after, limit = rng.randint(-1, jobs._last_id + 1), rng.randrange(9)
         everything = map(jobs._Jobs__info, sorted(jobs._jobs))
         wanted = [job for job in everything if job.id > after and queue in (None, job.queue)]
         assert jobs.listing(queue, state, limit, after) == [job for job in wanted if state in (None, job.state)][:limit]

@@ -69,8 +69,7 @@ RULES = {
     "parts.database.values": "errors parts.database.revision_rules typed.calls.withheld typed.values util.fields",
     "parts.jobs": "Machine command helper query client.Remote core.levels errors parts typed.calls.narrowing "
     "typed.calls.round_trip typed.calls.untyped typed.model.hooks typed.model.machine typed.model.parts "
-    "typed.model.revisions typed.model.transactions typed.values.encoding typed.values.records util.fields "
-    "util.signals",
+    "typed.model.revisions typed.values.encoding typed.values.records util.fields util.signals",
     "kv": "errors frontend interfaces net.addresses net.tcp reason_codes sessions.users",
     "kv.store": "errors interfaces machine_extras sessions.users",
     "config": "config_values core.machine_id errors frontend interfaces net.addresses typed user_code.libraries util",

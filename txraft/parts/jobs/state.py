@@ -47,11 +47,11 @@ import functools
 import hashlib
 import heapq
 import inspect
-from collections.abc import Callable, Iterable, Iterator, KeysView
+from collections.abc import Callable, Collection, Iterable, Iterator, KeysView
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime, timedelta
-from itertools import chain, filterfalse, islice, takewhile
+from itertools import chain, islice, takewhile
 from operator import itemgetter
 from typing import TYPE_CHECKING, Any, Generic, Literal, TypeVar, get_args
 
@@ -72,7 +72,6 @@ from txraft.parts.arguments import (
     require_number,
     require_text,
 )
-from txraft.parts.jobs.index import JobIndex
 from txraft.parts.jobs.records import Claimed, Failed, JobInfo, QueueInfo, Totals, _Job, _Queue, _Run
 from txraft.parts.jobs.texts import shown, size_of, valid
 from txraft.typed.calls.narrowing import readability_test
@@ -107,6 +106,10 @@ MAX_IDLE = 1000
 """The maximum length of a queue's list of idle workers. Any further workers share the last position."""
 MAX_READY = 1000
 """The cap on the number of due jobs that `overview` counts in a queue."""
+NEAR_SHARE = 32
+"""A page tries one consecutive id for this many candidates, so that a futile attempt adds little to reading them."""
+HEAP_COST = 5
+"""How many times longer it can take to read an id from a large heap than from `_jobs`, because of cache misses."""
 
 MAX_SKIPPED = 1000
 """How many due jobs are searched for one that a worker with a different payload type can read."""
@@ -148,9 +151,6 @@ Up to this size, a rollback restores a dict's order even if nothing depends on i
 
 See `Jobs.__remove`.
 """
-
-_INDEX = "txraft index"
-"""The key in a part's `vars` that holds its `JobIndex`."""
 
 _is_passing_on_old_job = ContextVar("is_passing_on_old_job", default=False)
 """
@@ -255,7 +255,6 @@ class Jobs(Machine, Generic[T]):
         if holder is not None:
             changes.assign(self, self._jobs[holder], "key", None)
         vars(self)["_last_id"] += 1  # Quicker than an assignment, which `Machine.__setattr__` checks.
-        self.__index().unfinished.toggle(queue, self._last_id, self._txraft_undo)
         self._txraft_undo.item(self._jobs, self._last_id)
         self._jobs[self._last_id] = job
         self._enqueue(self._last_id)
@@ -714,13 +713,16 @@ class Jobs(Machine, Generic[T]):
         """
         Return up to `limit` jobs, ordered by id. For the next page, pass the last id as `after`.
 
+        A page costs the same for any number of jobs, unless the matching ids have a long gap. Crossing such a gap takes
+        one quick pass over the jobs.
+
         :param queue: None means all queues.
         :param state: None means all states.
         """
         require_number("limit", limit, 0, MAX_ROWS)
         if state not in (None, "waiting", "running", "failed"):
             raise ValueError(f"state is {state!r}; use 'waiting', 'running', 'failed' or None")
-        return [*map(self.__info, islice(self._txraft_ids(queue, state, after), limit))]
+        return [*map(self.__info, self._txraft_ids(queue, state, after, limit))]
 
     @query
     def failed(self, queue: str = "", limit: int = 100, after: int = 0) -> list[Failed[T]]:
@@ -733,7 +735,7 @@ class Jobs(Machine, Generic[T]):
         """
         require_number("limit", limit, 0, MAX_ROWS)
         failures = self._failures(queue)
-        ids = islice(self._txraft_ids(queue, "failed", after), min(limit, len(failures)))
+        ids = self._txraft_ids(queue, "failed", after, limit) if failures else []
         return [Failed(each, self._jobs[each].payload, self._jobs[each].attempt, *failures[each]) for each in ids]
 
     @command
@@ -804,10 +806,6 @@ class Jobs(Machine, Generic[T]):
         """Return whether a waiting job isn't due yet. Only the first job of each queue has a timer."""
         return any(max(queue.waiting)[0] > self.elapsed for queue in self._queues.values() if queue.waiting)
 
-    def _txraft_restored(self) -> None:
-        # Otherwise the next call would build the index, perhaps on a leader that must send heartbeats.
-        self.__index()
-
     def _txraft_place(self, method: str) -> tuple[str, str] | None:
         """
         If `method` is a query that idle workers watch, return the names of its queue and worker parameters, else None.
@@ -853,7 +851,6 @@ class Jobs(Machine, Generic[T]):
             assert not (has_jobs and name in self.__quiet), f"{name!r} has jobs, but counts as quiet"
             places += [(job_id, name) for job_id in (*waiting, *queue.failed)]
         assert sorted(places) == sorted((each, job.queue) for each, job in self._jobs.items()), "a job is misplaced"
-        assert self.__index() == JobIndex.of(self._jobs, self._queues), "the index isn't that of the jobs"
         assert all(0 <= job.attempt <= job.attempts for job in self._jobs.values()), "a job had too many attempts"
         held = sorted((each, worker) for worker in self._workers for each in self.__leases_of(worker))
         assert held == sorted((each, run.worker) for each, run in self._runs.items()), "a worker has the wrong job"
@@ -969,28 +966,41 @@ class Jobs(Machine, Generic[T]):
         """Return the names of the queues that have failed jobs, oldest first. `only` restricts this to one queue."""
         return [name for name in (self._queues if only is None else [only]) if self._failures(name)]
 
-    def _txraft_ids(self, name: str | None, state: State | None, after: int = 0) -> Iterator[int]:
-        """Yield the ids above `after` of the jobs in the queue `name` with this state, in order. None matches any."""
-        index = self.__index()
-        if state == "running":
-            running = (each for each in sorted(self._runs) if each > after and each in self._jobs)
-            return (each for each in running if name in (None, self._jobs[each].queue))
-        if state == "waiting":
-            return filterfalse(self._runs.__contains__, index.unfinished.above(after, name))
-        if state == "failed":
-            return index.failed.above(after, name)
-        return heapq.merge(index.unfinished.above(after, name), index.failed.above(after, name))
-
-    def __index(self) -> JobIndex:
+    def _txraft_ids(self, name: str | None, state: State | None, after: int = 0, limit: int = MAX_JOBS) -> list[int]:
         """
-        Return the index of the jobs. Update it before a job changes, because this may build it from the jobs.
+        Return the lowest `limit` ids above `after` of the jobs in the queue `name` with this state. None matches any.
 
-        That happens if they have been replaced, as by a restore or a migration.
+        Ids are consecutive, so usually the next few fill a page. Otherwise, this reads each candidate's id once.
         """
-        index: JobIndex | None = self.__dict__.get(_INDEX)
-        if index is None or index.jobs is not self._jobs:
-            index = self.__dict__[_INDEX] = JobIndex.of(self._jobs, self._queues)
-        return index
+
+        def matches(job_id: int) -> bool:
+            job = self._jobs.get(job_id)
+            return job is not None and name in (None, job.queue) and state in (None, self.__state_of(job_id))
+
+        count, candidates = self.__candidates(name, state)
+        first = int(min(max(after, 0), self._last_id)) + 1
+        near = range(first, self._last_id + 1)[: count // NEAR_SHARE]
+        found = [*islice(filter(matches, filter(self._jobs.__contains__, near)), limit)]
+        if len(found) == limit or near.stop > self._last_id:
+            return found
+        return found + _lowest(candidates, matches, near.stop - 1, limit - len(found))
+
+    def __candidates(self, name: str | None, state: State | None) -> tuple[int, Iterable[int]]:
+        """Return roughly how many jobs of the queue `name` have this state, and their ids, among others, unordered."""
+        queues = [*self._queues.values()] if name is None else [self._queues[name]] if name in self._queues else []
+        heaps = [queue.waiting for queue in queues] if state in (None, "waiting") else []
+        failures = [queue.failed for queue in queues]
+        dicts: list[Collection[int]] = [*failures] if state in (None, "failed") else []
+        if state in (None, "running"):
+            dicts.append(self._runs)
+        waiting = sum(map(len, heaps))
+        count = waiting + sum(map(len, dicts))
+        # Reading `_jobs` is quicker than reading the heaps, unless most of its jobs would have to be skipped.
+        if waiting * HEAP_COST <= len(self._jobs) or (state and waiting < sum(map(len, failures))):
+            return count, chain(*dicts, map(itemgetter(1), chain(*heaps)))
+        if len(queues) == len(self._queues):
+            return count, self._jobs
+        return count, (job_id for job_id, job in self._jobs.items() if job.queue == name)
 
     def __info(self, job_id: int) -> JobInfo:
         job, state = self._jobs[job_id], self.__state_of(job_id)
@@ -1023,7 +1033,7 @@ class Jobs(Machine, Generic[T]):
         """
         if self._txraft_revision < 12 or name not in self._queues or key in self._queues[name].keys:
             return
-        for job_id in reversed([*self.__index().unfinished.above(0, name)]):
+        for job_id in sorted(self._txraft_ids(name, "waiting") + self._txraft_ids(name, "running"), reverse=True):
             if (job := self._jobs[job_id]).key is None and matches(job.payload):
                 changes.assign(self, job, "key", key)
                 changes.put(self, self._queues[name].keys, key, job_id)
@@ -1226,7 +1236,6 @@ class Jobs(Machine, Generic[T]):
         self._failed += 1
         self.__discard(self.__singles, job_id)
         failures, attempts = self._queues[job.queue].failed, job.attempt
-        self.__index().move(job.queue, job_id, undo)
         undo.item(failures, job_id)
         failures[job_id] = error, self.now
         self.__drop_oldest(job.queue, len(failures) - self.max_failed)
@@ -1249,7 +1258,6 @@ class Jobs(Machine, Generic[T]):
         queue = self._queues[job.queue]
         if job.key in queue.keys:
             return False
-        self.__index().move(job.queue, job_id, self._txraft_undo)
         self.__remove(queue.failed, job_id, keeps_order)
         self._txraft_undo.fields(job, "attempt", "due")
         job.attempt, job.due = 0, self.elapsed
@@ -1258,7 +1266,7 @@ class Jobs(Machine, Generic[T]):
 
     def __drop(self, job_id: int, keeps_order: bool) -> None:
         """Delete a failed job. See `__retry` for `keeps_order`."""
-        name = self.__forget(job_id, has_failed=True).queue
+        name = self.__forget(job_id).queue
         self.__remove(self._queues[name].failed, job_id, keeps_order)
         self._tidy(name)
 
@@ -1273,9 +1281,8 @@ class Jobs(Machine, Generic[T]):
             self.__drop(each, keeps_order=False)
         return count
 
-    def __forget(self, job_id: int, has_failed: bool = False) -> _Job[T]:
-        job, index = self._jobs[job_id], self.__index()
-        (index.failed if has_failed else index.unfinished).toggle(job.queue, job_id, self._txraft_undo)
+    def __forget(self, job_id: int) -> _Job[T]:
+        job = self._jobs[job_id]
         self.__remove(self._jobs, job_id)
         if self.__singles:
             self.__discard(self.__singles, job_id)
@@ -1411,6 +1418,19 @@ def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
     if queue is not None:
         require_text("queue", queue, may_be_empty=True)
     return Hook("on_failed", Jobs, part, queue).mark
+
+
+def _lowest(ids: Iterable[int], matches: Callable[[int], bool], after: int, limit: int) -> list[int]:
+    """Return the lowest `limit` ids above `after` that match, in order. If `ids` mostly ascend, few are tested."""
+    found: list[int] = []
+    stop = None
+    for each in ids:
+        if (stop is None or each < stop) and each > after and matches(each):
+            found.append(each)
+            if len(found) == 2 * limit:
+                found = sorted(found)[:limit]
+                stop = found[-1]
+    return sorted(found)[:limit]
 
 
 def payload_type(attributes: dict[str, Any]) -> Any:
