@@ -173,15 +173,19 @@ def test_removing_a_range_equals_removing_its_members_and_frees_most_of_a_set_in
     assert by_range.free_slice() == (stop - start > len(MEMBERS) // 2)
 
 
-def test_randomkey_skips_expired_keys_in_slices():
+@pytest.mark.parametrize("live", [None, b"live"])
+def test_randomkey_skips_expired_keys_in_slices_of_one_state(live, monkeypatch):
+    monkeypatch.setattr("txraft.kv.store.strings.draw_from", lambda seed: lambda: 0.0)
     machine = machine_of()
     machine.advance(1, 1, 1)
     machine.apply(2, [pack_set_expiring(member, b"", 5) for member in MEMBERS], 0)
+    machine.apply(8000, [pack_set(live, b"")] if live else [], 0)
     machine.advance(9000, 10, 10)
     steps = ask(machine, b"randomkey", b"seed")
     assert isinstance(steps, GeneratorType)
     machine.advance(9001, 11, 11)
-    assert finish(steps) is None
+    machine.apply(9002, [pack_set(b"new", b""), pack_fields(Op.DELETE, [b"live"])], 0)
+    assert finish(steps) == live
 
 
 def test_a_few_long_keys_are_searched_in_slices():

@@ -289,12 +289,16 @@ class Keyspace:
             self._garbage.add([self._listed], self.used_bytes, self.used_bytes)
             self._listed, self._draws_left = list(self._state), size // 100
         place = int(draw() * size)
-        keys = list(self._state) if self._has_expired_keys else self._state
-        for count, key in enumerate(chain(islice(keys, place, None), islice(keys, place)), 1):
-            if self.holds(key):
-                return key
+        keys = chain(islice(self._state, place, None), islice(self._state, place))
+        for key in filter(self.holds, islice(keys, size if self._is_in_entry else _FEW_KEYS)):
+            return key
+        # Copy the other keys and the deadlines, because they may change between slices.
+        rest, deadlines, now_ms = list(keys), self.deadlines.copy(), self.now_ms
+        for count, key in enumerate(rest):
             if not count % _FEW_KEYS:
                 yield
+            if deadlines.get(key, math.inf) > now_ms:
+                return key
         return None
 
     def for_update(self, key: bytes, kind: type[Container]) -> Container:
