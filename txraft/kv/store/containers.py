@@ -150,10 +150,13 @@ class SortedSet:
     member_bytes = 200
 
     def __init__(self, pairs: Sequence[tuple[float, bytes]] = ()) -> None:
-        self.order: Any = SortedList(pairs or None)
-        self.scores = {member: score for score, member in pairs}
-        self.image, self.counted = 0, 0
-        self.size = 3 * _EMPTY_BYTES + sum(map(len, self.scores)) + len(self.scores) * self.member_bytes
+        self.image, self.counted, self.size = 0, 0, 3 * _EMPTY_BYTES
+        self.scores: dict[bytes, float] = {}
+        self.order: Any = SortedList()
+        if pairs:
+            self.order.update(pairs)
+            self.scores = {member: score for score, member in pairs}
+            self.size += sum(map(len, self.scores)) + len(pairs) * self.member_bytes
 
     def __len__(self) -> int:
         return len(self.scores)

@@ -139,11 +139,13 @@ def _difference(members: Collection[bytes], others: Sequence[Collection[bytes]])
 
     The cost for each other set is proportional to its size or to that of `members`, whichever is smaller.
     """
-    few = len(members) // 4
-    merged = set[bytes]().union(*(other for other in others if len(other) <= few))
-    for other in filter(None, [merged, *(other for other in others if len(other) > few)]):
-        members = list(filterfalse(other.__contains__, members))
-    return members
+    merged: set[bytes] = set()
+    for other in others:
+        if 4 * len(other) <= len(members):
+            merged.update(other)
+        else:
+            members = list(filterfalse(other.__contains__, members))
+    return list(filterfalse(merged.__contains__, members)) if merged else members
 
 
 Combine = Callable[[Collection[bytes], Sequence[Collection[bytes]]], Collection[bytes]]
@@ -162,10 +164,11 @@ def _sunion(keys: Keyspace, arguments: Sequence[bytes]) -> object:
 
 
 def _combined(combine: Combine, first: PlainSet, others: list[PlainSet]) -> Steps:
-    members = list(first)
-    # Copy the other sets, because they may change between slices.
-    fixed = [dict.copy(other) if len(members) > SLICE_MEMBERS else other for other in others]
-    return in_slices(len(members), lambda part: combine(members[part], fixed), SetResult())
+    if len(first) <= SLICE_MEMBERS:
+        return SetResult(combine(first, others))
+    # Copy the sets, because they may change between slices.
+    members, fixed = list(first), list(map(dict.copy, others))
+    return (yield from in_slices(len(members), lambda part: combine(members[part], fixed), SetResult()))
 
 
 def _sinter(keys: Keyspace, arguments: Sequence[bytes]) -> object:

@@ -255,9 +255,14 @@ def _page(order: list[tuple[float, bytes]], start: int, stop: int, options: _Opt
     found = order[start:stop]
     if options.is_reversed:
         found.reverse()
-    if options.with_scores:
-        return begun(in_slices(len(found), lambda part: _with_scores(found[part]), PairsResult()))
-    return begun(in_slices(len(found), lambda part: map(itemgetter(1), found[part]), []))
+    kind, elements_of = (PairsResult, _with_scores) if options.with_scores else (list, _without_scores)
+    if len(found) <= SLICE_MEMBERS:
+        return kind(elements_of(found))
+    return in_slices(len(found), lambda part: elements_of(found[part]), kind())
+
+
+def _without_scores(pairs: Iterable[tuple[float, bytes]]) -> Iterable[object]:
+    return map(itemgetter(1), pairs)
 
 
 def _with_scores(pairs: Iterable[tuple[float, bytes]]) -> Iterable[object]:
@@ -276,7 +281,9 @@ def _counted(make: Callable[[bytes, bytes], Slice]) -> Callable[[Keyspace, Seque
 def _remove_range(keys: Keyspace, key: bytes, members: SortedSet, start: int, stop: int, event: bytes) -> None:
     if start == stop:
         return
-    if 2 * (stop - start) >= max(len(members), SLICE_MEMBERS):
+    if stop - start == len(members):
+        members = SortedSet()
+    elif 2 * (stop - start) >= max(len(members), SLICE_MEMBERS):
         # Copying the rest is quicker, because the old set is freed in slices, as after DEL.
         members = SortedSet(members.order[:start] + members.order[stop:])
     else:
