@@ -32,4 +32,5 @@ def run(browser, method, **texts):
         field = browser.find(control(method, name))
         field.send_keys(*(() if field.tag_name == "select" else (Keys.CONTROL, "a", Keys.NULL, Keys.DELETE)), text)
     browser.wait_for_button(f"{row(method)} .primary")
-    browser.find(f"{row(method)} .primary").send_keys(Keys.ENTER)
+    # Selenium moves the focus without Tab, so a different key has to tell the page that this Enter is no repetition.
+    browser.find(f"{row(method)} .primary").send_keys(Keys.ARROW_RIGHT, Keys.ENTER)

@@ -126,11 +126,13 @@ def test_a_held_or_repeated_enter_confirms_no_change_and_the_focus_stays(browser
     type_keys(browser, Keys.ESCAPE)
     assert browser.has_focus("#add")
 
-    browser.find(f"{card(follower)} [data-change=transfer]").send_keys(Keys.ENTER)
+    browser.find(f"{card(follower)} [data-change=transfer]").send_keys(Keys.ENTER * 3)
+    assert browser.has_focus("#change-cancel")
     type_keys(browser, Keys.TAB)
     browser.hold("Enter")
     browser.shows("#change-plan", "Done.")
     browser.shows(f"{card(follower)} .role", "Leader")
+    browser.wait_for_button("#change-go")
     type_keys(browser, Keys.ENTER)
     wait_until(lambda: browser.has_focus(card(follower)), "the new leader's card has the focus")
     assert sent(browser, "/v1/transfer") == 1
@@ -188,8 +190,9 @@ def failed_jobs(browser, tmp_path, stack):
         jobs.fail(job.id, job.token, "first error")
     browser.open(server)
     browser.shows("#queues button", "2")
-    browser.find("#queues button").send_keys(Keys.ENTER)
+    browser.find("#queues button").send_keys(Keys.ENTER * 2)
     browser.shows(RETRY_ALL, "Retry all")
+    type_keys(browser, Keys.TAB)
     return server, jobs
 
 

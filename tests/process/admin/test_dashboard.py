@@ -71,7 +71,8 @@ def asks_before_a_change(browser, leader, follower, other):
     browser.shows(card(other), "Remove")
     browser.find(f"{card(other)} [data-change=remove]").send_keys(Keys.ENTER)
     browser.shows("#change-plan", "would survive 0 failures instead of 1")
-    # A second Enter cancels.
+    # A deliberate second Enter cancels.
+    browser.wait_for_button("#change-go")
     ActionChains(browser).send_keys(Keys.ENTER).perform()
     wait_until(lambda: not browser.text("#change"), "the dialog closes")
     browser.find("#add").click()

@@ -1,7 +1,7 @@
 // The rule for all buttons on all pages: a repeated click, tap or key never confirms or repeats an action.
 //
 // A button rests after each press, while its action runs, and after the answer. A resting button is dimmed, and ignores
-// presses. So does whatever has appeared under the pointer, because a dialog may have put its own button there.
+// presses. So does whatever has appeared under the pointer or got the focus, because that may be a dialog's button.
 // Any other input ends the rest early: another key, typing, or moving the pointer away.
 // A button with `data-repeatable`, such as "Next", is exempt.
 
@@ -14,8 +14,8 @@ const NEAR_PX = 48;
 
 /** The time at which each button's rest ends. It is Infinity while the button's action runs. */
 const restEnds = new Map();
-/** Where a button was last clicked or tapped, and when that spot began to rest; null after any other input. */
-let lastTap = null;
+/** The last press of a button: its `point` (null for a key), and when its rest began. Null after any other input. */
+let lastPress = null;
 
 const explanation = make("p", { id: "ignored", className: "panel", role: "alert" });
 
@@ -25,8 +25,8 @@ export async function act(button, action) {
   try {
     await action();
   } finally {
-    // The answer may put another button under the pointer.
-    if (lastTap) lastTap.timeStamp = performance.now();
+    // The answer may put a different button under the pointer, or focus it.
+    if (lastPress) lastPress.timeStamp = performance.now();
     rest(button, performance.now() + REST_MS);
   }
 }
@@ -43,7 +43,7 @@ function rest(button, end) {
 
 function endRests() {
   explanation.remove();
-  lastTap = null;
+  lastPress = null;
   for (const [button, end] of restEnds) {
     if (end === Infinity) continue;
     restEnds.delete(button);
@@ -51,7 +51,7 @@ function endRests() {
   }
 }
 
-const isNearLastTap = ({ clientX, clientY }) => Math.hypot(clientX - lastTap.x, clientY - lastTap.y) <= NEAR_PX;
+const isNear = (one, other) => Math.hypot(one.x - other.x, one.y - other.y) <= NEAR_PX;
 
 function ignore(event, text) {
   event.preventDefault();
@@ -65,17 +65,18 @@ function ignore(event, text) {
 // The events' own times are compared, because a busy page may handle them late.
 addEventListener("click", (event) => {
   const { target, timeStamp, detail } = event, button = target.closest("button:not([data-repeatable])");
-  const isSameSpot = detail && lastTap && timeStamp < lastTap.timeStamp + REST_MS && isNearLastTap(event);
+  const isRecent = lastPress && timeStamp < lastPress.timeStamp + REST_MS;
+  const isRepeat = isRecent && (lastPress.point ? detail && isNear(event, lastPress.point) : !detail && button);
   explanation.remove();
-  if (!button && !isSameSpot) return;
+  if (!button && !isRepeat) return;
   const end = restEnds.get(button) ?? 0;
   if (end === Infinity) {
     ignore(event, "A press was ignored, because the server hadn't answered the previous one yet.");
-  } else if (timeStamp < end || (isSameSpot && target.closest("a, button"))) {
+  } else if (timeStamp < end || (isRepeat && target.closest("a, button"))) {
     ignore(event, "A repeated press was ignored. If you meant it, wait a second and press again.");
   }
   // An ignored press also starts a rest, so that a series of any length counts as one press.
-  lastTap = detail ? { x: event.clientX, y: event.clientY, timeStamp } : null;
+  lastPress = { point: detail ? { x: event.x, y: event.y } : null, timeStamp };
   if (button) rest(button, Math.max(end, timeStamp + REST_MS));
 }, true);
 
@@ -89,5 +90,5 @@ addEventListener("keydown", (event) => {
 addEventListener("input", endRests, true);
 
 for (const type of ["pointermove", "pointerdown"]) {
-  addEventListener(type, (event) => lastTap && !isNearLastTap(event) && endRests(), true);
+  addEventListener(type, (event) => lastPress?.point && !isNear(event, lastPress.point) && endRests(), true);
 }
