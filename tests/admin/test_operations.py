@@ -268,6 +268,11 @@ def test_a_dry_run_counts_a_running_voter_that_cannot_serve_as_failed():
     plan = outcome(cluster, leader.change(add=["s1"], dry_run=True))
     assert plan["before"]["failures_survived"] == plan["after"]["failures_survived"] == 0
     assert leader.cluster_health()["verdict"]["failures_survived"] == 0
+    own_id = leader.node.settings.server_id
+    other = next(server_id for server_id in ("s1", "s2") if server_id != own_id)
+    warning = f"Warning: too few voters would be working, because {own_id} cannot serve."
+    assert warning in outcome(cluster, leader.change(remove=[other], dry_run=True))["notes"]
+    assert warning not in plan["notes"]
 
 
 def test_only_the_leader_does_a_dry_run():
