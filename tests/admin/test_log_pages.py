@@ -6,20 +6,24 @@ tests/process/admin/test_log_page.py has the browser and the child.
 
 import html
 import re
+from types import SimpleNamespace
 
 import pytest
 from twisted.internet.defer import Deferred, execute
+from twisted.internet.error import ConnectionDone
+from twisted.python.failure import Failure
 
 from tests.support.http import Admin, started
 from tests.support.simulated_deployments import visible_code  # noqa: F401
 from tests.support.working_worlds import files_of, roles, wait_for_service, work, working_world
 from txraft.admin.operations import log_window
-from txraft.admin.operations.log_search import LIMIT_S, LogSearch
+from txraft.admin.operations.log_search import LIMIT_S, PAGE_S, LogSearch
 from txraft.frontend.logins import Logins
 from txraft.kv.plugin import KeyValuePlugin
 from txraft.sessions.passwords import PasswordHash
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.stopped import Paths
+from txraft.util.presence import Presence
 
 PATHS = Paths("/data", "/data/raft.log", "/data/raft.state", "/data/snapshots")
 
@@ -115,6 +119,7 @@ class Page:
 
 def with_entries(count, **options):
     cluster, admin = started(size=1, **options)
+    admin.operations.log_search.page_s = PAGE_S
     admin.operations.node.propose_many([b"entry-%d" % number for number in range(count)])
     cluster.run(0.1)
     return admin, admin.operations.node.raft.commit_index
@@ -146,12 +151,12 @@ def test_the_links_also_reach_the_entries_on_disk():
     assert Page(admin, "stat?last=3&payloads=true").calls[::-1] == [line["call"] for line in found]
 
 
-@pytest.mark.parametrize(("limit", "value"), [("PAGE_S", 1), ("PAGE_S", 1e-9), ("PAGE_BYTES", 1)])
+@pytest.mark.parametrize(("limit", "value"), [("page_s", 1), ("page_s", 1e-9), ("PAGE_BYTES", 1)])
 def test_a_search_continues_where_a_limit_has_ended_the_page(limit, value, monkeypatch):
-    monkeypatch.setattr(log_window, limit, value)
     admin, last = with_entries(12)
+    monkeypatch.setattr(admin.operations.log_search if limit == "page_s" else log_window, limit, value)
     pages = assert_links_show_each_entry_once(admin, "grep=ENTRY-1&count=2", [last - 10, last - 1, last])
-    assert pages[0].calls == ["entry-11", "entry-10"][: 2 if (limit, value) == ("PAGE_S", 1) else 1]
+    assert pages[0].calls == ["entry-11", "entry-10"][: 2 if (limit, value) == ("page_s", 1) else 1]
     assert ("Follow “older” to continue" in pages[0].notes) == (value < 1)
     assert all(page.indexes for page in pages) or value < 1
 
@@ -176,9 +181,9 @@ def test_the_page_says_why_it_lacks_what_was_asked_for():
 
 
 def test_a_long_call_is_shortened_around_the_match_unless_all_of_it_is_wanted():
-    cluster, admin = started(size=1)
+    admin, _ = with_entries(1)
     admin.operations.node.propose(b"x" * 500 + b"needle\xff\n" + b"y" * 500)
-    cluster.run(0.1)
+    admin.cluster.run(0.1)
     page = Page(admin, "stat?grep=needle")
     assert r"needle\xff\n" in page.calls[0] and len(page.calls[0]) < 300
     assert Page(admin, page.links["don't shorten"]).calls == ["x" * 500 + r"needle\xff\n" + "y" * 500]
@@ -214,6 +219,19 @@ def test_only_a_page_that_may_take_long_is_made_in_a_child():
     for query in ("", "first=1", "last=2", "count=51", "payloads=true", "grep=x"):
         Page(admin, f"stat?{query}")
     assert forked == ["count=51", "payloads=true", "grep=x"]
+
+
+def test_the_requests_that_reloads_have_abandoned_delay_no_other_search():
+    admin, _ = with_entries(2)
+    children = []
+    forker = SimpleNamespace(run=lambda job: children.append(Deferred()) or children[-1])
+    admin.operations.log_search = LogSearch(admin.operations.node, forker)
+    _, gone, half_closed, waiting, last = (admin.begin("GET", "/stat?grep=x") for _ in range(5))
+    gone.channel.connectionLost(Failure(ConnectionDone()))
+    half_closed.transport.presence = last.transport.presence = Presence.HALF_CLOSED
+    for child in children:
+        child.callback(b'"the page"')
+    assert len(children) == 3 and waiting.answer.text == last.answer.text == "the page"
 
 
 def test_an_append_that_the_browser_sends_again_runs_once():

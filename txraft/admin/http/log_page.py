@@ -11,6 +11,7 @@ from datetime import UTC
 from typing import Any
 from urllib.parse import urlencode
 
+import attrs
 from twisted.web.http import Request
 from twisted.web.template import Element, Tag, XMLString, flattenString, renderer, tags
 
@@ -25,7 +26,7 @@ from txraft.admin.http.endpoints import (
 )
 from txraft.admin.http.schema import Append, LogView
 from txraft.admin.operations.entries import spelling_of
-from txraft.admin.operations.log_search import Wanted, matcher
+from txraft.admin.operations.log_search import PAGE_S, Wanted, matcher
 from txraft.admin.operations.log_window import Row, Window, read_window
 from txraft.admin.operations.operations import Answer, Operations
 from txraft.admin.problems import BadRequest, CallUnknown
@@ -53,12 +54,15 @@ async def show_log(operations: Operations, request: Request, template: bytes) ->
     may_append = is_operator and ITextPlugin.providedBy(plugin) and not operations.health.ready()
     spell = spelling_of(operations.node.machine, plugin) if query["payloads"] else None
     start = query.get("first", query.get("last", raft.commit_index))
+    loader = XMLString(template)  # This imports the XML parser, which could hang in a forked child.
 
     def render() -> str:
         wanted = Wanted(grep=[query["grep"]] if query["grep"] else [], full=query["full"], all=True)
         calls_in = matcher(wanted, spell) if spell else None
-        window = read_window(raft, operations.archive, start, "first" in query, query["count"], calls_in)
-        page = _LogPage(template, status, query, window, raft.commit_index, is_operator, may_append)
+        # Only a search needs a short time limit, because `count` limits the other pages.
+        seconds = operations.log_search.page_s if wanted.grep else PAGE_S
+        window = read_window(raft, operations.archive, start, "first" in query, query["count"], calls_in, seconds)
+        page = _LogPage(loader, status, query, window, raft.commit_index, is_operator, may_append)
         # The page contains no Deferred, so the result is available immediately.
         flat: Any = flattenString(None, page)
         return f"<!DOCTYPE html>\n{flat.result.decode()}\n"
@@ -78,20 +82,15 @@ async def append(operations: Operations, request: Request) -> Response:
         raise CallUnknown(error) from None
 
 
+@attrs.define
 class _LogPage(Element):
-    def __init__(
-        self,
-        template: bytes,
-        status: Answer,
-        query: dict[str, Any],
-        window: Window,
-        commit_index: int,
-        is_operator: bool,
-        may_append: bool,
-    ) -> None:
-        super().__init__(XMLString(template))
-        self._status, self._query, self._window, self._commit_index = status, query, window, commit_index
-        self._is_operator, self._may_append = is_operator, may_append
+    loader: XMLString
+    _status: Answer
+    _query: dict[str, Any]
+    _window: Window
+    _commit_index: int
+    _is_operator: bool
+    _may_append: bool
 
     @renderer
     def page(self, request: object, tag: Tag) -> Tag:

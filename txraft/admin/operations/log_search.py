@@ -12,7 +12,7 @@ import json
 import re
 import time
 from collections.abc import Callable, Iterator, Sequence
-from functools import partial
+from functools import cached_property, partial
 from typing import Any, TypeVar, cast
 
 import attrs
@@ -21,6 +21,7 @@ from twisted.internet import defer
 
 from txraft.admin.answers import FoundLine, FoundLines
 from txraft.admin.operations.entries import Spell, describe, spelling_of
+from txraft.admin.operations.watching import CALLER
 from txraft.admin.problems import BadRequest
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.raft import Raft
@@ -28,6 +29,7 @@ from txraft.errors import ChildFailed, Stopped
 from txraft.node import RaftNode
 from txraft.node.forking import Bounded, IForker
 from txraft.storage.history_reader import LogArchive
+from txraft.util.presence import Presence
 
 PAGE_S = 1.0
 PAGE_BYTES = 1 << 20
@@ -75,6 +77,11 @@ class LogSearch:
     def __init__(self, node: RaftNode, forker: IForker | None, plugin: object = None) -> None:
         self._node, self._forker, self.plugin, self._lock = node, forker, plugin, defer.DeferredLock()
 
+    @cached_property
+    def page_s(self) -> float:
+        """How long the search for one page may take."""
+        return self._node.settings.apply_slice_ms / 1000 if self._forker is None else PAGE_S
+
     async def page(self, archive: LogArchive | None, **request: Any) -> bytes:
         """
         Search the log, and return one page of matches as JSON (`FoundLines`). Fails with `Stopped` or `BadRequest`.
@@ -83,18 +90,11 @@ class LogSearch:
             node, wanted = self._node, Wanted(**request)
             if (raft := node.live_raft()) is None:
                 raise Stopped("this server is not running")
-            work = partial(_page, raft, archive, wanted, spelling_of(node.machine, self.plugin))
-            if self._forker is None or wanted.first > min(wanted.last, raft.commit_index):
-                return work(node.settings.apply_slice_ms / 1000)
-            child = self._forker.run(Bounded(partial(work, PAGE_S), MAX_BYTES))
-            try:
-                return await child.addTimeout(LIMIT_S, node.inspector.clock) or b""
-            except defer.TimeoutError:
-                raise BadRequest(
-                    f"the search was stuck for {LIMIT_S} s; use a simpler pattern, or check the disk"
-                ) from None
-            except ChildFailed as error:
-                raise Stopped(f"this server can't read its log: {error}") from None
+            work = partial(_page, raft, archive, wanted, spelling_of(node.machine, self.plugin), self.page_s)
+            if wanted.first > min(wanted.last, raft.commit_index):
+                return work()
+            stuck = BadRequest(f"the search was stuck for {LIMIT_S} s; use a simpler pattern, or check the disk")
+            return await self._run(work, stuck)
 
     async def read(self, work: Callable[[], T]) -> T:
         """
@@ -102,18 +102,25 @@ class LogSearch:
 
         Return the result of `work`, which must be JSON-serializable.
         """
+        advice = "check its disk, or search with a simpler pattern"
+        stuck = Stopped(f"this server couldn't read its log within {LIMIT_S} s; {advice}")
+        async with self._lock:
+            return cast(T, json.loads(await self._run(lambda: json.dumps(work()).encode(), stuck)))
+
+    async def _run(self, work: Callable[[], bytes], stuck: Exception) -> bytes:
+        """Run `work` in a forked child if possible, and raise `stuck` after `LIMIT_S`. The caller holds the lock."""
         if self._forker is None:
             return work()
-        job = Bounded(lambda: json.dumps(work()).encode(), MAX_BYTES)
-        async with self._lock:
-            try:
-                data = await self._forker.run(job).addTimeout(LIMIT_S, self._node.inspector.clock)
-            except defer.TimeoutError:
-                advice = "check its disk, or search with a simpler pattern"
-                raise Stopped(f"this server couldn't read its log within {LIMIT_S} s; {advice}") from None
-            except ChildFailed as error:
-                raise Stopped(f"this server can't read its log: {error}") from None
-        return cast(T, json.loads(data or b""))
+        # Each reload of a slow page abandons a request. Serve it if nobody waits, since it may be only half-closed.
+        if self._lock.waiting and (presence := CALLER.get()) and presence() is not Presence.WAITING:
+            raise Stopped("the client has closed the connection, and other searches are waiting")
+        try:
+            child = self._forker.run(Bounded(work, MAX_BYTES))
+            return await child.addTimeout(LIMIT_S, self._node.inspector.clock) or b""
+        except defer.TimeoutError:
+            raise stuck from None
+        except ChildFailed as error:
+            raise Stopped(f"this server can't read its log: {error}") from None
 
 
 def _page(raft: Raft, archive: LogArchive | None, wanted: Wanted, spell: Spell, seconds: float) -> bytes:

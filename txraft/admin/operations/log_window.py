@@ -12,13 +12,13 @@ from itertools import takewhile
 
 import attrs
 
-from txraft.admin.operations.log_search import LINE_BYTES, PAGE_BYTES, PAGE_S, STEP_ENTRIES, Calls, runs_between
+from txraft.admin.operations.log_search import LINE_BYTES, PAGE_BYTES, STEP_ENTRIES, Calls, runs_between
 from txraft.core.log import EntryRun
 from txraft.core.raft import Raft
 from txraft.storage.history_reader import LogArchive
 
 PATIENCE = 5
-"""Until its first match, a search continues for this many times `PAGE_S`. Other searches wait for it."""
+"""Until its first match, a search continues for this many times its time limit. Other searches wait for it."""
 
 _Found = tuple[EntryRun, int, bytes]
 
@@ -50,12 +50,19 @@ class Window:
 
 
 def read_window(
-    raft: Raft, archive: LogArchive | None, start: int, is_forward: bool, count: int, calls_in: Calls | None
+    raft: Raft,
+    archive: LogArchive | None,
+    start: int,
+    is_forward: bool,
+    count: int,
+    calls_in: Calls | None,
+    seconds: float,
 ) -> Window:
     """
-    Read up to `count` entries, from the index `start` onwards or backwards. This may block for seconds.
+    Read up to `count` entries, from the index `start` onwards or backwards.
 
     :param calls_in: entries without a matching call are skipped. If None, no content is read, and all entries match.
+    :param seconds: the time limit, counted from the first match. See `PATIENCE` for the time until then.
     """
     end = raft.commit_index + 1
     step = 1 if is_forward else -1
@@ -72,7 +79,7 @@ def read_window(
             gaps.append(between(position, index))
         position = index
         # Start the clock at the first entry, so that each window advances, however slow the seek was.
-        if is_late := began > 0 and time.monotonic() - began >= PAGE_S * (1 if rows else PATIENCE):
+        if is_late := began > 0 and time.monotonic() - began >= seconds * (1 if rows else PATIENCE):
             break
         began = began or time.monotonic()
         calls = calls_in(run.kind, data) if calls_in else []
