@@ -402,6 +402,8 @@ def test_a_page_after_a_gap_only_compares_the_ids_of_later_jobs() -> None:
     jobs._raise_counters(2**40)
     for number in range(2000):
         jobs.put(number, delay=seconds(2000 - number))
+    # A large heap is slow to read, so its items must stay untouched.
+    jobs._queues[""].waiting[:] = [None] * 2000
     assert lines_of(lambda: jobs.listing(limit=5)) < 3 * 2000
 
 
