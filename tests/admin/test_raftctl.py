@@ -180,6 +180,11 @@ class TargetTests(SynchronousTestCase):
         [problem] = self.assertRaises(ExceptionGroup, find_target, [], misspelled, None).exceptions
         self.assertIn("did you mean http_server_port?", str(problem))
 
+    def test_a_misspelled_key_is_reported_instead_of_its_consequence(self) -> None:
+        config = self.write("raft.conf", "min_election_timeout=1s\nmax_election_timout=2s\n")
+        [problem] = self.assertRaises(ExceptionGroup, find_target, [], config, None).exceptions
+        self.assertIn("did you mean max_election_timeout?", str(problem))
+
     def test_raftctl_works_in_another_directory_than_the_state_machine(self) -> None:
         config = self.write("raft.conf", "state_machine=machine_elsewhere:Bank\nhttp_server_port=1234\n")
         self.assertEqual(find_target([], config, None).servers, ("127.0.0.1:1234",))

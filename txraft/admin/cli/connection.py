@@ -15,6 +15,7 @@ import os
 import socket
 import sys
 from collections.abc import Awaitable, Callable, Sequence
+from contextlib import suppress
 from typing import Any
 
 import attrs
@@ -177,12 +178,18 @@ def find_target(
     :raises ExceptionGroup: of `ConfigError`: raft.conf has errors.
     :raises ConfigError: the token file can't be used, or `http_server_port` is off in raft.conf.
     """
-    config = None if config_path is None else load_config(config_path, (), lambda wanted: None)
-    # Importing the state machine can take seconds, and only tells whether an unknown key is its own, or misspelled.
-    if config is not None and config.places.keys() - KEYS.keys():
-        with StartDirectory():
-            config = load_config(config_path, (), functools.cache(_machine_name))
-    return _target(servers, config, token_path, tls_dir)
+    return _target(servers, None if config_path is None else _load_checked(config_path), token_path, tls_dir)
+
+
+def _load_checked(path: str) -> Config:
+    """Load a configuration, and refuse misspelled keys. Import its state machine only if needed, since that is slow."""
+    # An error may be the consequence of a misspelled key, which only the second attempt can report.
+    with suppress(ExceptionGroup):
+        config = load_config(path, (), lambda wanted: None)
+        if config.places.keys() <= KEYS.keys():
+            return config
+    with StartDirectory():
+        return load_config(path, (), functools.cache(_machine_name))
 
 
 def _target(servers: Sequence[str], config: Config | None, token_path: str | None, tls_dir: str | None) -> Target:
