@@ -7,7 +7,8 @@ from twisted.internet.interfaces import IHalfCloseableProtocol
 from tests.support.awkward import Awkward
 from tests.support.simulated_api import serving
 from txraft.api import connection
-from txraft.api.port import SMALL_BYTES
+from txraft.api.exchange import BaseExchange
+from txraft.api.port import SMALL_BYTES, Turns
 
 CALL = b"POST /call/anything HTTP/1.1\r\nContent-Type: application/json\r\n"
 CHUNKS = CALL + b"Transfer-Encoding: chunked\r\n\r\n"
@@ -219,6 +220,21 @@ def test_long_requests_share_a_slice_of_each_reactor_turn(ports, monkeypatch):
     for count in range(1, 4):
         assert ports.cluster.run_until(lambda count=count: clients[count - 1].response is not None)
         assert sum(client.response is not None for client in clients) == count
+
+
+def test_a_leader_sends_a_heartbeat_between_two_long_steps():
+    ports, sent = serving(Awkward, size=3), []
+    cluster, host = ports.cluster, ports.connect().connection.host
+
+    def step():
+        sent.append(sum(count for (*_, name), count in cluster.network.frames.items() if name == "AppendEntries"))
+        cluster.clock.now += 0.015
+
+    turns = Turns(host)
+    for _ in range(3):
+        turns.add(BaseExchange(), step)
+    assert cluster.run_until(lambda: len(sent) == 3)
+    assert sent[0] < sent[1] < sent[2]
 
 
 def test_a_request_that_trickles_in_has_a_deadline_and_an_idle_connection_a_longer_one(ports):

@@ -2,8 +2,10 @@
 
 from types import SimpleNamespace
 
+import pytest
+
 from txraft.machine_extras import Unfinished
-from txraft.node.requests.reads import READS_TOGETHER, Reads
+from txraft.node.requests.reads import LARGE_BYTES, READS_TOGETHER, Reads
 from txraft.typed.calls.wire import Query
 from txraft.typed.port import _SingleWaiter
 from txraft.util.presence import Presence
@@ -39,3 +41,18 @@ def test_a_slow_or_failing_query_in_a_group_concerns_only_its_caller():
     reads.answer(1, {b"0": Unfinished(), b"2": b"="}.__getitem__, lambda: False, 0.0)
     assert slow == [([b"0"], 0)]
     assert [(number, type(outcome)) for number, outcome in replies] == [(1, KeyError), (2, bytes)]
+
+
+@pytest.mark.parametrize("count", [1, 3])
+def test_a_large_answer_is_delivered_in_the_next_flush_from_the_same_state(count):
+    (reads, replies), asked, large = waiting(count), [], bytes(LARGE_BYTES + 1)
+
+    def query(request):
+        asked.append(request)
+        return large if request == b"0" else b"="
+
+    reads.answer(1, query, lambda: True, 0.0)
+    assert (replies, reads.count, reads.holds_state) == ([], count, True)
+    reads.answer(1, query, lambda: False, 0.0)
+    assert replies == [(0, large), (1, b"="), (2, b"=")][:count]
+    assert (len(asked), reads.count) == (count, 0)

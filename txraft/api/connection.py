@@ -156,8 +156,8 @@ class Exchange(BaseExchange):
             self.fail(Problem(Kind.OUTCOME_UNKNOWN, why))
         else:
             head = self.connection.head(status, media_type, headers)
-            content = b"" if self.method == b"HEAD" else body + b"\n"
-            self.connection.end(self, b"%bContent-Length: %d\r\n\r\n%b" % (head, len(body) + 1, content))
+            head += b"Content-Length: %d\r\n\r\n" % (len(body) + 1)
+            self.connection.end(self, head if self.method == b"HEAD" else b"".join((head, body, b"\n")))
 
     def send_result(self, result: bytes) -> None:
         """

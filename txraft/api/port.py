@@ -83,7 +83,7 @@ class Turns:
     """
 
     def __init__(self, host: Host) -> None:
-        self._reactor = host.reactor
+        self._reactor, self._send_heartbeat = host.reactor, host._send_heartbeat
         self._waiting: deque[tuple[BaseExchange, Callable[..., None], tuple[object, ...]]] = deque()
 
     def add(self, exchange: BaseExchange, step: Callable[..., None], *arguments: object) -> None:
@@ -101,6 +101,9 @@ class Turns:
             self._waiting.popleft()
             if self._reactor.seconds() >= deadline:
                 break
+        # A step can take much longer, such as for many MB of bytes, and the next one may follow immediately.
+        if self._reactor.seconds() > deadline + SLICE_S:
+            self._send_heartbeat()
         if self._waiting:
             self._reactor.callLater(0, self._next)
 

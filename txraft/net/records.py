@@ -14,6 +14,7 @@ one is missing, the data takes the slow path, and a test fails.
 from __future__ import annotations
 
 from contextlib import suppress
+from io import BytesIO
 from typing import Any
 
 from OpenSSL import SSL
@@ -59,7 +60,7 @@ class QuickConnection(SSL.Connection):
         if not isinstance(data, bytes):
             data = data.encode() if isinstance(data, str) else bytes(data)  # pyOpenSSL accepts these types, too.
         buffer = _take_buffer()
-        records = []
+        records = BytesIO()  # Unlike joining a list, `getvalue` doesn't copy the data again.
         done = 0
         while done < len(data):
             piece = data[done : done + RECORD_BYTES]
@@ -67,9 +68,9 @@ class QuickConnection(SSL.Connection):
                 self._hold_error(size)
                 break
             done += size
-            records.append(_ffi.unpack(buffer, _lib.BIO_read(self._from_ssl, buffer, _BUFFER_BYTES)))
+            records.write(_ffi.unpack(buffer, _lib.BIO_read(self._from_ssl, buffer, _BUFFER_BYTES)))
         _free_buffers.append(buffer)
-        return b"".join(records), data[done:]
+        return records.getvalue(), data[done:]
 
     def decrypt(self, received: bytes) -> tuple[bytes, bool]:
         """Return the plaintext of all complete records, and whether nothing is left for `recv` and `bio_read`."""

@@ -306,11 +306,11 @@ def write_now(transport: Any, data: bytes) -> None:
 
     Twisted's `write` waits until the reactor finds the socket writable. For a short message, that costs two extra
     system calls and an extra reactor turn. Twisted still sends whatever the socket doesn't accept now, and all data if
-    the transport isn't plain TCP.
+    the transport isn't plain TCP, or if the data is so long that copying the unsent part would cost more than a turn.
     """
     # These attributes aren't public. If Twisted removes `_tempDataLen`, every write goes the usual way.
     is_idle = isinstance(transport, Connection) and getattr(transport, "_tempDataLen", 1) == 0
-    if is_idle and transport.connected and not transport.dataBuffer and not transport.TLS:
+    if is_idle and transport.connected and not transport.dataBuffer and not transport.TLS and len(data) <= 4 << 20:
         try:
             sent = transport.socket.send(data)
         except OSError:

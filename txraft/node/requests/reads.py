@@ -27,6 +27,13 @@ from txraft.util.presence import Presence
 READS_TOGETHER = 16
 """Up to this many queries from different connections run back to back before their replies are sent."""
 
+LARGE_BYTES = 4 << 20
+"""
+A single query's answer above this size is delivered in the next flush, so that a heartbeat can be sent first.
+
+Producing such an answer and sending it each take milliseconds per MB.
+"""
+
 POSTPONED = Refusal("the client must first read its earlier replies")
 _PLAIN = PortWaiter()
 
@@ -45,6 +52,10 @@ def _as_answer(error: BaseException) -> Exception:
         return error
     # For example SystemExit, which argparse raises. The reactor would only log it, and this read would never complete.
     return RuntimeError(f"the query raised {error!r}")
+
+
+def _is_large(answer: object) -> bool:
+    return type(answer) is bytes and len(answer) > LARGE_BYTES
 
 
 @dataclass(slots=True, eq=False)
@@ -90,7 +101,7 @@ class _Read(msgspec.Struct, eq=False):
     A pending read.
 
     :ivar queued_s: how long the read waited in the admission queue before it was submitted. See `Meters`.
-    :ivar begun: the applied index and the answers so far, if the time slice ended before the last query.
+    :ivar begun: the applied index and the answers so far, if the time slice ended before they were delivered.
     """
 
     requests: Sequence[bytes]
@@ -101,7 +112,7 @@ class _Read(msgspec.Struct, eq=False):
 
     def evaluate(self, applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]) -> list[Any]:
         """
-        Run this read's remaining queries, at least one of them, and return all answers so far.
+        Run this read's remaining queries, at least one if any are left, and return all answers so far.
 
         Stop when `is_over` returns True, or after a query that was interrupted as too slow (`Unfinished`).
         """
@@ -280,7 +291,7 @@ class Reads:
 
     @property
     def holds_state(self) -> bool:
-        """Whether applying must pause, because a partly answered read needs the same state for its other queries."""
+        """Whether applying must pause, because a partly answered read needs the same state until it is delivered."""
         return bool(self.confirmed and (reads := self.confirmed[0][1].reads) and reads[0].begun is not None)
 
     def answer(
@@ -307,13 +318,16 @@ class Reads:
                     self.count -= len(reads.popleft().requests)
                     tell(read.waiter.errback, POSTPONED)
                     continue
-                if len(reads) > 1 and port.txraft_only_replies:
-                    answered += self._answer_together(reads, query, is_over)
+                if len(reads) > 1 and port.txraft_only_replies and read.begun is None:
+                    answered += self._answer_together(reads, applied_index, query, is_over)
                     is_late = is_over()
                     continue
                 answers = read.evaluate(applied_index, port.txraft_query or query, is_over)
                 if len(answers) < len(read.requests) or (answers and type(answers[-1]) is Unfinished):
                     answered += self._answer_partly(reads, answers, applied_index)
+                elif read.begun is None and len(answers) == 1 and _is_large(answers[0]):
+                    read.begun, is_late = (applied_index, answers), True
+                    break
                 else:
                     reads.popleft()
                     self.count -= len(answers)
@@ -333,7 +347,7 @@ class Reads:
                 self.confirmed.popleft()
 
     def _answer_together(
-        self, reads: deque[_Read], query: Callable[[bytes], object], is_over: Callable[[], bool]
+        self, reads: deque[_Read], applied_index: int, query: Callable[[bytes], object], is_over: Callable[[], bool]
     ) -> int:
         """
         Run several queries from the head of the queue before sending their replies, for speed. Return their count.
@@ -346,7 +360,11 @@ class Reads:
             if not (isinstance(waiter := reads[0].waiter, PortWaiter) and waiter.txraft_only_replies):
                 break
             read = reads.popleft()
-            done.append((read, answer_of(query, read.requests[0])))
+            if _is_large(answer := answer_of(query, read.requests[0])):
+                read.begun = applied_index, [answer]
+                reads.appendleft(read)
+                break
+            done.append((read, answer))
             if is_over():
                 break
         self.count -= len(done)
