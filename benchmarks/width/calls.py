@@ -2,7 +2,6 @@
 
 from __future__ import annotations
 
-import base64
 import functools
 import random
 from collections.abc import Sequence
@@ -66,8 +65,7 @@ def http_argument(sizes: Sequence[int]) -> Pairs:
     with started(has_api=True) as cluster:
         store = cluster.client()
         for size in sizes:
-            body = msgspec.json.encode({"orders": orders(size)})
-            yield cluster.http_call("take", body), cluster.side(partial(store.take, orders(size)))
+            yield cluster.http_call("take", orders=orders(size)), cluster.side(partial(store.take, orders(size)))
 
 
 def http_result(sizes: Sequence[int]) -> Pairs:
@@ -75,7 +73,7 @@ def http_result(sizes: Sequence[int]) -> Pairs:
         store = cluster.client()
         for size in sizes:
             fill(store, size)
-            yield cluster.http_call("first", b'{"count": %d}' % size), cluster.side(partial(store.first, size))
+            yield cluster.http_call("first", count=size), cluster.side(partial(store.first, size))
 
 
 def http_bytes(sizes: Sequence[int]) -> Pairs:
@@ -83,8 +81,7 @@ def http_bytes(sizes: Sequence[int]) -> Pairs:
         store = cluster.client()
         for size in sizes:
             data = random.Random(size).randbytes(size)
-            body = b'{"data": "%s"}' % base64.b64encode(data)
-            yield cluster.http_call("take_bytes", body), cluster.side(partial(store.take_bytes, data))
+            yield cluster.http_call("take_bytes", data=data), cluster.side(partial(store.take_bytes, data))
 
 
 def through_follower(sizes: Sequence[int]) -> Pairs:

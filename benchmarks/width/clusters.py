@@ -10,6 +10,7 @@ from collections.abc import Iterator
 from typing import Any
 
 import attrs
+import msgspec
 from width_machine import Store
 
 import txraft
@@ -49,16 +50,18 @@ class Cluster:
         store.place(0)
         return store
 
-    def http_call(self, method: str, body: bytes) -> Side:
-        """Return a call over HTTP, on a connection that stays open."""
+    def http_call(self, method: str, **arguments: object) -> Side:
+        """Return a call over HTTP, on a connection that stays open. Like a Python client, it encodes and decodes."""
         connection = http.client.HTTPConnection(self.leader.host, self.leader.api_port)
         self._stack.callback(connection.close)
 
-        def call() -> None:
+        def call() -> object:
+            body = msgspec.json.encode(arguments)
             connection.request("POST", f"/call/{method}", body, {"Content-Type": "application/json"})
             response = connection.getresponse()
             answer = response.read()
             assert response.status == http.HTTPStatus.OK, answer
+            return msgspec.json.decode(answer)
 
         return self.side(call)
 
