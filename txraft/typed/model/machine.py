@@ -243,9 +243,6 @@ class Machine:
         """Return whether a built-in part has a deadline in `elapsed` that `wake_at` doesn't show."""
         return False
 
-    def _txraft_restored(self) -> None:
-        """Let a built-in part rebuild what it derives from its state, which has just been replaced."""
-
     def check(self) -> None:
         """
         Override this to check your machine's invariants: raise an exception if the state is invalid.

@@ -158,8 +158,6 @@ def set_state(machine: Machine, state: Mapping[str, object]) -> None:
     for key, value in state.items():
         path, _, name = key.rpartition(".")
         vars(_at(machine, path))[name] = value
-    for part in parts_in(machine).values():
-        part._txraft_restored()
 
 
 def hooks_in(machine: type) -> Iterator[tuple[str, Any]]:
