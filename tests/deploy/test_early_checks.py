@@ -82,12 +82,14 @@ def test_a_slightly_faster_follower_joins_each_check():
     assert extra_of(world, fast).last_index == extra_of(world, world.leader()).last_index
 
 
-def test_a_command_that_takes_longer_than_ten_digests_is_saved_by_all():
+def test_each_command_that_takes_longer_than_ten_digests_is_saved_by_all():
     world = checked_world(heartbeat_rate=1600, min_election_timeout=8000, max_election_timeout=10_000)
     for server in world.cluster.servers.values():
         server.apply_seconds = 12 * DIGEST_S
-    world.sell(1)
-    world.wait(lambda: len(with_extras(world)) == 3, 12)
+    for _ in range(2):
+        world.sell(1)
+        world.wait(lambda: all(node.snapshots.taker.replay_s < DIGEST_S for node in world.cluster.running()), 12)
+        assert len(with_extras(world)) == 3
 
 
 def test_after_the_load_falls_no_snapshot_waits_for_another_early_check():

@@ -74,7 +74,7 @@ class Protection(Extension):
         self.replicas = replicas = deployments.replicas
         self.verifier = deployments.verifier
         self.timed_start = TimedStart(server, state, store.snapshots, snapshots)
-        self._gate = TimedSnapshotGate(server, state, snapshots.taker, replay_limit, upgrades, deployments)
+        self._gate = TimedSnapshotGate(server, state, snapshots, replay_limit, upgrades, deployments)
         self.reporter = Reporter(server, state, deployments)
         self.migrations = Migrations(server, state, snapshots, upgrades, forker)
         self.may_convert_state = self.migrations.switching is not None
@@ -99,7 +99,8 @@ class Protection(Extension):
         self.replicas.tick(raft)
         if (facts := self.deployments.tick(raft)) is not None:
             self.reporter.announce(raft, facts)
-        self._gate.announce_if_due(raft)
+        if self._taker.replay_s > self._taker.limit_s:
+            self._gate.announce_if_due(raft)
         if self._replay.probation is not None:
             self._gate.tick(raft, self._replay.probation)
         if (switching := self.migrations.switching) is not None:

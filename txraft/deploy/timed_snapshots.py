@@ -23,8 +23,8 @@ from txraft.deploy.rules import peer_codes
 from txraft.deploy.tracked_state import TrackedState
 from txraft.deploy.verification import Probation
 from txraft.node.local_server import LocalServer
+from txraft.node.snapshots.keeper import SnapshotKeeper
 from txraft.node.snapshots.replay_limit import ReplayLimit
-from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.node.upgrades import Upgrades
 
 LEAD_SHARE = 0.1
@@ -47,17 +47,18 @@ class TimedSnapshotGate:
         self,
         server: LocalServer,
         state: TrackedState,
-        taker: SnapshotTaker,
+        snapshots: SnapshotKeeper,
         replay_limit: ReplayLimit,
         upgrades: Upgrades,
         deployments: Deployments,
     ) -> None:
         self._server = server
-        self._taker = taker
+        self._snapshots = snapshots
+        self._taker = snapshots.taker
         self._replay_limit = replay_limit
         self._upgrades = upgrades
-        self._announced_s = 0.0
-        """The part of the replay time that the last announcement covered, until a snapshot has saved that part."""
+        self._announced = 0, 0.0
+        """The newest snapshot's index and the replay time after that snapshot, as of the last announcement."""
         self._state = state
         self._verification = state.verification
         self._table = state.sessions.comparisons
@@ -92,18 +93,24 @@ class TimedSnapshotGate:
         return term < raft.term or (term, index) <= self._verification.replay.last_entry
 
     def announce_if_due(self, raft: Raft) -> None:
-        """As the leader, announce an early check if the replay is long and no check is near. Call this in each tick."""
-        if self._taker.replay_s < self._announced_s:
-            self._announced_s = 0.0
-        # Count only the newer commands, or a leader that can't take snapshots would keep announcing under any load.
-        replay_s = self._taker.replay_s - self._announced_s
-        if replay_s <= self._taker.limit_s or not isinstance(raft.role, Leader):
+        """
+        As the leader, announce an early check if the replay is long and no check is near. Call this in each tick while
+        the replay would exceed `max_replay_time`.
+        """
+        if not isinstance(raft.role, Leader):
+            return
+        replay_s = self._taker.replay_s
+        snapshot_index, announced_s = self._announced
+        if snapshot_index == self._snapshots.newest_index:
+            # Count only the newer commands, or a leader that can't take snapshots would keep announcing under any load.
+            replay_s -= announced_s
+        if replay_s <= self._taker.due_s():
             return
         findings, checks = self._replicas.findings, self._replicas.checks
         # The leader knows its schedule. `is_check_near` also guesses, and is wrong after an operator's check.
         if checks.is_announced(findings) or self._is_nearly_over(checks.pause_s(findings) or 0.0):
             return
-        if replay_s > self._taker.due_s() and self._upgrades.all_know(Feature.ANNOUNCED_CHECKS):
+        if self._upgrades.all_know(Feature.ANNOUNCED_CHECKS):
             checks.announce_if_due(raft.role, findings, replay_s)
 
     def applied(self, raft: Raft, run: EntryRun) -> None:
@@ -111,7 +118,7 @@ class TimedSnapshotGate:
         checks = self._replicas.checks
         checks.applied(run)
         if checks.announced_index >= run.first_index:
-            self._announced_s = self._taker.replay_s
+            self._announced = self._snapshots.newest_index, self._taker.replay_s
             self._replay_limit.tick(raft, JOINING_SHARE)
         self._record_agreement(raft)
 
