@@ -80,11 +80,12 @@ That leaves space for a command, which is the only way to repair the machine's s
 SMALL_BYTES = 256 << 10
 """A server that can't fork takes timed snapshots only of states up to this size, since writing blocks the server."""
 
-DISK_BYTES_PER_S = 5_000_000
+DISK_BYTES_PER_S = 10_000_000
 """
 A timed snapshot is assumed to cost at least its size divided by this rate, in seconds.
 
-That limits how often timed snapshots are taken, so that they don't wear out a fast disk.
+That limits timed snapshots to 1 MB for each second of commands, so that they don't wear out a fast disk. Typical
+records are hashed at about this rate, so a lower one would delay snapshots more than their replica checks do.
 """
 
 DATABASE_BYTES_PER_S = 100_000_000
