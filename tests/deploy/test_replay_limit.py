@@ -35,12 +35,16 @@ def sentences(world, name, code):
     return [each.sentence for each in world.node(name).reasons() if each.code == code]
 
 
+def has_temporary_snapshot(world, name):
+    return any(each.endswith(".tmp") for each in files_of(world, name, "/snapshots/"))
+
+
 def until_one_waits(world, name):
     """Work until this server has written a snapshot that no check has followed yet."""
     work(world, 2.8)
     world.run(3)
     work(world, 0.4)
-    world.wait(lambda: files_of(world, name, ".tmp"), 1)
+    world.wait(lambda: has_temporary_snapshot(world, name), 1)
     world.run(0.2)
 
 
@@ -199,7 +203,7 @@ def test_a_digest_without_a_majority_vouches_for_nothing():
     for name in "s2", "s3":
         world.cluster.servers[name].witness.digest_method = name
     work(world, 6)
-    assert not with_extras(world) and files_of(world, "s1", ".tmp")
+    assert not with_extras(world) and has_temporary_snapshot(world, "s1")
 
 
 def test_another_snapshot_aborts_the_one_that_waits():
