@@ -18,6 +18,7 @@ from txraft.interfaces import ISnapshotImage, IStreamedSnapshot, SnapshotWay
 from txraft.node.forking import IForker
 from txraft.node.machine.state import State, chunks_of, snapshot_of
 from txraft.node.settings import NodeSettings
+from txraft.node.snapshots import taking
 from txraft.node.snapshots.policy import LOG_SIZE
 from txraft.node.snapshots.taking import RETRY_S, SLICE_BYTES, TOO_LARGE_RETRY_S, URGENT_RETRY_S, SnapshotTaker
 from txraft.sessions.table import SessionTable
@@ -181,6 +182,18 @@ class TakerTests(SynchronousTestCase):
         self.sessions.content = [b"ab", b"c"]
         self.taken()
         self.assertEqual((self.forker.signs_of_life, self.sessions.images), (22, 0))
+
+    def test_a_child_that_waits_for_a_core_beside_busy_commands_costs_only_its_cpu_time(self):
+        def run(job):
+            answer = job(self.forker._alive)
+            self.taker.replay_s += 20 * self.machine.chunk_s
+            return succeed(answer)
+
+        self.forker.run, self.machine.chunk_s = run, 0.5
+        self.patch(taking, "time", SimpleNamespace(process_time=lambda: 2.0))
+        self.taker.limit_s = 3
+        self.taken()
+        self.assertEqual((self.taker.write_s, self.taker.due_s()), (10, 2 * taking.COST_FACTOR))
 
     def test_a_machine_without_an_image_is_forked(self):
         self.machine = Machine(self.clock)

@@ -10,6 +10,7 @@ from __future__ import annotations
 import dataclasses
 import math
 import struct
+import time
 from collections.abc import Callable, Iterable, Iterator
 from functools import partial
 from itertools import chain, islice, repeat
@@ -36,8 +37,8 @@ from txraft.seams import ISnapshotStore, ISnapshotWriter, Snapshot, SnapshotTooL
 _Write = tuple[Callable[[bytes], Deferred[None]], bytes]
 """A pending snapshot write: the writer method to call, and the chunk to pass to it."""
 
-_FROM_CHILD = struct.Struct("?d")
-"""The format of a snapshot child's result: whether the machine returned any bytes, and the seconds since the fork."""
+_FROM_CHILD = struct.Struct("?dd")
+"""A snapshot child's result: whether the machine returned any bytes, the seconds since the fork, and its CPU time."""
 
 SLICE_BYTES = 1 << 20
 """
@@ -196,7 +197,9 @@ class SnapshotTaker:
     :ivar holds_state: whether a snapshot is being read from the live state, so that no entries may be applied.
     :ivar replay_s: how long the entries after the newest snapshot took to apply. The node adds to it.
     :ivar limit_s: `max_replay_time`; infinite if that is off.
-    :ivar cost_s: how long the last snapshot took to write, excluding the time spent applying commands.
+    :ivar write_s: how long the last snapshot took to write, excluding the time that commands delayed it.
+    :ivar cost_s: like `write_s`, but with a forked child's CPU time instead of its duration. A child that shares a
+        core with busy commands takes several times as long, which must not make the replay that much longer.
     :ivar private_failure: the status's `failure`, if it may contain user data because the machine raised it. See
         `Reason.private`.
     """
@@ -225,7 +228,7 @@ class SnapshotTaker:
         self.holds_state = False
         self.replay_s = 0.0
         self.limit_s = (settings.max_replay_time or math.inf) / 1000
-        self.cost_s = 0.0
+        self.write_s = self.cost_s = 0.0
         self._log_bytes = 0
         self._repair_bytes = 0
         self._state = state
@@ -422,13 +425,14 @@ class SnapshotTaker:
         finally:
             self.holds_state = False
 
-    async def _before_keeping(self, attempt: Attempt, child_s: float = 0.0) -> None:
+    async def _before_keeping(self, attempt: Attempt, child_s: float = 0.0, cpu_s: float = 0.0) -> None:
         """Record what a fully written snapshot has cost, and wait until it may be kept."""
         if attempt.cause.kind is Kind.TIMED and not attempt.has_bytes:
             raise EmptySnapshot("the state machine's `snapshot` has returned no bytes")
         written_at = self._clock.seconds()
         applying_s = self.replay_s - attempt.saved_s
-        self.cost_s = max(child_s, written_at - attempt.started - applying_s)
+        other_s = written_at - attempt.started - applying_s
+        self.write_s, self.cost_s = max(child_s, other_s), max(cpu_s, other_s)
         if attempt.cause.awaits_check:
             self.holds_state = False
             await attempt.released
@@ -440,18 +444,20 @@ class SnapshotTaker:
             sessions = self._sessions.chunks()
             writer.write_here(sessions, attempt.noted(tap.read(make, alive) if tap else make()), alive)
             seconds = self._clock.seconds() - started
-            return _FROM_CHILD.pack(attempt.has_bytes, seconds) + (tap.summary() if tap else b"")
+            # A new process's CPU time starts at 0. A simulated child takes no time, so its runs stay reproducible.
+            cpu_s = min(seconds, time.process_time())
+            return _FROM_CHILD.pack(attempt.has_bytes, seconds, cpu_s) + (tap.summary() if tap else b"")
 
         assert self._forker is not None, "no way to fork"
         started = self._clock.seconds()
         done = self._forker.run(write)
         attempt.stall_s = max(attempt.stall_s, self._clock.seconds() - started)
-        child_s = 0.0
+        child_s = cpu_s = 0.0
         if answer := await done:
-            attempt.has_bytes, child_s = _FROM_CHILD.unpack_from(answer)
+            attempt.has_bytes, child_s, cpu_s = _FROM_CHILD.unpack_from(answer)
             if attempt.tap:
                 attempt.tap.received = answer[_FROM_CHILD.size :]
-        await self._before_keeping(attempt, child_s)
+        await self._before_keeping(attempt, child_s, cpu_s)
         return await writer.adopt()
 
     async def _in_slices(self, attempt: Attempt, writer: ISnapshotWriter) -> Snapshot:
