@@ -266,7 +266,7 @@ def test_a_reload_carries_over_a_snapshot_with_sums(replica, tmp_path, edited):
     assert (run(store, "SELECT a, b FROM t"), known(store)) == ([(1, 1)], ["other", "t"])
 
 
-@pytest.mark.parametrize(("machine", "cost_s", "due_s"), [(Tables, 0, 100), (Tables, 30, 300), (Locks, 30, 2000)])
+@pytest.mark.parametrize(("machine", "cost_s", "due_s"), [(Tables, 0, 100), (Tables, 30, 300), (Locks, 30, 1000)])
 def test_a_timed_snapshot_of_a_database_is_priced_at_100_mb_a_second_at_best(machine, cost_s, due_s):
     store = SimpleNamespace(kept=lambda: [SimpleNamespace(size=10**9, meta=SimpleNamespace(extra=None))])
     taker = SnapshotTaker(State(TypedStateMachine(machine)), store, None, Clock(), None, NodeSettings(server_id=""))
