@@ -332,11 +332,8 @@ class Reads:
                     reads.popleft()
                     self.count -= len(answers)
                     answered += len(answers)
-                    if read.is_many:
-                        tell(read.waiter.callback, answers)
-                    else:
-                        waiter = read.waiter
-                        tell(waiter.errback if isinstance(answers[0], Exception) else waiter.callback, answers[0])
+                    outcome = answers if read.is_many else answers[0]
+                    tell(read.waiter.errback if isinstance(outcome, Exception) else read.waiter.callback, outcome)
                 is_late = self.count > 0 and is_over()
             now = meters.seconds()
             meters.reads.add(now - batch.began + queued_s, answered)
