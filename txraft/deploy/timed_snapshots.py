@@ -120,10 +120,6 @@ class TimedSnapshotGate:
         if checks.announced_index >= run.first_index:
             self._announced = self._snapshots.newest_index, self._taker.replay_s
             self._replay_limit.tick(raft, JOINING_SHARE)
-        self._record_agreement(raft)
-
-    def _record_agreement(self, raft: Raft) -> None:
-        """Record whether the last check has agreed with this state."""
         findings = self._replicas.findings
         own = self._replicas.own.report
         if findings is None or own is None or own.problem:
