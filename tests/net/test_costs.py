@@ -16,7 +16,7 @@ from txraft.formats import codec
 from txraft.formats.framing import Splitter, frame
 from txraft.net import dialling
 from txraft.storage.files import FileSystem
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.store import LogStore
 from txraft.storage.writer import InlineWriter
 

@@ -21,7 +21,7 @@ from txraft.formats.codec import (
 )
 from txraft.formats.framing import Splitter, frame
 from txraft.net.snapshot_links import CHUNK_BYTES, MAX_PENDING_BYTES, STALL_S, WINDOW_BYTES
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.testing.world.writer import FakeWriter
 
 CHUNKS = [bytes([number % 251]) * 100_000 for number in range(30)]

@@ -28,7 +28,7 @@ from txraft.node.settings import NodeSettings
 from txraft.node.snapshots.taking import SnapshotTaker
 from txraft.sessions.table import Opening
 from txraft.storage.files import FileSystem
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.store import LogStore
 from txraft.storage.writer import WriterThread
 

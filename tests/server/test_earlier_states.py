@@ -22,7 +22,7 @@ from txraft.storage.files import Syncs
 from txraft.storage.history import History
 from txraft.storage.history_reader import LogArchive
 from txraft.storage.snapshot_file import SnapshotFileWriter
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.stopped import Paths
 from txraft.typed.state_machine import TypedStateMachine
 from txraft.user_code.fingerprint import code_of

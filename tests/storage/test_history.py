@@ -16,7 +16,7 @@ from txraft.server.history.service import HistoryService
 from txraft.storage.files import Syncs
 from txraft.storage.history import GIB, History
 from txraft.storage.history_reader import LogArchive
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.stopped import Paths
 from txraft.storage.store import LogStore
 from txraft.storage.writer import InlineWriter

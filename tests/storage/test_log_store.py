@@ -18,7 +18,7 @@ from txraft.errors import NoSpace, StorageError
 from txraft.formats import codec
 from txraft.interfaces import ILogStore
 from txraft.storage.files import FileSystem, IFileSystem
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.store import LogStore
 from txraft.storage.writer import IWriter
 from txraft.testing.world.disk import FakeDisk, Halted

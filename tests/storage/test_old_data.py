@@ -24,7 +24,7 @@ from txraft.kv.store.machine import KeyValueMachine
 from txraft.node import RaftNode
 from txraft.node.settings import NodeSettings
 from txraft.storage.files import FileSystem
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.stopped import Paths, ReadOnlyFiles, StoppedServer
 from txraft.storage.store import LogStore
 from txraft.testing.world.clock import SimulatedClock

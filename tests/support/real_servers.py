@@ -32,7 +32,7 @@ from txraft.kv.store.entries import GET_PREFIX
 from txraft.kv.store.machine import KeyValueMachine
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.store import LogStore
 from txraft.testing.world.writer import FakeWriter
 

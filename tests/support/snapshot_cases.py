@@ -10,7 +10,7 @@ from txraft.core.snapshot import SnapshotMeta
 from txraft.formats.framing import Splitter
 from txraft.interfaces import Snapshot
 from txraft.storage.snapshot_file import Encoder
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.writer import FakeWriter
 

@@ -11,7 +11,7 @@ from twisted.internet.task import Clock
 from txraft.core.log import EntryKind, EntryRun
 from txraft.core.messages import HardState
 from txraft.errors import StorageError
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.store import LogStore
 from txraft.testing.world.disk import FakeDisk
 from txraft.testing.world.writer import FakeWriter

@@ -13,7 +13,7 @@ from txraft.errors import ConfigError, StorageError
 from txraft.storage.files import FileSystem, Syncs
 from txraft.storage.history import History
 from txraft.storage.replacement import DirectoryGuard
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.storage.state_file import StateFile
 from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.storage.store import LogStore, StartNeeds

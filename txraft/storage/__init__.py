@@ -6,7 +6,8 @@ The node uses `store`, which combines the other modules:
 - `segment` defines the format of the log files, `wal` writes them, and `recovery` reads them at startup, into a
   `run_list`.
 - `state_file` stores the term, the vote and the identity.
-- `snapshot_file` defines, writes and reads one snapshot. `snapshots` manages the snapshot directory.
+- `snapshot_file` defines, writes and reads one snapshot. `snapshots` manages the snapshot directory, and
+  `snapshot_store` runs that on the writer thread.
 - `history` keeps the files that compaction no longer needs, and `history_reader` reads them together with the live
   files.
 - `files` makes every system call. `writer` is the thread on which they run.

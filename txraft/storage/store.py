@@ -28,7 +28,8 @@ from txraft.storage.files import IFileSystem, Syncs, directory_of, make_director
 from txraft.storage.recovery import REMEDY, find_segments, is_untouched, segment_path
 from txraft.storage.replacement import DirectoryGuard
 from txraft.storage.run_list import RunList
-from txraft.storage.snapshots import SnapshotStore, file_name_of
+from txraft.storage.snapshot_store import SnapshotStore
+from txraft.storage.snapshots import file_name_of
 from txraft.storage.state_file import VOTE_REMEDY, StateFile
 from txraft.storage.wal import WriteAheadLog
 from txraft.storage.writer import IWriter

@@ -38,7 +38,7 @@ from txraft.sessions.active_code import Activate
 from txraft.storage.files import FileSystem, Syncs, as_storage_error
 from txraft.storage.history import History, Reach
 from txraft.storage.history_reader import LogArchive
-from txraft.storage.snapshots import SnapshotReader
+from txraft.storage.snapshot_store import SnapshotReader
 from txraft.storage.stopped import Paths
 from txraft.storage.writer import WriterThread
 from txraft.user_code.fingerprint import code_of

@@ -13,7 +13,7 @@ from zope.interface import implementer
 from txraft.core.snapshot import SnapshotMeta
 from txraft.seams import IPartialSnapshot, ISnapshotArchive, ISnapshotStore, ISnapshotWriter, Snapshot
 from txraft.storage.snapshot_file import BadSnapshot, Decoder
-from txraft.storage.snapshots import SnapshotStore
+from txraft.storage.snapshot_store import SnapshotStore
 from txraft.testing.checks.machine_truth import Record
 from txraft.testing.world.disk import FakeDisk
 
