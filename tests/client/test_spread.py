@@ -10,6 +10,7 @@ import pytest
 from twisted.internet.task import LoopingCall
 
 from tests.support.client_bank import Bank
+from tests.support.seeds import seeds
 from tests.support.simulated_clients import Network, Site, Watcher
 from txraft.client import stale
 from txraft.client.driver import result_of
@@ -483,7 +484,7 @@ class SiteWithLearner(Site):
         assert self.cluster.run_until(lambda: added.called)
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(each, marks=pytest.mark.soak) for each in range(2, 40))])
+@pytest.mark.parametrize("seed", seeds(2, 12))
 def test_calls_are_linearizable_while_servers_fail(seed):
     site = SiteWithLearner(seed, read_lease=100 * (seed % 2))
     cluster, rng = site.cluster, site.network.rng

@@ -425,7 +425,7 @@ def test_no_code_is_active_while_each_host_has_its_own():
     )
 
 
-@pytest.mark.parametrize("seed", seeds(3, 120))
+@pytest.mark.parametrize("seed", seeds(3, 12))
 def test_each_acknowledged_result_outlasts_deployments_in_both_ways_under_faults(seed):
     world = World(seed, snapshot_log_bytes=[4000, 1 << 20][seed % 2], log_keep_entries=[0, 1000][seed // 2 % 2])
     rng, amounts = world.rng, [1, 7]

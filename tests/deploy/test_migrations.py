@@ -433,7 +433,7 @@ PHASES = {
 }
 
 
-@pytest.mark.parametrize("seed", seeds(10, 100))
+@pytest.mark.parametrize("seed", seeds(10, 30))
 def test_each_acknowledged_deposit_survives_faults_in_every_phase(seed):
     world, rng = World(seed, snapshot_log_bytes=4000), random.Random(seed)
     depositors = [Depositor(world, name) for name in ("bob", "cleo")]

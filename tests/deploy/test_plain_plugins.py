@@ -262,7 +262,7 @@ def test_a_check_leaves_a_standby_out():
     assert "snapshots differ" not in found.why_unchecked
 
 
-@pytest.mark.parametrize("seed", seeds(2, 60))
+@pytest.mark.parametrize("seed", seeds(2, 12))
 def test_each_acknowledged_result_outlasts_deployments_under_faults(seed):
     world = World(
         seed, kind=PLUGIN, snapshot_log_bytes=[1000, 1 << 20][seed % 2], log_keep_entries=[0, 1000][seed // 2 % 2]

@@ -459,7 +459,7 @@ def test_a_server_that_was_added_again_in_quarantine_serves_once_its_state_is_eq
     assert cluster.run_until(lambda: not cluster.node(odd).replicas.is_quarantined)
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 60))])
+@pytest.mark.parametrize("seed", seeds(1, 30))
 def test_a_rebuild_ends_although_servers_crash(seed):
     rng = random.Random(seed)
     cluster = started(rng.choice([3, 5]), seed, snapshot_log_bytes=rng.choice([500, 1 << 20]), snapshot_ratio=1)

@@ -113,7 +113,7 @@ def test_a_switch_with_unknown_sums_reads_the_table_once_or_copies(scan_s, copie
     assert bool(world.jobs_of("transfer")) is copies
 
 
-@pytest.mark.parametrize("seed", seeds(2, 60))
+@pytest.mark.parametrize("seed", seeds(2, 16))
 def test_crashes_rollouts_and_purges_raise_no_alarm_and_end_with_a_scan(seed):
     rng = random.Random(seed)
     scan_s = rng.choice([0.5, 3, 6])

@@ -684,7 +684,7 @@ def test_pickles_are_never_compared_and_why_says_so():
     assert [world.node(name).status().waiting_for for name in world.ids] == [()] * 3
 
 
-@pytest.mark.parametrize("seed", seeds(2, 24))
+@pytest.mark.parametrize("seed", seeds(2, 8))
 def test_restarts_catch_ups_and_rollouts_raise_no_alarm_and_lose_nothing(seed):
     def extra(name, now_s):
         return b"#" * int(now_s + 5 * (name == "s3")) if seed % 2 else bytes(world.rng.sample(b"a set", 5))

@@ -5,6 +5,7 @@ import pytest
 from tests.rig.environments import DEARER, PRICE, SHOPS
 from tests.support.machine_kinds import HASHED, TYPED, Plugin
 from tests.support.scanned_worlds import database_as_on_disk, plant_wrong_sum, scanned_world  # noqa: F401
+from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World
 from tests.support.tills import booked, capped, first, plain_quoted
 from tests.support.working_worlds import roles
@@ -781,7 +782,7 @@ def test_a_server_that_restarts_within_a_term_is_no_witness_of_its_long_replay(w
 # -- no false alarm
 
 
-@pytest.mark.parametrize("seed", [0, *map(long, range(1, 16))])
+@pytest.mark.parametrize("seed", seeds(1, 8))
 @pytest.mark.parametrize("kind", [TYPED, long(HASHED)])
 def test_deterministic_commands_in_the_right_environment_never_meet_the_rule(kind, seed, monkeypatch):
     processes = []

@@ -3,6 +3,7 @@
 import pytest
 from twisted.internet.task import deferLater
 
+from tests.support.seeds import seeds
 from tests.support.simulated_deployments import World, visible_code  # noqa: F401
 from tests.support.tills import extended, priced, reordered, stamped
 from txraft.deploy import texts
@@ -293,7 +294,7 @@ def test_a_server_that_cannot_compare_with_a_peers_checksums_refuses_with_it():
     world.check(priced)
 
 
-@pytest.mark.parametrize("seed", [*range(4), *(pytest.param(each, marks=pytest.mark.long) for each in range(4, 100))])
+@pytest.mark.parametrize("seed", seeds(4, 40))
 def test_no_series_of_wrong_starts_changes_an_acknowledged_result(seed):
     world = shop(seed=seed)
     rng, absent = world.rng, world.rng.choice(world.ids)

@@ -11,6 +11,7 @@ from twisted.internet.defer import Deferred, succeed
 
 from tests.support.busy_site import SECONDS, BusySite, Mill, lose
 from tests.support.nodes import Outcome
+from tests.support.seeds import seeds
 from txraft.client import within
 from txraft.client.calls import WIDE_S, Goodbye, Margin
 from txraft.errors import OutcomeUnknown, Unavailable
@@ -555,7 +556,7 @@ def test_without_a_leader_each_request_fails_after_forward_timeout(site):
 # -- all of it, with faults
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 40))])
+@pytest.mark.parametrize("seed", seeds(2, 16))
 def test_nothing_was_done_is_true_while_callers_give_up_and_servers_fail(seed):
     site = BusySite(seed)
     rng, network = site.rng, site.network

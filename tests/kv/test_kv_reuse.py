@@ -115,7 +115,7 @@ def check_same(script: bytes) -> None:
         assert outcome(script, padding) == outcome(script, padding, is_new=True), script
 
 
-@pytest.mark.parametrize("seed", [0, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(1, 20))])
+@pytest.mark.parametrize("seed", seeds(1, 20))
 def test_no_result_or_price_depends_on_earlier_scripts(seed: int) -> None:
     rng = random.Random(seed)
     for _ in range(25):

@@ -28,10 +28,7 @@ def renamed(pattern: int) -> int:
     return min(sum(1 << LINKS.index((name[a], name[b])) for a, b in cut) for name in names)
 
 
-@pytest.mark.parametrize(
-    "pattern",
-    [pytest.param(pattern, marks=[pytest.mark.long] * (renamed(pattern) < pattern)) for pattern in range(64)],
-)
+@pytest.mark.parametrize("pattern", [pattern for pattern in range(64) if renamed(pattern) == pattern])
 def test_with_any_links_dead_a_connected_majority_has_a_leader_and_commits(pattern):
     """E14: every set of dead directed links between three servers. A fully connected majority must work."""
     cluster = Cluster(seed=pattern)

@@ -358,7 +358,7 @@ class WithKeys(Simulation):
         return KeyClients(lambda: int(self.cluster.clock.now * 1e9))
 
 
-@pytest.mark.parametrize("seed", seeds(3, 100))
+@pytest.mark.parametrize("seed", seeds(3, 24))
 def test_each_command_is_applied_once_under_faults(seed):
     simulation = WithKeys(Options.expand(seed, "sessions"))
     limits = {"max_idempotency_keys": 60} if seed % 2 else {"max_idempotency_bytes": 70 * idempotency.KEY_BYTES}

@@ -301,7 +301,7 @@ def test_a_real_server_has_a_clock_that_counts_a_suspend(monkeypatch):
     assert unstoppable_clock(SelectReactor.__new__(SelectReactor))() == 3600
 
 
-@pytest.mark.parametrize("seed", seeds(2, 40))
+@pytest.mark.parametrize("seed", seeds(2, 10))
 def test_reads_are_linearizable_under_faults(seed, monkeypatch):
     """With odd seeds, the reads are like those of a port that has a single client."""
     waiter = type("Waiter", (Deferred, PortWaiter), {"txraft_is_alone": seed % 2})

@@ -46,7 +46,7 @@ def with_dirty_ends(data):
     )
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
+@pytest.mark.parametrize("seed", seeds(2, 20))
 def test_skipping_cells_changes_no_byte(seed, monkeypatch):
     data = with_dirty_ends(random_file(seed))
     chunks = chunks_of(data)

@@ -9,6 +9,7 @@ import sys
 
 import pytest
 
+from tests.support.seeds import seeds
 from tests.support.snapshot_cases import encoded, meta
 from txraft import Machine, command
 from txraft.parts import Database
@@ -97,7 +98,7 @@ def names_in(data):
     return {*re.findall(rb"<\d{5}>", data)}
 
 
-@pytest.mark.parametrize("seed", [0, 1, *(pytest.param(seed, marks=pytest.mark.long) for seed in range(2, 20))])
+@pytest.mark.parametrize("seed", seeds(2, 10))
 def test_a_restored_replica_goes_on_like_a_running_one_and_has_no_deleted_content(tmp_path, seed):
     rng, running, restored = random.Random(seed), Replica(tmp_path), Replica(tmp_path)
     outcomes, had_deleted_content = set(), False

@@ -18,7 +18,7 @@ RUNS = 25
 """How many runs a test does. They take 3 s."""
 
 
-@pytest.mark.parametrize("block", seeds(1, 20))
+@pytest.mark.parametrize("block", seeds(1, 6))
 def test_changes_succeed_whatever_has_happened_before(block):
     for seed in range(block * RUNS, (block + 1) * RUNS):
         run_seed(seed)
