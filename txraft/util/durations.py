@@ -1,8 +1,7 @@
 """
 Parses durations such as `1h30m`. Each unit means the same in raft.conf, in command-line flags and in call arguments.
 
-Two places use these units with their own grammar: raft.conf accepts only a single amount, and `--before` accepts
-English phrases.
+raft.conf uses these units with its own grammar, which accepts only a single amount.
 """
 
 from __future__ import annotations
