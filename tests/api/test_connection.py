@@ -51,6 +51,8 @@ def call(value):
         (b"GET /openapi.json HTTP/2.0\r\n\r\n", 400),
         (b"GET /openapi.json\r\n HTTP/1.1\r\n\r\n", 400),
         (b"CONNECT localhost:80 HTTP/1.1\r\n\r\n", 400),
+        (CALL + b"Accept:\r\n\t*/*\r\n\r\n", 400),
+        (CALL + b"Transfer-Encoding: identity\r\n\r\n", 400),
         (CALL + b"Content-Length : 2\r\n\r\n{}", 400),
         (CALL + b"Upgrade: x\nContent-Length: 2\r\n\r\n{}", 400),
         (CALL + b"Transfer-Encoding: gzip, chunked\r\n\r\n0\r\n\r\n", 400),
@@ -89,15 +91,13 @@ SEVEN = b'Content-Length: 11\r\n\r\n{"value":7}'
     [
         b"\r\n" + CALL + SEVEN,
         CALL + b"Connection: Upgrade, HTTP2-Settings\r\nUpgrade: h2c\r\nHTTP2-Settings: AA\r\n" + SEVEN,
-        CALL.replace(b": ", b":\r\n\t") + SEVEN,
         CALL + b"Connection: closed\r\n" + SEVEN,
         CALL + b'Transfer-Encoding: chunked\r\n\r\nf;a=b\r\n{"value":\r\n\r\n7}\r\n0\r\nOrigin: null\r\n\r\n',
         CALL.replace(b"/call", b"HTTP://localhost:8080/call") + SEVEN,
         CALL.replace(b"/call", b"/./call") + SEVEN,
-        CALL + b"Cookie: a\x01\x1b\x7f\r\n" + SEVEN,
-        CHUNKS.replace(b"chunked", b"Chunked\t") + b'0B; a = b\r\n{"value":7}\r\n0;\r\nContent-Length: 11\r\n\r\n',
+        CHUNKS.replace(b"chunked", b"Chunked ") + b'0B; a = b\r\n{"value":7}\r\n0;\r\nContent-Length: 11\r\n\r\n',
     ],
-    ids=["empty line", "upgrade", "folded", "no close", "trailer", "whole URL", "dot", "control", "spaces"],
+    ids=["empty line", "upgrade", "no close", "trailer", "whole URL", "dot", "spaces"],
 )
 def test_a_request_in_a_rare_form_is_answered_wherever_it_is_cut_and_so_is_the_next(ports, request_):
     for cut in range(len(request_)):
@@ -106,23 +106,6 @@ def test_a_request_in_a_rare_form_is_answered_wherever_it_is_cut_and_so_is_the_n
         client.connection.dataReceived(request_[cut:] + call(b"8"))
         assert ports.cluster.run_until(lambda client=client: len(results(client)) == 2, 5)
         assert results(client) == [7, 8]
-
-
-@pytest.mark.parametrize(
-    "request_",
-    [
-        CALL + b"Transfer-Encoding: identity\r\n" + SEVEN,
-        CALL + SEVEN.replace(b"11", b"11\r\ntransfer-encoding:\r\n Identity "),
-        CHUNKS.replace(b"chunked", b"chunked\r\nTransfer-Encoding: identity") + b'b\r\n{"value":7}\r\n0\r\n\r\n',
-    ],
-    ids=["before a length", "after a length", "after chunked"],
-)
-def test_a_request_with_the_coding_identity_is_answered_wherever_it_is_cut_and_is_the_last(ports, request_):
-    for cut in range(len(request_)):
-        client = ports.connect()
-        client.connection.dataReceived(request_[:cut])
-        client.connection.dataReceived(request_[cut:] + call(b"8"))
-        assert (client.wait().headers["connection"], client.is_closed, results(client)) == ("close", True, [7])
 
 
 def results(client):
@@ -164,7 +147,6 @@ def test_a_watch_ends_after_a_result_if_the_client_may_have_left(ports, seconds)
         b"GET /openapi.json HTTP/1.0\r\n\r\n",
         CALL + b"Connection: close\r\n\r\n",
         CALL + b"Connection: close, TE\r\n\r\n",
-        CALL + b"Transfer-Encoding: identity\r\n\r\n",
         CALL + b"Connection: TE\r\nConnection: a,Close\r\n\r\n",
     ],
 )

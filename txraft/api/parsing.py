@@ -21,9 +21,6 @@ MAX_TRAILER_BYTES = 64 << 10
 """The limit for the lines that follow a chunk's data."""
 
 _CHUNK = re.compile(rb"([0-9a-fA-F]+)(?:[ \t]*;[\t -~\x80-\xff]*)?")
-_FOLD = re.compile(rb"\r\n[ \t]+")
-_CONTROL = re.compile(rb"[\x01-\x08\x0b\x0c\x0e-\x1f\x7f]")
-_CODING = re.compile(rb"(\r\ntransfer-encoding:[ \t]*(?:chunked|(identity)))[ \t]*(?=\r\n)", re.IGNORECASE)
 
 
 class Request:
@@ -141,7 +138,7 @@ def take_head(buffer: bytearray) -> Request | None:
         if end >= 0:
             head = bytes(buffer[: end + 4])
             del buffer[: end + 4]
-            return _parse(head)
+            return Request(head)
         if len(buffer) >= MAX_HEAD_BYTES:
             why = f"the URL and the headers have more than {MAX_HEAD_BYTES} bytes; send long arguments with POST"
             raise Problem(Kind.HEADERS_TOO_LARGE, why)
@@ -152,24 +149,6 @@ def take_head(buffer: bytearray) -> Request | None:
     except HttpParserError as error:
         raise _malformed(error) from None
     return None
-
-
-def _parse(head: bytes) -> Request:
-    """
-    Parse a request head. If httptools rejects it, normalize the unusual forms that this port accepts, and try again.
-
-    Those forms are folded lines, the transfer coding `identity`, a tab after `chunked`, and a control character in a
-    header value. A control character is replaced by a byte that is invalid in any name, number or key.
-    """
-    try:
-        return Request(head)
-    except HttpParserError:
-        first, _, headers = head.partition(b"\r\n")
-        headers = b"\r\n" + _CONTROL.sub(b"\xff", _FOLD.sub(b" ", headers))
-        request = Request(first + _CODING.sub(lambda found: b"" if found[2] else found[1], headers))
-        # With `identity`, a proxy may disagree about where the body ends and the next request starts (RFC 9112 §6.3).
-        request.is_last |= any(found[2] for found in _CODING.finditer(headers))
-        return request
 
 
 def _malformed(why: object, advice: str = "") -> Problem:
