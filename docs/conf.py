@@ -41,8 +41,8 @@ def add_navigation(app, docname, source):
     is_contents = docname.startswith("docs/contents/")
     if docname == root_doc:
         source[0] += toctree(pathlib.Path(__file__).with_name("README.md").read_text(), "docs/")
-    elif is_contents or docname == "CHANGELOG":
-        source[0] += toctree(source[0].rpartition("## Earlier releases")[2])
+    elif is_contents:
+        source[0] += toctree(source[0])
     if is_contents or docname == "docs/README":
         # A search should find a page itself, instead of the list that names it.
         source[0] = f"---\norphan: true\nno-search: true\n---\n{source[0]}"

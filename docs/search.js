@@ -7,8 +7,7 @@ var Scorer = {
       // "Plugins" comes before "A plugin's keys", and before "Plugin interfaces", which is in a subfolder.
       return 200 - position - 20 * page.split("/").length;
     }
-    const isHistory = page === "CHANGELOG" || page.startsWith("docs/releases/");
-    return isHistory ? score - 200 : score;
+    return page === "CHANGELOG" ? score - 200 : score;
   },
 
   // A scorer must have all of these weights. The values are Sphinx's defaults.

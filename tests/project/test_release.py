@@ -1,7 +1,6 @@
 """What the project says about its Pythons, its releases and its tests is the same in each place."""
 
 import configparser
-import itertools
 import re
 
 import yaml
@@ -10,8 +9,6 @@ import txraft
 from tests.support.processes import ROOT
 from tests.support.releases import RELEASES, numbers_of
 from txraft.core.levels import CURRENT, OLDEST_PEER
-
-HEADING = r"(?m)^(?:##|# Release) (\d\S+)$"
 
 
 def test_each_python_that_the_package_names_is_tested():
@@ -23,24 +20,17 @@ def test_each_python_that_the_package_names_is_tested():
     assert setup["options"]["python_requires"] == f">={named[0]}"
 
 
-def whole_changelog():
-    """Return the changelog, followed by the pages of the earlier releases that it lists."""
-    pages = re.findall(r"(?m)^- \[Release .*\]\((.*)\)$", (ROOT / "CHANGELOG.md").read_text())
-    return "\n".join((ROOT / each).read_text() for each in ["CHANGELOG.md", *pages])
-
-
-def test_the_changelog_has_the_date_and_the_commit_of_each_release():
-    text = whole_changelog()
-    assert dict(re.findall(HEADING + r"\n\nReleased on \d{4}-\d\d-\d\d, as commit `(\w+)`", text)) == RELEASES
-    assert txraft.__version__.startswith(re.search(HEADING, text)[1] + ".")
-
-
-def test_the_changelog_and_the_upgrade_steps_have_each_release_in_the_order_of_its_numbers():
-    releases = sorted({*RELEASES, txraft.__version__.rpartition(".")[0]}, key=numbers_of)
-    assert [*RELEASES] == releases[: len(RELEASES)], "the gate upgrades from the last one"
-    assert re.findall(HEADING, whole_changelog()) == releases[::-1]
-    steps = re.findall(r"(?m)^###? From (\S+) to (\S+)$", whole_changelog())
-    assert steps[::-1] == [*itertools.pairwise(releases[releases.index("0.6") :])]
+def test_the_changelog_has_the_steps_for_this_release_and_the_commit_of_each_earlier_one():
+    text = (ROOT / "CHANGELOG.md").read_text()
+    this = txraft.__version__.rpartition(".")[0]
+    earlier = sorted({*RELEASES} - {this}, key=numbers_of)
+    assert [*RELEASES][: len(earlier)] == earlier, "the gate upgrades from the last one"
+    rows = re.findall(r"(?m)^\| (\d\S+) \| \d{4}-\d\d-\d\d \| `(\w+)` \|", text)
+    assert rows == [(each, RELEASES[each]) for each in reversed(earlier)]
+    assert re.findall(r"(?m)^## (\d\S+)$", text) == [this]
+    assert f"\n### From {earlier[-1]} to {this}\n" in text
+    status = rf"Released on \d{{4}}-\d\d-\d\d, as commit `{RELEASES[this]}`" if this in RELEASES else "Not released yet"
+    assert re.search(rf"(?m)^## {this}\n\n{status}\.$", text)
 
 
 def test_this_release_has_its_own_level_and_accepts_peers_from_the_previous_release_on():
