@@ -37,9 +37,8 @@ def read_private(path: str, key: str, forbidden: int = 0o077) -> str:
         raise ConfigError(f"{key}: {path} has more than {_MAX_BYTES} bytes; is this the right file?")
     try:
         return decode(content)
-    except UnicodeDecodeError as error:
-        advice = "convert it to UTF-8, or to PEM if it is a certificate or a key"
-        raise ConfigError(f"{key}: {path} is not UTF-8 at byte {error.start}; {advice}") from None
+    except ValueError as error:
+        raise ConfigError(f"{key}: {path}: {error}, or as PEM if it is a certificate or a key") from None
 
 
 def read_token(path: str, key: str = "admin_token_file") -> bytes:
