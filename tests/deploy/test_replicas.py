@@ -9,6 +9,7 @@ import pytest
 from twisted.logger import LogLevel, capturedLogs, formatEvent
 from twisted.python.failure import Failure
 
+from tests.support.seeds import seeds
 from txraft.core.change import Change
 from txraft.deploy.replicas.checks import DELAY_S
 from txraft.deploy.replicas.digests import Digest

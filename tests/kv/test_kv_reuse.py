@@ -9,6 +9,7 @@ from bisect import bisect_left
 
 import pytest
 
+from tests.support.seeds import seeds
 from txraft.kv.store import interpreter, reuse
 from txraft.kv.store.budget import WORK_OF_VERSION_3, Budget
 from txraft.kv.store.entries import Op, pack_fields

@@ -6,6 +6,7 @@ import random
 import apsw
 import pytest
 
+from tests.support.seeds import seeds
 from txraft.parts.database import blanking
 from txraft.parts.database.pages import PAGE_BYTES, MemoryFile, Pages
 
