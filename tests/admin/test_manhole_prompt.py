@@ -212,7 +212,7 @@ class TestCommands:
         prompt.ask("add_server s3")
         assert prompt.wait("s3 is catching up: round 1 of at most 10", 5)
         failure = prompt.wait("#1 failed:")
-        assert "3 could not catch up" in failure and "The cluster was not changed." in failure
+        assert "3 could not catch up" in failure and "The members are unchanged." in failure
 
     def test_unchanged_progress_is_not_repeated(self, prompt):
         prompt.ask("add_server s3")

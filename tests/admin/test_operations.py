@@ -457,6 +457,17 @@ def test_the_only_member_records_its_move_when_a_server_is_added(size, earlier_m
     assert plan["warnings"] == answer["warnings"] == warnings
 
 
+def test_a_failed_add_says_that_the_only_member_has_recorded_its_move():
+    cluster, leader = started(size=1, passive=1, absent=("s2",))
+    moved = operations(cluster, leader.node)
+    moved.moved_to = "here"
+    problem = problem_of(outcome(cluster, moved.change(add=["s2"])))
+    assert leader.node.raft.membership.address("s1") == "here"
+    assert problem.message.startswith("s1 has recorded its new address, here, but added no server: s2 could not catch")
+    assert (problem.code, problem.kind.advice) == ("change_failed", "The members are unchanged.")
+    assert str(outcome(cluster, moved.change(add=["s2"]))).startswith("s2 could not catch up")
+
+
 def test_a_sentence_begins_with_a_capital_letter_unless_it_begins_with_a_name():
     """Names keep their spelling, since a file or server with a capital letter is another one."""
     cases = {

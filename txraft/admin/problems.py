@@ -210,7 +210,7 @@ KINDS: dict[type[BaseException], Kind] = {
     errors.UserRefused: Kind("user_refused", 409, "ERROR", _NOTHING_DONE),
     errors.ChangeUnderWay: Kind("change_under_way", 409, "LIMIT", "Nothing was done. Try again soon."),
     errors.ChangeRefused: Kind("change_refused", 409, "INVALID_SERVER", _NOTHING_DONE),
-    errors.ChangeFailed: Kind("change_failed", 409, "TIMEOUT", "The cluster was not changed."),
+    errors.ChangeFailed: Kind("change_failed", 409, "TIMEOUT", "The members are unchanged."),
     errors.HandOverFailed: Kind(
         "hand_over_failed",
         409,

@@ -36,7 +36,7 @@ def add_bootstrap_arguments(parser: argparse.ArgumentParser) -> None:
 def add_add_arguments(parser: argparse.ArgumentParser) -> None:
     parser.description = (
         "Add servers to the cluster, and wait until they are members. A new server gets no vote until it has caught up "
-        "with the log. If it can't catch up, the cluster stays unchanged."
+        "with the log. If it can't catch up, the members stay unchanged."
     )
     parser.epilog = "Example: raftctl add 10.0.0.2 10.0.0.3 --config raft.conf"
     parser.add_argument("servers", type=server_id, nargs="+", metavar="SERVER", help=_SERVER_HELP)

@@ -20,7 +20,7 @@ from txraft.core.change import Change
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
-from txraft.errors import ChangeRefused, NotLeader, Stopped
+from txraft.errors import ChangeFailed, ChangeRefused, NotLeader, OutcomeUnknown, Refusal, Stopped
 from txraft.monitoring.health import Health
 from txraft.monitoring.verdict import servers_out
 from txraft.net.handshake import OTHER_RECEIVER
@@ -105,13 +105,24 @@ async def make(
         if found.startswith(REFUSED):
             advice = IF_MOVED if OTHER_RECEIVER in found else ""
             raise ChangeRefused(f"{server_id} can't be added: {found}{advice}")
-    if moved and not plan.refusal:
-        await node.change_membership(Change(addresses=moved))
     single = node.rollout.keys_of_one_host
-    await node.change_membership(change)
+    await (_move_and_change(node, moved, change) if moved and not plan.refusal else node.change_membership(change))
     if single is not None:
         warnings += await node.rollout.warn_of_keys(single)
     return _changed(node, notes, warnings)
+
+
+async def _move_and_change(node: RaftNode, moved: dict[str, str], change: Change) -> None:
+    """Record this server's new address, and then make `change`. The address stays even if the change fails."""
+    await node.change_membership(Change(addresses=moved))
+    try:
+        await node.change_membership(change)
+    except OutcomeUnknown:
+        raise
+    except Refusal as error:
+        # Most other kinds of refusal would claim that nothing was done.
+        [(own_id, address)] = moved.items()
+        raise ChangeFailed(f"{own_id} has recorded its new address, {address}, but added no server: {error}") from None
 
 
 async def _former_addresses(raft: Raft, server_ids: Iterable[str], probe: Probe) -> dict[str, str]:
