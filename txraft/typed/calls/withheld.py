@@ -13,7 +13,7 @@ from txraft.errors import ConstraintError, DatabaseError
 
 NEEDS_VERSION = (
     "In a command of this cluster, {} needs a higher `version` of your class, which you deploy while all members run "
-    "txraft 0.15 or later; see docs/database.md#after-an-upgrade-to-015"
+    "txraft 0.15 or later; see docs/parts.md#revisions"
 )
 
 _OURS = DatabaseError, ConstraintError  # A subclass may be the user's, and needn't be hashable.
