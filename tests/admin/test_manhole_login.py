@@ -119,6 +119,8 @@ def test_only_the_owner_can_read_a_new_file(tmp_path):
     [
         (["bob"], "correct horse\n", 0, "bob can now log in"),
         (["b:b"], "correct horse\n", 2, "a user name must have"),
+        (["bob"], "\ufeffa long password\r\n", 0, "can now log in"),
+        (["bob"], "a\0 \0l\0o\0n\0g\0\n\0", 2, "standard input: line 1 isn't UTF-8"),
         (["bob"], "short\n", 2, "the password has 5 bytes; use 8 to 256"),
         (["bob"], "", 2, "the password has 0 bytes; use 8 to 256"),
     ],
@@ -130,7 +132,7 @@ def test_raftctl_writes_the_file(tmp_path, arguments, typed, status, said):
     assert (result.returncode, said in result.stdout + result.stderr) == (status, True), result
     assert typed.strip() not in result.stdout or not typed
     if status == 0:
-        assert read_passwords(path)["bob"].matches(typed.strip().encode())
+        assert read_passwords(path)["bob"].matches(typed.strip("\ufeff\r\n").encode())
     else:
         assert not os.path.exists(path)
 

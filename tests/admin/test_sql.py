@@ -185,9 +185,7 @@ COMMIT
 """
 
 
-@pytest.mark.parametrize(
-    ("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-16", "\r\n"), ("utf-8", "\r")]
-)
+@pytest.mark.parametrize(("encoding", "end"), [("utf-8", "\n"), ("utf-8-sig", "\r\n"), ("utf-8", "\r")])
 def test_a_script_is_tried_from_a_file_and_runs_from_standard_input(site, tmp_path, monkeypatch, encoding, end):
     data, index = SCRIPT.replace("\n", end).encode(encoding), site.leader.raft.log.last_index + 1
     (tmp_path / "a.sql").write_bytes(data)
@@ -302,7 +300,8 @@ def test_a_script_names_what_it_drops(site):
 def test_a_file_that_is_no_script_is_named(site, tmp_path, capsys):
     for data, why in [
         (b"DELETE FROM orders;\n" * 4000, "use --from"),
-        (b"\n-- Zo\xeb", "line 2 of"),
+        (b"\n-- Zo\xeb", "a.sql: line 2 isn't UTF-8; save the file as UTF-8"),
+        ("DELETE FROM orders".encode("utf-16-le"), "a.sql: line 1 isn't UTF-8"),
         (b"\n", "is empty"),
         (b"SQLite format 3\0", "is an SQLite file"),
     ]:

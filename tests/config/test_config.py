@@ -264,7 +264,7 @@ class PathTests(SynchronousTestCase):
             load_config(file.name)
         self.assertEqual(
             [error.problem for error in caught.value.exceptions],
-            ["this isn't a short text in UTF-8; is it the right file?"],
+            ["line 2 isn't UTF-8; save the file as UTF-8"],
         )
 
 

@@ -112,6 +112,7 @@ def test_the_home_directory_is_expanded_in_every_path(name, path):
         ("data_dir=None", "missing value"),
         ("data_dir= # later", "has no value"),
         ("data_dir=da\u200bta", "invisible character"),
+        ("data_dir=gr\ufffd\ufffde", "type it again"),
         ("data_dir=my\xa0data", "invisible character"),
         ("servers=127.0.0.1; 127.0.0.2", "semicolon"),
         ("servers=127.0.0.1,127.0.0.2 and so on", "commas and also spaces"),
@@ -128,17 +129,17 @@ def test_an_ambiguous_value_is_refused_with_its_cause(line, cause):
     assert cause in problem(line)
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16", "cp1252"])
-def test_a_file_of_a_windows_editor_is_read(tmp_path, encoding):
-    (tmp_path / "raft.conf").write_text("rpc_port=4000\r\n# Größe\r\n", encoding)
+def test_a_file_of_a_windows_editor_is_read(tmp_path):
+    (tmp_path / "raft.conf").write_text("rpc_port=4000\r\n# Größe\r\n", "utf-8-sig")
     assert load_config(str(tmp_path / "raft.conf")).rpc_port == 4000
 
 
-def test_a_path_in_another_encoding_is_refused(tmp_path):
-    (tmp_path / "raft.conf").write_text("data_dir=größe", "cp1252")
+@pytest.mark.parametrize(("encoding", "line"), [("cp1252", 2), ("utf-16", 1), ("utf-16-le", 1)])
+def test_a_file_in_another_encoding_is_refused(tmp_path, encoding, line):
+    (path := tmp_path / "raft.conf").write_text("rpc_port=4000\ndata_dir=größe", encoding)
     with pytest.raises(ExceptionGroup) as caught:
-        load_config(str(tmp_path / "raft.conf"))
-    assert "isn't UTF-8" in str(caught.value.exceptions[0])
+        load_config(str(path))
+    assert [*map(str, caught.value.exceptions)] == [f"{path}: line {line} isn't UTF-8; save the file as UTF-8"]
 
 
 @pytest.mark.parametrize("name", ["~/x", '"d"', "data ; fast disk", "data;", "{{ data_dir }}", "$HOME"])

@@ -117,7 +117,6 @@ def test_an_authority_that_expires_soon_is_named(tmp_path, days, own_days):
     "content",
     [
         "alice\r\n".encode("utf-8-sig"),
-        "alice\r\n".encode("utf-16"),
         b"carol, alice",
         b"carol alice,",
         b'"alice"',
@@ -158,11 +157,18 @@ def test_a_line_that_may_mean_something_else_is_refused(line):
         read_refused(f"carol\n{line}")
 
 
-@pytest.mark.parametrize("encoding", ["utf-8-sig", "utf-16"])
-def test_a_token_may_have_a_byte_order_mark(tmp_path, encoding):
+def test_a_token_may_have_a_byte_order_mark(tmp_path):
     (tmp_path / "token").touch(0o600)
-    (tmp_path / "token").write_text("0123456789abcdef\r\n", encoding)
+    (tmp_path / "token").write_text("0123456789abcdef\r\n", "utf-8-sig")
     assert read_token(str(tmp_path / "token")) == b"0123456789abcdef"
+
+
+@pytest.mark.parametrize("encoding", ["utf-16", "utf-16-le", "utf-16-be", "utf-32"])
+def test_a_token_in_another_encoding_is_refused(tmp_path, encoding):
+    (tmp_path / "token").touch(0o600)
+    (tmp_path / "token").write_text("0123456789abcdef", encoding)
+    with pytest.raises(ConfigError, match="/token: line 1 isn't UTF-8; save the file as UTF-8"):
+        read_token(str(tmp_path / "token"))
 
 
 def test_the_group_may_have_a_secret_only_if_it_has_the_directory_too(tmp_path):

@@ -165,8 +165,7 @@ def test_a_refusal_names_its_cause(kind, text, cause):
 @pytest.mark.parametrize(
     ("body", "cause"),
     [
-        ("{}".encode("utf-16"), "UTF-16"),
-        ("{}".encode("utf-16-be"), "UTF-16"),
+        *(("{}".encode(encoding), "must be UTF-8") for encoding in ("utf-16", "utf-16-le", "utf-16-be")),
         (b'{"a": NaN}', "must be finite"),
         (b'{"a": -Infinity}', "must be finite"),
         (b"{'a': 1}", "double quotes"),

@@ -238,18 +238,20 @@ def load_config(
     except OSError as error:
         advice = "; `raftctl init` writes one" if isinstance(error, FileNotFoundError) else ""
         raise ExceptionGroup(path, [ConfigError(f"can't read this file: {error.strerror}{advice}", path)]) from None
-    # A comment may be in any encoding. A value with such bytes is refused.
-    text = decode(content, "replace")
-    if len(content) > MAX_FILE_BYTES or "\0" in text:
-        raise ExceptionGroup(path, [ConfigError("this isn't a short text in UTF-8; is it the right file?", path)])
+    try:
+        if len(content) > MAX_FILE_BYTES:
+            raise ValueError("this isn't a short text; is it the right file?")
+        text = decode(content)
+    except ValueError as error:
+        raise ExceptionGroup(path, [ConfigError(str(error), path)]) from None
     return parse_config(text, path, overrides, machine_name, environ, machine_keys, start)
 
 
 def find_state_file(path: str | None, overrides: Iterable[str]) -> str | None:
     """Return the real path of `core_map_file` for these arguments of `load_config`, even if other keys are wrong."""
     reading = _Reading(path or "")
-    with suppress(OSError):
-        reading.add(from_file(decode(_read(path), "replace"), path, []) if path else [])
+    with suppress(OSError, ValueError):
+        reading.add(from_file(decode(_read(path)), path, []) if path else [])
     reading.add(from_environment(os.environ))
     reading.add(from_overrides(overrides, [], []))
     found: str | None = reading.values()["core_map_file"]
@@ -352,6 +354,7 @@ class _Reading:
                 problem = f"{name} is already set at {new[name].where}; remove one line"
                 self.problems.append(ConfigError(problem, setting.where))
             elif "\ufffd" in (setting.value or ""):
+                # An editor leaves this character when it opens a file in the wrong encoding.
                 self.problems.append(ConfigError(f"the value of {name} isn't UTF-8; type it again", setting.where))
             else:
                 new[name] = setting

@@ -140,9 +140,11 @@ def client_credentials(directory: str) -> Credentials:
 def _read(path: str) -> str:
     try:
         with open(path, "rb") as file:
-            return decode(file.read(), "replace")
+            return decode(file.read())
     except OSError as error:
         raise ValueError(f"tls_dir: {path} can't be read: {error.strerror}") from None
+    except ValueError as error:
+        raise ValueError(f"tls_dir: {path}: {error}, or as PEM if it is a certificate or a key") from None
 
 
 def _certificates(text: str, file: str) -> tuple[x509.Certificate, ...]:

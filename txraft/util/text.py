@@ -1,20 +1,20 @@
-"""Text helpers: decoding files saved by editors, and formatting counts with a plural noun."""
+"""Text helpers: decoding a user's file, and formatting counts with a plural noun."""
 
 from __future__ import annotations
 
-import codecs
 
-
-def decode(content: bytes, errors: str = "strict") -> str:
+def decode(content: bytes) -> str:
     """
-    Return the text of a file in UTF-8, or in UTF-16 with a byte order mark, as PowerShell writes it.
+    Return the text of a UTF-8 file, without its byte order mark.
 
-    Byte order marks are dropped, also in the middle, where `cat` leaves them.
-
-    :raises UnicodeDecodeError: it is neither.
+    :raises ValueError: the content isn't UTF-8. The message names the line, and the caller adds the file's name.
     """
-    is_wide = content.startswith((codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE))
-    return content.decode("utf-16" if is_wide else "utf-8", errors).replace("\ufeff", "")
+    try:
+        # Make NUL invalid, because UTF-16 without a byte order mark would otherwise pass for UTF-8.
+        return content.replace(b"\0", b"\xff").decode("utf-8-sig")
+    except UnicodeDecodeError as error:
+        line = error.object.count(b"\n", 0, error.start) + 1
+        raise ValueError(f"line {line} isn't UTF-8; save the file as UTF-8") from None
 
 
 def counted(count: int, noun: str) -> str:

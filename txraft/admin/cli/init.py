@@ -9,15 +9,14 @@ import shlex
 from collections.abc import Callable, Sequence
 
 from txraft.admin.cli import certs
-from txraft.admin.cli.init_settings import Others, bind_ip_of, unknown_names
+from txraft.admin.cli.init_settings import Others, bind_ip_of, read_settings, unknown_names
 from txraft.admin.cli.mistakes import WrongUsage, checking_argument, writing_files
 from txraft.config.keys import KEYS, REPLAY_HINT
-from txraft.config.sources import DEFAULT_FILE, from_file, plain_name
+from txraft.config.sources import DEFAULT_FILE
 from txraft.config_values import unwrap
 from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
 from txraft.net.addresses import format_address, is_wildcard, parse_address
-from txraft.util.text import decode
 
 Address = tuple[str, int]
 
@@ -82,8 +81,7 @@ def run(options: argparse.Namespace) -> int:
 
 def _fill_defaults(options: argparse.Namespace, model: pathlib.Path | None) -> None:
     """Fill in each missing option from `model`, an existing server's raft.conf, or else with the key's default."""
-    settings = from_file(decode(model.read_bytes(), "replace"), str(model), []) if model else []
-    texts = {plain_name(setting.name): setting.value for setting in settings}
+    texts = read_settings(model) if model else {}
     for key in _COMMON_KEYS:
         if getattr(options, key) is None:
             try:

@@ -59,7 +59,7 @@ class Others:
 
     def __init__(self, paths: Sequence[pathlib.Path]) -> None:
         self._paths = sorted(paths)
-        self._files = [_read(path) for path in self._paths]
+        self._files = [read_settings(path) for path in self._paths]
         self.shared: dict[str, str] = {}
         self.differing: list[str] = []
         for key in dict.fromkeys(key for file in self._files for key in file):
@@ -153,8 +153,19 @@ class Others:
                 yield f"{key} names a file. Give each new server a file like {file}."
 
 
-def _read(path: pathlib.Path) -> dict[str, str]:
-    settings = from_file(decode(path.read_bytes(), "replace"), str(path), [])
+def read_settings(path: pathlib.Path) -> dict[str, str]:
+    """
+    Return the raw text of each key in an existing server's raft.conf.
+
+    :raises ConfigError: the file isn't UTF-8, or has a malformed line, whose setting a new server would otherwise miss.
+    """
+    problems: list[ConfigError] = []
+    try:
+        settings = from_file(decode(path.read_bytes()), str(path), problems)
+    except ValueError as error:
+        raise ConfigError(str(error), str(path)) from None
+    if problems:
+        raise problems[0]
     return {plain_name(setting.name): setting.value or "" for setting in settings}
 
 

@@ -10,6 +10,7 @@ from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.owners import creating
 from txraft.admin.manhole.passwords import write_password
 from txraft.sessions.passwords import check_password, check_user
+from txraft.util.text import decode
 
 
 def add_arguments(parser: argparse.ArgumentParser) -> None:
@@ -38,7 +39,7 @@ def ask_password(user: str) -> bytes:
     """
     Ask for a new password twice, or return the first line of standard input if that isn't a terminal.
 
-    :raises ValueError: the password is missing, too short or too long, or the two differ.
+    :raises ValueError: the password is missing, too short, too long or not UTF-8, or the two differ.
     """
     if sys.stdin.isatty():
         try:
@@ -49,6 +50,9 @@ def ask_password(user: str) -> bytes:
         if again != password:
             raise ValueError("the two passwords differ; try again")
     else:
-        password = sys.stdin.readline().rstrip("\n").encode()
+        try:
+            password = decode(sys.stdin.buffer.readline()).rstrip("\r\n").encode()
+        except ValueError as error:
+            raise ValueError(f"standard input: {error}") from None
     check_password(password)
     return password

@@ -72,8 +72,6 @@ def loads(data: bytes | str) -> Any:
 
 def _why_no_json(data: Any, why: str) -> str:
     """Return why `data` is invalid JSON: msgspec's message, with a hint for common mistakes such as single quotes."""
-    if data[:2] in (codecs.BOM_UTF16_LE, codecs.BOM_UTF16_BE) or b"\0" in data[:2]:
-        return "it looks like UTF-16 or UTF-32; send UTF-8"
     if "surrogate" in why or re.search(rb'\\u[dD][89abAB]\w\w"[]}]*$', data[-12:]):
         return "a text has half of a surrogate pair, which isn't valid Unicode"
     if not (found := re.search(r"\(byte (\d+)\)", why)):
@@ -88,6 +86,7 @@ _CAUSES = (
     ((b"'", "\u201c".encode()), "a text needs straight double quotes"),
     ((b"True", b"False", b"None"), "write true, false or null"),
     ((b"//", b"/*"), "JSON has no comments"),
+    ((b"\0", b"\xfe", b"\xff"), "JSON must be UTF-8"),
 )
 
 
