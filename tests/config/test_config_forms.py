@@ -50,14 +50,37 @@ def problem(*args, **kwargs):
         "data_dir=“data”",
         "DATA_DIR=data",
         "data-dir = data",
-        "export TXRAFT_DATA_DIR=data",
-        "---\ndata_dir: data",
+        "data_dir: data",
+        "\tdata_dir\t=\tdata  \r\n\r\n",
+        "#data_dir=old\r;data_dir=older\rdata_dir=./data/",
         "[raft]\n; a comment\ndata_dir=data",
         "data_dir=${UNSET:-data}",
     ],
 )
 def test_all_these_name_the_same_directory(text):
     assert parse(text).data_dir == "/etc/raft/data"
+
+
+@pytest.mark.parametrize(
+    ("line", "message"),
+    [
+        ("// the disk", "'// ...' is not key=value; remove it, or write # before a comment"),
+        ("//data_dir=old", "'//data_dir ...' is not key=value; remove it, or write # before a comment"),
+        ("---", "'---' is not key=value; remove it, or write # before a comment"),
+        ("/* the disk */", "'/* ...' is not key=value"),
+        ("--data_dir=data", "'--data_dir ...' is not key=value"),
+        ("- 127.0.0.1", "'- ...' is not key=value"),
+        ('"data_dir": "data",', "is not key=value"),
+        ("\ufeffdata_dir=data", "'\\ufeffdata_dir ...' is not key=value"),
+        ("\x1a", "'\\x1a' is not key=value"),
+        ("export data_dir=data", "'export ...' is not key=value"),
+        ("data_dir data", "'data_dir ...' is not key=value"),
+        ("TXRAFT_DATA_DIR=data", "txraft_data_dir"),
+    ],
+)
+def test_the_syntax_of_another_format_is_refused_at_its_line(line, message):
+    refusal = problem(f"rpc_port=4000\n{line}")
+    assert refusal.startswith("raft.conf:2: ") and message in refusal
 
 
 @pytest.mark.parametrize(
@@ -106,6 +129,7 @@ def test_the_home_directory_is_expanded_in_every_path(name, path):
         ),
         *((f"data_dir={text}", "ambiguous") for text in ("data#fast", "a;b", '"data', "data // x", "data,", "=data")),
         ("data_dir=data fsync=no", "ambiguous"),
+        ("data_dir=data /* fast */", "ambiguous"),
         ("data_dir=$UNSET/data", "needs the environment variable UNSET"),
         ("data_dir=$EMPTY/data", "needs the environment variable EMPTY"),
         ("data_dir=~nobody-here/x", "home directory that doesn't exist"),
@@ -142,20 +166,17 @@ def test_a_file_in_another_encoding_is_refused(tmp_path, encoding, line):
     assert [*map(str, caught.value.exceptions)] == [f"{path}: line {line} isn't UTF-8; save the file as UTF-8"]
 
 
-@pytest.mark.parametrize("name", ["~/x", '"d"', "data ; fast disk", "data;", "{{ data_dir }}", "$HOME"])
-def test_a_directory_that_an_earlier_release_took_literally_stays_in_use(tmp_path, name):
+@pytest.mark.parametrize("name", ["~/x", '"d"', "data ; fast disk", "data;", "$HOME"])
+def test_data_in_a_directory_that_an_earlier_release_took_literally_is_not_abandoned(tmp_path, name):
     (tmp_path / name).mkdir(parents=True)
     (tmp_path / name / "raft.state").touch()
-    config = parse(f"data_dir={name}", path=str(tmp_path / "raft.conf"))
-    assert config.data_dir == str(tmp_path / name)
-    [warning] = config.warnings
-    assert f"raft.conf:1: data_dir={name} is taken literally" in warning
+    refusal = problem(f"data_dir={name}", path=str(tmp_path / "raft.conf"))
+    assert f"raft.conf:1: there is data in '{tmp_path / name}'" in refusal
 
 
-def test_a_log_that_an_earlier_release_took_literally_stays_in_use(tmp_path):
+def test_a_log_that_an_earlier_release_took_literally_is_not_abandoned(tmp_path):
     (tmp_path / "log;.0000000000000001").touch()
-    config = parse("data_dir=.\nlog_file=log;", path=str(tmp_path / "raft.conf"))
-    assert (config.log_file, len(config.warnings)) == (str(tmp_path / "log;"), 1)
+    assert f"data in '{tmp_path}/log;'" in problem("data_dir=.\nlog_file=log;", path=str(tmp_path / "raft.conf"))
 
 
 def parse_while_the_import_enters_app(directory, monkeypatch, text, path="raft.conf"):
@@ -173,20 +194,19 @@ def test_a_chdir_in_the_state_machines_import_moves_no_path(tmp_path, monkeypatc
     assert config.warnings == ()
 
 
-def test_paths_that_an_earlier_release_resolved_after_a_chdir_stay_in_use(tmp_path, monkeypatch):
-    for directory in (tmp_path, app := tmp_path / "app"):
-        (directory / "data").mkdir(parents=True)
-        (directory / "data" / "raft.state").touch()
-    (app / "token").touch()
-    config = parse_while_the_import_enters_app(tmp_path, monkeypatch, "data_dir=data\nadmin_token_file=token")
-    assert (config.core_map_file, config.admin_token_file) == (str(app / "data" / "raft.state"), str(app / "token"))
-    assert len(config.path_warnings) == 2
-    assert f"raft.conf:1: data_dir is '{app}/data' instead of '{tmp_path}/data'" in config.warnings[0]
+@pytest.mark.parametrize(("text", "name"), [("data_dir=data", "data"), ("", "raft-data")])
+def test_data_that_an_earlier_release_stored_after_a_chdir_is_not_abandoned(tmp_path, monkeypatch, text, name):
+    (used := tmp_path / "app" / name).mkdir(parents=True)
+    (used / "raft.state").touch()
+    with pytest.raises(ExceptionGroup) as caught:
+        parse_while_the_import_enters_app(tmp_path, monkeypatch, text)
+    [error] = caught.value.exceptions
+    assert f"data_dir means '{tmp_path / name}', but there is data in '{used}'" in error.problem
 
 
-def test_an_absolute_data_dir_causes_no_warning_after_a_chdir(tmp_path, monkeypatch):
+def test_an_absolute_data_dir_is_accepted_after_a_chdir(tmp_path, monkeypatch):
     (tmp_path / "raft.state").touch()
-    assert parse_while_the_import_enters_app(tmp_path, monkeypatch, f"data_dir={tmp_path}").warnings == ()
+    assert parse_while_the_import_enters_app(tmp_path, monkeypatch, f"data_dir={tmp_path}").data_dir == str(tmp_path)
 
 
 @pytest.mark.parametrize("path", ["/srv/a ; b", "/srv/a #1", '/srv/"a"', "/srv/ann's;"])
@@ -224,17 +244,9 @@ def test_a_raft_log_that_was_probably_meant_for_messages_gets_a_warning():
     assert report.warnings(parse("log_file=/fast/raft.log")) == []
 
 
-@pytest.mark.parametrize("override", ["data_dir:mine", "data_dir: mine", "data_dir:mine="])
-def test_set_with_a_colon_selects_the_default_and_warns_without_the_value(override):
-    config = parse("data_dir=other", override)
-    [warning] = report.warnings(config)
-    assert config.data_dir == parse("").data_dir
-    assert warning.startswith("--set data_dir: ") and "--set key=value" in warning and "mine" not in warning
-
-
-@pytest.mark.parametrize("override", ["data_dir=", "data_dir:", "data_dir=a:b", "data_dir:a=b"])
-def test_set_does_not_warn_if_it_ignores_nothing(override):
-    assert report.warnings(parse("", override)) == []
+@pytest.mark.parametrize("override", ["data_dir:mine", "data_dir: mine", "data_dir:mine=", "data_dir:"])
+def test_set_with_a_colon_is_refused_without_showing_the_value(override):
+    assert problem("", override) == "--set data_dir: 'data_dir ...' is not key=value"
 
 
 @pytest.mark.parametrize("declared", [None, {"acme_greeting": None}])

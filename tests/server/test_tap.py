@@ -297,17 +297,18 @@ def occupied(port: int) -> Iterator[None]:
 
 
 @pytest.mark.process
-def test_why_names_a_data_directory_that_is_taken_literally(server: Server) -> None:
-    (server.directory / "~" / "x").mkdir(parents=True)
-    (server.directory / "~" / "x" / "lock").touch()
+def test_why_names_data_that_a_variable_leaves_behind(server: Server, monkeypatch: pytest.MonkeyPatch) -> None:
+    server.data.mkdir()
+    (server.data / "raft.state").touch()
+    monkeypatch.setenv("TXRAFT_DATA_DIR", "new")
 
     def get(path: str) -> dict:
         with urllib.request.urlopen(f"http://127.0.0.1:{server.http_port}/v1/{path}", timeout=30) as answer:
             return json.load(answer)
 
-    with server.started("data_dir=~/x"):
+    with server.started():
         server.wait_for_leader()
-        assert "data_dir=~/x is taken literally, because there is data in" in " ".join(get("why")["notes"])
+        assert "although there is data in" in " ".join(get("why")["notes"])
         wait_until(lambda: get("health")["verdict"]["state"] == "healthy", "the verdict ignores it")
 
 

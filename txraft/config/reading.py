@@ -19,8 +19,8 @@ from typing import Any
 import attrs
 
 from txraft.config.keys import KEYS, Config
-from txraft.config.sources import PREFIX, Setting, from_environment, from_file, from_overrides, plain_name
-from txraft.config_values import PATH, Key, NotInDns, show_size, unknown_key
+from txraft.config.sources import PREFIX, Setting, from_environment, from_file, from_overrides
+from txraft.config_values import PATH, Key, NotInDns, plain_key, show_size, unknown_key
 from txraft.errors import ConfigError
 from txraft.net.addresses import (
     UnknownName,
@@ -253,7 +253,7 @@ def find_state_file(path: str | None, overrides: Iterable[str]) -> str | None:
     with suppress(OSError, ValueError):
         reading.add(from_file(decode(_read(path)), path, []) if path else [])
     reading.add(from_environment(os.environ))
-    reading.add(from_overrides(overrides, [], []))
+    reading.add(from_overrides(overrides, []))
     found: str | None = reading.values()["core_map_file"]
     return found and os.path.realpath(found)
 
@@ -284,11 +284,12 @@ def parse_config(
     reading.add(from_file(text, path, problems))
     file_alone = _Reading(path, reading.found, start)
     reading.add(from_environment(environ or {}))
-    reading.add(from_overrides(overrides, problems, reading.warnings))
+    reading.add(from_overrides(overrides, problems))
     options = reading.machine_options(machine_name, machine_keys)
     values = reading.values()
     reading.check_variables_resembling_servers(values["core_map_file"])
     reading.warn_of_data_left_behind(values, file_alone)
+    reading.refuse_data_after_chdir()
     if not problems:
         reading.resolve_addresses(values)
     if problems:
@@ -349,7 +350,7 @@ class _Reading:
         """Add the settings of one source. They replace those of earlier sources."""
         new: dict[str, Setting] = {}
         for setting in settings:
-            name = plain_name(setting.name)
+            name = plain_key(setting.name)
             if name in new:
                 problem = f"{name} is already set at {new[name].where}; remove one line"
                 self.problems.append(ConfigError(problem, setting.where))
@@ -382,7 +383,7 @@ class _Reading:
                     # A plugin named "api" may have used these keys before txraft did.
                     options[name] = setting.value
                 continue
-            if not name.startswith(plain_name(prefix)):
+            if not name.startswith(plain_key(prefix)):
                 self._refuse_unknown(name, machine, machine_name)
             elif setting.value is not None:
                 # A plugin may spell its keys in its own way.
@@ -471,32 +472,27 @@ class _Reading:
         """Return the absolute paths of `data_dir` and of these keys."""
         values: dict[str, str | None] = {}
         for name in dict.fromkeys(["data_dir", *names]):
-            start = (values["data_dir"] or self._home) if name in _RELATIVE_TO_DATA_DIR else self._home_of(name)
+            start = (values["data_dir"] or self._home) if name in _RELATIVE_TO_DATA_DIR else self._home
             values[name] = self._path(name, start)
         return values
 
-    def _home_of(self, name: str) -> str:
+    def refuse_data_after_chdir(self) -> None:
         """
-        Return the directory against which the key `name` is resolved, which is normally that of the configuration file.
+        Refuse a relative `data_dir` if it leads to data from the directory into which the state machine's import moved.
 
-        Earlier releases resolved paths after the state machine's import had changed the working directory. If the data
-        or the file is at that location, keep using it, with a warning.
+        Earlier releases stored the data there, so this server would otherwise start an empty cluster.
         """
-        moved = _directory_of(self.path)
-        if moved == self._home or not (path := self._value(name)):
-            return self._home
+        moved, path = _directory_of(self.path), self._value("data_dir")
+        if moved == self._home or not path:
+            return
         used, meant = (os.path.normpath(os.path.join(start, path)) for start in (moved, self._home))
         # A package may have an unrelated directory of the same name, such as "data".
-        is_unrelated = name == "data_dir" and not _has_started(self._path("core_map_file", used))
-        if used == meant or is_unrelated or not os.path.exists(used):
-            return self._home
-        self.warn(
-            f"{name} is {used!r} instead of {meant!r}, because your code calls os.chdir when it is imported, and the "
-            f"first path is in use. Set {name} to the absolute path that you want",
-            name,
-        )
-        self.path_warnings.append(self.warnings[-1])
-        return moved
+        if used != meant and os.path.exists(used) and _has_started(self._path("core_map_file", used)):
+            self.refuse(
+                f"data_dir means {meant!r}, but there is data in {used!r}, because your code calls os.chdir when it "
+                "is imported. Set data_dir to the absolute path that you want",
+                "data_dir",
+            )
 
     def _value(self, name: str) -> Any:
         """
@@ -515,23 +511,17 @@ class _Reading:
         Return the absolute path for the key `name`, resolved against `directory`.
 
         Earlier releases treated quotes, `~` and comments as part of the path. If there is data at that literal path,
-        keep using it, with a warning.
+        refuse the key, because the server would otherwise start without that data.
         """
-        text = self.texts.get(name)
-        literal = os.path.normpath(os.path.join(directory, text or ""))
-        if not text or not _holds_data(literal):
-            path = self._value(name)
-            return path and os.path.normpath(os.path.join(directory, path))
-        with suppress(ConfigError):
-            if KEYS[name].parse(name, text) == text:
-                return literal
-        self.warn(
-            f"{name}={text} is taken literally, because there is data in {literal!r}. Stop the server, move the data "
-            f"to a path without quotes, ~ or comments, and correct {name}",
-            name,
-        )
-        self.path_warnings.append(self.warnings[-1])
-        return literal
+        value, text = self._value(name), self.texts.get(name)
+        path = os.path.normpath(os.path.join(directory, value)) if value else None
+        if text and (literal := os.path.normpath(os.path.join(directory, text))) != path and _holds_data(literal):
+            self.refuse(
+                f"there is data in {literal!r}, because an earlier release took {name}={text} literally. Move that "
+                "data to the path that you mean",
+                name,
+            )
+        return path
 
     def resolve_addresses(self, values: dict[str, Any]) -> None:
         """Canonicalize the addresses in `values`, derive this server's id, and validate the list of servers."""

@@ -12,7 +12,6 @@ from collections.abc import Iterable, Mapping
 
 import attrs
 
-from txraft.config_values import plain_key
 from txraft.errors import ConfigError
 
 PREFIX = "TXRAFT_"
@@ -29,7 +28,7 @@ _NO_KEY = re.compile(
     )""",
     re.VERBOSE,
 )
-_SETTING = re.compile(r"""(?:export\s+)?(?:([^\s=:]+)\s*=|([A-Za-z][\w-]*)\s*:)(.*)""", re.DOTALL)
+_SETTING = re.compile(r"(?:(\w[^\s=:]*)\s*=|([A-Za-z][\w-]*)\s*:)(.*)", re.DOTALL)
 _SECTION = re.compile(r"\[[\w .-]+\]\s*([#;].*)?")
 
 
@@ -63,10 +62,12 @@ def from_file(text: str, file: str, problems: list[ConfigError]) -> list[Setting
     section = ""
     for number, line in enumerate(map(str.strip, text.splitlines()), start=1):
         where = f"{file}:{number}"
-        if not line or line.startswith(("#", ";", "//")) or line == "---":
+        if not line or line.startswith(("#", ";")):
             continue
-        if not _SECTION.fullmatch(line):
-            settings += _setting(line, where, problems)
+        if match := _SETTING.fullmatch(line):
+            settings.append(Setting(match[1] or match[2], _without_comment(match[3]), where))
+        elif not _SECTION.fullmatch(line):
+            problems.append(_malformed(line, where))
         elif section:
             # Several sections may be meant as alternatives, such as [production] and [test].
             problems.append(ConfigError(f"{line} is a second section, after {section}; remove both headers", where))
@@ -88,21 +89,17 @@ def from_environment(environ: Mapping[str, str]) -> list[Setting]:
     ]
 
 
-def from_overrides(overrides: Iterable[str], problems: list[ConfigError], warnings: list[str]) -> list[Setting]:
-    """
-    Return a setting for each `--set key=value`. `key=` removes the key. The mistyped form `key:value` removes it too,
-    and adds a warning.
-    """
+def from_overrides(overrides: Iterable[str], problems: list[ConfigError]) -> list[Setting]:
+    """Return a setting for each `--set key=value`. `key=` removes the key."""
     settings = []
     for override in overrides:
-        removes = not override.partition("=")[2]
-        for setting in _setting(override.strip(), f"--set {key_in(override)}", problems):
-            if removes and setting.value:
-                warnings.append(
-                    f"{setting.where}: the value after the colon is ignored, so {setting.name} has its default; "
-                    "write --set key=value"
-                )
-            settings.append(attrs.evolve(setting, value=None) if removes else setting)
+        where = f"--set {key_in(override)}"
+        match = _SETTING.fullmatch(override.strip())
+        if match and match[1]:
+            value = _without_comment(match[3]) if override.partition("=")[2] else None
+            settings.append(Setting(match[1], value, where))
+        else:
+            problems.append(_malformed(override.strip(), where))
     return settings
 
 
@@ -113,18 +110,10 @@ def key_in(line: str) -> str:
     return re.split(r"""[\s=]|(?<=.)[:"']""", line.strip(), maxsplit=1)[0][:80]
 
 
-def plain_name(name: str) -> str:
-    """Return the usual spelling of a key: `data_dir` for `DATA_DIR`, `data-dir` and `TXRAFT_DATA_DIR`."""
-    return plain_key(name.removeprefix(PREFIX))
-
-
-def _setting(line: str, where: str, problems: list[ConfigError]) -> list[Setting]:
-    match = _SETTING.fullmatch(line)
-    if match is None:
-        shown = line if key_in(line) == line else f"{key_in(line)} ..."
-        problems.append(ConfigError(f"{shown!r} is not key=value", where))
-        return []
-    return [Setting(match[1] or match[2], _without_comment(match[3]), where)]
+def _malformed(line: str, where: str) -> ConfigError:
+    shown = line if key_in(line) == line else f"{key_in(line)} ..."
+    advice = "" if line[:1].isalnum() else "; remove it, or write # before a comment"
+    return ConfigError(f"{shown!r} is not key=value{advice}", where)
 
 
 def _without_comment(value: str) -> str:

@@ -21,7 +21,8 @@ from twisted.python.failure import Failure
 
 from txraft import reason_codes
 from txraft.admin.client.asking import Answer, Asker
-from txraft.config.sources import PREFIX, plain_name
+from txraft.config.sources import PREFIX
+from txraft.config_values import plain_key
 from txraft.dev import server_logs
 from txraft.dev.channel import Carried, Message, Step
 from txraft.dev.terminal import Terminal
@@ -334,8 +335,8 @@ class DevCluster:
     def _arguments(self, process: ServerProcess) -> list[str]:
         server = process.server
         # Not in raft.conf, which must stay the same from run to run.
-        own = {plain_name(name): f"{name}={port}" for name, port in server.ports.items()}
-        common = [each for each in self._settings if plain_name(each.partition("=")[0].strip()) not in own]
+        own = {plain_key(name): f"{name}={port}" for name, port in server.ports.items()}
+        common = [each for each in self._settings if plain_key(each.partition("=")[0].strip()) not in own]
         settings = [word for setting in (*common, *own.values()) for word in ("--set", setting)]
         return ["-n", "--pidfile=", "raftcore", "--config", server.config_path, *settings]
 

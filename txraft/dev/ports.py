@@ -11,8 +11,7 @@ import attrs
 
 from txraft.config.keys import KEYS
 from txraft.config.plugins import declared_keys
-from txraft.config.sources import plain_name
-from txraft.config_values import PORT, Key
+from txraft.config_values import PORT, Key, plain_key
 from txraft.dev.cluster import Server, why_taken
 from txraft.errors import ConfigError
 from txraft.interfaces import IStateMachinePlugin
@@ -60,7 +59,7 @@ def with_api_ports(servers: Sequence[Server], settings: Sequence[str]) -> list[S
     """
     base_port = servers[0].client_port
     first = API_PORT if base_port == BASE_PORT else min(base_port + 300, LAST_PORT - 1000)
-    chosen = [text for name, text in _texts(settings).items() if plain_name(name) == "api_port"]
+    chosen = [text for name, text in _texts(settings).items() if plain_key(name) == "api_port"]
     if chosen and not (first := KEYS["api_port"].parse("api_port", chosen[-1] or "off")):
         return [*servers]
     servers = _with_key(servers, "api_port", first)
@@ -80,14 +79,14 @@ def with_plugin_ports(
     :param shared: the keys that keep the same value for all servers.
     :raises ValueError: the first server's port is in use, or `shared` has an unknown key.
     """
-    firsts, shared = _port_values(plugin, settings), {*map(plain_name, shared)}
-    if unknown := shared - {*map(plain_name, firsts)}:
+    firsts, shared = _port_values(plugin, settings), {*map(plain_key, shared)}
+    if unknown := shared - {*map(plain_key, firsts)}:
         advice = f"use {' or '.join(firsts)}" if firsts else "only a plugin's port from --set or its `keys` needs that"
         raise ValueError(f"--shared-port {min(unknown)} isn't among the keys that differ between servers; {advice}")
-    own = {name: first for name, first in firsts.items() if plain_name(name) not in shared}
+    own = {name: first for name, first in firsts.items() if plain_key(name) not in shared}
     # `client_port` is only in use if it is the value of `NAME_port`.
     key, declared = f"{plugin.name}_port", declared_keys(plugin)
-    if plain_name(key) in map(plain_name, firsts) or (firsts and declared is not None and key not in declared):
+    if plain_key(key) in map(plain_key, firsts) or (firsts and declared is not None and key not in declared):
         servers = [attrs.evolve(each, client_port=0) for each in servers]
     if len(servers) == 1:
         # No value changes, so it doesn't matter whether a port belongs to another service.
@@ -104,12 +103,12 @@ def with_plugin_ports(
 
 def _port_values(plugin: IStateMachinePlugin, settings: Sequence[str]) -> dict[str, int]:
     """Return the plugin's port keys with their values. `NAME_port` counts only if it is among the `settings`."""
-    prefix, given, found = plain_name(f"{plugin.name}_"), _texts(settings), {}
-    overridden = {f"{prefix}port", *map(plain_name, given)}
+    prefix, given, found = plain_key(f"{plugin.name}_"), _texts(settings), {}
+    overridden = {f"{prefix}port", *map(plain_key, given)}
     declared = declared_keys(plugin) or {}
-    defaults = {name: key.default for name, key in declared.items() if plain_name(name) not in overridden}
+    defaults = {name: key.default for name, key in declared.items() if plain_key(name) not in overridden}
     for name, text in (defaults | given).items():
-        if (plain := plain_name(name)).startswith(prefix) and plain.endswith("_port") and plain not in KEYS:
+        if (plain := plain_key(name)).startswith(prefix) and plain.endswith("_port") and plain not in KEYS:
             # Leave a value such as "off" to the plugin.
             with contextlib.suppress(ConfigError):
                 found[name] = Key(PORT, None, "").parse(name, text or "")

@@ -7,8 +7,8 @@ import pathlib
 from collections.abc import Iterator, Sequence
 
 from txraft.config.keys import KEYS
-from txraft.config.sources import from_file, plain_name
-from txraft.config_values import ADDRESS_LIST, PATH, TEXT, YES_NO, unwrap
+from txraft.config.sources import from_file
+from txraft.config_values import ADDRESS_LIST, PATH, TEXT, YES_NO, plain_key, unwrap
 from txraft.errors import ConfigError
 from txraft.kv.options import OPTIONS
 from txraft.net.addresses import format_address, is_ip_address, parse_address, wildcard_for
@@ -166,7 +166,7 @@ def read_settings(path: pathlib.Path) -> dict[str, str]:
         raise ConfigError(str(error), str(path)) from None
     if problems:
         raise problems[0]
-    return {plain_name(setting.name): setting.value or "" for setting in settings}
+    return {plain_key(setting.name): setting.value or "" for setting in settings}
 
 
 def _plain(text: str) -> str:
