@@ -27,7 +27,7 @@ from txraft.typed.json.json_forms import DICTS, RECORDS, alternatives, is_array,
 from txraft.typed.json.json_values import children_of, dumps, is_scalar, pieces, readable, scalar_to_json
 from txraft.typed.spelling import Spelling
 from txraft.typed.state_machine import TypedStateMachine
-from txraft.typed.values.encoding import JSON, LONG, MAX_DEPTH, is_deep
+from txraft.typed.values.encoding import JSON, LONG, MAX_DEPTH, has_deep_structure, is_deep
 
 pack = msgspec.msgpack.encode
 
@@ -74,6 +74,7 @@ def test_the_same_values_are_too_deep_as_in_earlier_releases(depth):
             data = prefix + (msgspec.json.encode(value) if prefix == JSON else pack(value))
             expected = was_deep(data, depth)
             assert is_deep(data, depth) == expected, data
+            assert depth != MAX_DEPTH or has_deep_structure(data) == expected, data
             answers[expected] += 1
     assert min(answers[True], answers[False]) > answers.total() / 4
 
@@ -84,6 +85,29 @@ def test_a_replaced_key_or_a_record_as_a_key_is_never_too_deep():
     assert not is_deep(b"\x82\xa1a" + deep + b"\xa1a\x00")
     # The answer would change if msgspec decoded such a key, for example to the `frozendict` of Python 3.15.
     assert not is_deep(b"\x81" + pack(Point(1)) + deep)
+
+
+DEEP = b"\x91" * 150 + b"\x00"
+HIDDEN_DEPTHS = {
+    "replaced key": b"\x82\xa1a" + DEEP + b"\xa1a\x00",
+    "record as a key": LONG + b"\x81" + pack(Point(1)) + DEEP,
+    "long map": b"\xde\x00\x01\x80" + DEEP,
+    "longer map": b"\xdf\x00\x00\x00\x01\x80" + DEEP,
+    "impossible map": b"\xdf\xff\xff\xff\xff" + DEEP,
+    "invalid text": b"\x92\xa1\xff" + DEEP,
+    "truncated": DEEP[:-1],
+    "number out of range": JSON + b'[1e999,"]\\"]\\\\",' + b"[" * 100 + b'""' + b"]" * 101,
+}
+
+
+@pytest.mark.parametrize("name", HIDDEN_DEPTHS)
+def test_the_structure_shows_depth_that_decoding_hides(name):
+    assert has_deep_structure(HIDDEN_DEPTHS[name]) and not is_deep(HIDDEN_DEPTHS[name])
+
+
+def test_wide_values_and_brackets_in_strings_are_not_deep():
+    assert not has_deep_structure(b"\xde\x01\x00" + (pack(Point(1)) + pack([b"\x91" * 200])) * 256)
+    assert not has_deep_structure(JSON + msgspec.json.encode(['"[' * 200, [[1]] * 200]))
 
 
 class Depths(Machine):

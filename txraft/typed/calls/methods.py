@@ -45,6 +45,7 @@ from txraft.typed.values.encoding import (
     PLAIN,
     Codec,
     encode_plain,
+    has_deep_structure,
     is_deep,
     parts_of,
     plain_scalar,
@@ -263,7 +264,7 @@ def name_of_call(call: bytes) -> str:
     return str(TAG.decode(call).tag.partition("/")[0])
 
 
-def require_flat(call: bytes) -> None:
+def require_flat(call: bytes, is_too_deep: Callable[[bytes], bool] = has_deep_structure) -> None:
     """
     Refuse a call that is nested too deeply, with a limit that is the same on all servers.
 
@@ -271,7 +272,7 @@ def require_flat(call: bytes) -> None:
 
     :raises ValueError: the arguments are nested in too many levels.
     """
-    if is_deep(call):
+    if is_too_deep(call):
         # Python's recursion limit can't be used instead, because the remaining stack depth differs between servers.
         raise ValueError(_DEEP_ARGUMENTS)
 

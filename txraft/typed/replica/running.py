@@ -41,7 +41,7 @@ from txraft.typed.model.stores import (
 )
 from txraft.typed.model.timers import Timer, waking_order
 from txraft.typed.snapshots.image import image_of
-from txraft.typed.values.encoding import Codec, exact
+from txraft.typed.values.encoding import Codec, exact, has_deep_structure, is_deep
 from txraft.typed.values.stand_ins import Source
 from txraft.typed.versions.additions import Added
 from txraft.typed.versions.migration import Lineage
@@ -116,6 +116,7 @@ class RunningVersion:
     :ivar active: the cluster's active version. Until there is one, this is None, and queries use this server's class.
     :ivar schemas: each active part's schema, by path; empty if `active` is None. `numbers` has their version numbers.
     :ivar is_current: False while outcomes and snapshots must use the formats of release 0.2.
+    :ivar is_too_deep: returns whether an encoded call must be refused for its nesting depth.
     :ivar waking: the timers of the parts, by path, in the order in which they fire.
     :ivar calls: decodes the clients' calls, whose tags are in `tags`. `leader_calls` decodes the leader's own calls.
     :ivar unbound_tags: the tags of the active queries that this server's newer class has removed or changed. Clients
@@ -136,6 +137,7 @@ class RunningVersion:
         if now.level > CURRENT:
             raise WrongVersion(f"the cluster uses {running.name} with a later release of txraft. Upgrade txraft here")
         self.is_current = now.level >= Feature.EXACT_TYPED_STATE or (active is None and running.layout.is_new)
+        self.is_too_deep = has_deep_structure if now.level >= Feature.STRUCTURAL_DEPTH else is_deep
         self.parts = {path: running.objects[path] for path in now.schemas}
         for path, schema in now.schemas.items():
             self.parts[path].version = schema.version

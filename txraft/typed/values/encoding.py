@@ -14,13 +14,14 @@ from __future__ import annotations
 import contextlib
 import copy
 import functools
+import re
 import reprlib
 import sys
 import typing
 from collections.abc import Collection, Iterable, Iterator, Sequence
 from decimal import Decimal
 from enum import Enum
-from itertools import chain
+from itertools import accumulate, chain
 from operator import attrgetter
 from types import UnionType
 from typing import Annotated, Any, Literal, Union
@@ -45,6 +46,9 @@ _NESTING = bytes([*range(0x80, 0xA0), *range(0xDC, 0xE0), *b"[{"])
 """The bytes that can start an array or a map, in msgpack or JSON."""
 
 _CONTAINERS = frozenset({list, tuple, dict})
+
+_JSON_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
+_split_array = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
 
 
 def plain_date(value: object) -> object:
@@ -345,10 +349,51 @@ def is_exact_subclass(value: object) -> bool:
     return any(value is each for each in _exact_subclasses.values())
 
 
+def _may_be_deep(data: bytes, depth: int) -> bool:
+    """Rule out most values quickly, because they are too short for `depth` levels, or have too few arrays and maps."""
+    return len(data) > depth and len(data) - len(data.translate(None, _NESTING)) > depth
+
+
+def has_deep_structure(data: bytes) -> bool:
+    """
+    Return whether an encoded value has more than `MAX_DEPTH` levels of arrays and maps, without decoding any scalar.
+
+    The answer is the same on all servers. If it is False, no decoder of `data` can reach Python's recursion limit.
+    """
+    if not _may_be_deep(data, MAX_DEPTH):
+        return False
+    if data[:1] == JSON and not data.startswith(LONG):
+        # An empty array or object adds no level.
+        brackets = re.sub(rb"\[]|{}|[^][{}]+", b"", _JSON_STRING.sub(b"0", data))
+        return max(accumulate(1 if each in b"[{" else -1 for each in brackets), default=0) > MAX_DEPTH
+    level = [data.removeprefix(LONG)]
+    try:
+        for left in range(MAX_DEPTH, -1, -1):
+            inner = [item for each in level if _may_be_deep(each, left) for item in _items_of(each)]
+            level = [bytes(item) for item in inner if len(item) >= left]
+    except (RecursionError, ValueError, OverflowError):
+        # Malformed data must count as deep, because another server may reach the recursion limit before the fault.
+        return True
+    return bool(level)
+
+
+def _items_of(data: bytes) -> list[msgspec.Raw]:
+    """Split a msgpack array into its encoded items, or a map into its keys and values. Return [] for a scalar."""
+    first = data[0]
+    if 0x80 <= first < 0x90 or first in (0xDE, 0xDF):
+        start = {0xDE: 3, 0xDF: 5}.get(first, 1)
+        pairs = int.from_bytes(data[1:start]) if start > 1 else first - 0x80
+        return _split_array(b"\xdd" + (2 * pairs).to_bytes(4) + data[start:])
+    return _split_array(data) if 0x90 <= first < 0xA0 or first in (0xDC, 0xDD) else []
+
+
 def is_deep(data: bytes, depth: int = MAX_DEPTH) -> bool:
-    """Return whether an encoded value is nested in more than `depth` levels."""
-    # Most values are too short to be that deep, or have too few arrays and maps.
-    if len(data) <= depth or len(data) - len(data.translate(None, _NESTING)) <= depth:
+    """
+    Return whether an encoded value is nested in more than `depth` levels, once it is decoded without a type.
+
+    Return False if it can't be decoded in that way, as with a record as a dict key. Old entries rely on that answer.
+    """
+    if not _may_be_deep(data, depth):
         return False
     try:
         if data.startswith(LONG):
