@@ -80,6 +80,7 @@ MAX_RESULT_DEPTH = 400
 """The maximum nesting depth of a result. Python could handle slightly more, but how much varies between servers."""
 
 _DEEP_ARGUMENTS = f"the arguments are nested in more than {MAX_DEPTH} levels"
+_USE_THEIR_VERSION = ". If the servers have another version of the class, use theirs"
 _DEEP_RESULT = f"the result is nested in more than {MAX_RESULT_DEPTH} levels, or contains itself; return a flat list"
 _SETS = set, frozenset
 _WRAPPER = Codec(tuple[str, bytes])
@@ -277,10 +278,11 @@ def require_flat(call: bytes, is_too_deep: Callable[[bytes], bool] = has_deep_st
         raise ValueError(_DEEP_ARGUMENTS)
 
 
-def decode_outcome(method: Method, outcome: bytes) -> object:
+def decode_outcome(method: Method, outcome: bytes, advice: str = _USE_THEIR_VERSION) -> object:
     """
     Return the result of a call, typed as annotated, or raise the exception that the method raised on the servers.
 
+    :param advice: the end of the message if the result doesn't have the annotated type.
     :raises CommandFailed: the method's exception can't be re-raised here. Either its class isn't found in the builtins,
         in txraft or in the machine's modules, or it is a `CancelledError`, or it isn't a subclass of `Exception`.
     :raises UpgradePending: the active version doesn't have the call.
@@ -307,10 +309,7 @@ def decode_outcome(method: Method, outcome: bytes) -> object:
     except RecursionError:
         raise TypeError(f"{_name(method)}: {_DEEP_RESULT}") from None
     except ValueError as error:
-        raise TypeError(
-            f"{_name(method)} returned a value of another type than annotated: {error}. "
-            "If the servers have another version of the class, use theirs"
-        ) from None
+        raise TypeError(f"{_name(method)} returned a value of another type than annotated: {error}{advice}") from None
 
 
 def encode_result(about: Signature, result: object, is_current: bool = True) -> bytes:
@@ -395,13 +394,17 @@ def encode_error(
 
 def lines_of(error: BaseException) -> list[str]:
     """Return a one-item list with a note that names the traceback's last five lines outside txraft, or [] if none."""
+    return [f"raised by the servers at {place}"] if (place := place_of(error)) else []
+
+
+def place_of(error: BaseException) -> str:
+    """Return the traceback's last five lines outside txraft, such as `bank.py:12, bank.py:40`; empty if it has none."""
     frames = [
         (frame, line)
         for frame, line in traceback.walk_tb(error.__traceback__)
         if not frame.f_globals.get("__name__", "").startswith("txraft.")
     ]
-    lines = [f"{os.path.basename(frame.f_code.co_filename)}:{line}" for frame, line in frames[-5:]]
-    return [f"raised by the servers at {', '.join(lines)}"] if lines else []
+    return ", ".join([f"{os.path.basename(frame.f_code.co_filename)}:{line}" for frame, line in frames[-5:]])
 
 
 _ERROR = Codec(tuple[str, tuple[Any, ...], dict[str, Any]])
