@@ -459,6 +459,8 @@ REFUSED = [
     *((reader_of(each), "malformed") for each in MALFORMED),
     *((reader_of(["|", "str", ["list", each]]), "malformed") for each in MALFORMED),
     (reader_of("int", {"A": 1}), "malformed"),
+    # A big integer as a key hides the depth from a decoder that has no types.
+    (b"\xc1\xc1\x92\x82\xd4\x00\x01\x00\x01" + b"\x91" * 50_000 + b"\x00\x80", "malformed"),
     (reader_of(["|", *["int"] * 20_000]), "80,0.. bytes, but the servers accept 65,5.."),
     (reader_of("int", {str(each): {} for each in range(201)}), "201 enums and named tuples"),
 ]
