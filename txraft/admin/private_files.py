@@ -8,6 +8,7 @@ import stat
 from contextlib import suppress
 
 from txraft.errors import ConfigError
+from txraft.util.atomic import replacing
 from txraft.util.system import IS_WINDOWS
 from txraft.util.text import decode
 
@@ -92,18 +93,16 @@ def write_private(path: str, content: str, replace: bool = False, mode: int = 0o
     from txraft.storage.files import sync
 
     temporary = f"{path}.{secrets.token_hex(4)}.new"
-    descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
-    try:
+    with replacing(path, temporary, os.replace if replace else _rename_exclusively):
+        descriptor = os.open(temporary, os.O_WRONLY | os.O_CREAT | os.O_EXCL, mode)
         with os.fdopen(descriptor, "w", encoding="utf-8") as file:
             if replace:
                 _keep_access(descriptor, path)
             file.write(content)
             file.flush()
             sync(file.fileno())
-        if replace:
-            os.replace(temporary, path)
-        else:
-            os.link(temporary, path)
-    finally:
-        if os.path.lexists(temporary):
-            os.unlink(temporary)
+
+
+def _rename_exclusively(old_path: str, new_path: str) -> None:
+    os.link(old_path, new_path)
+    os.unlink(old_path)

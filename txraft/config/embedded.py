@@ -17,6 +17,7 @@ from txraft.config.keys import KEYS, Config
 from txraft.config.reading import load_config
 from txraft.config.sources import from_file
 from txraft.config_values import PATH, in_quotes, plain_key
+from txraft.util.atomic import replacing
 
 FILE = "embedded.conf"
 
@@ -61,9 +62,8 @@ def write_settings(config: Config, reference: str, service_keys: Collection[str]
     path = os.path.join(config.data_dir, FILE)
     text = "".join(f"{line}\n" for line in _lines(config, reference, service_keys))
     if _read(path) != text:
-        with open(f"{path}.tmp", "w", encoding="utf-8") as file:
+        with replacing(path, f"{path}.tmp"), open(f"{path}.tmp", "w", encoding="utf-8") as file:
             file.write(text)
-        os.replace(f"{path}.tmp", path)
 
 
 def _lines(config: Config, reference: str, service_keys: Collection[str]) -> Iterator[str]:

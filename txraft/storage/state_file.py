@@ -33,6 +33,7 @@ from txraft.errors import NoSpace, ProtocolError, StorageError
 from txraft.formats import codec
 from txraft.seams import Identity
 from txraft.storage.files import IFileSystem, Syncs, closing_handle, directory_of, other_format, unlink_if_there
+from txraft.util.atomic import replacing
 
 _MAGIC = b"txraftST"
 _VERSION = 1
@@ -138,12 +139,8 @@ class StateFile:
             self.reserve()
 
     def _replace(self, data: bytes) -> None:
-        try:
+        with replacing(self.path, self._temporary_path, self._files.rename, self._files.unlink):
             self._create(self._temporary_path, data, self._syncs.file)
-            self._files.rename(self._temporary_path, self.path)
-        except NoSpace:
-            unlink_if_there(self._files, self._syncs, self._temporary_path)
-            raise
         self._syncs.directory_of(self.path)
 
     def _create(self, path: str, data: bytes, sync: Callable[[Any], None] = lambda handle: None) -> None:

@@ -30,6 +30,7 @@ from txraft.user_code.fingerprint import Module, Recipe
 from txraft.user_code.import_trace import DataFile, FileManifest
 from txraft.user_code.libraries import directory_of
 from txraft.user_code.references import Reference
+from txraft.util.atomic import replacing
 
 FOLDER = "kept-source"
 SCRATCH = "scratch-"
@@ -220,7 +221,10 @@ class ArchiveFolder:
         made = Archive(os.path.join(self.path, f"{number:08}-{digest}.zip"), number, digest, sources)
         try:
             make_directory(self._files, self._syncs, self.path)
-            self._files.rename(same.path if same else self._write(data), made.path)
+            if same:
+                self._files.rename(same.path, made.path)
+            else:
+                self._write(made.path, data)
         except FileNotFoundError as error:
             raise StorageError(f"{error.filename} was deleted") from None
         # Sync even if the archive already existed, because the last start may have crashed before these syncs.
@@ -234,17 +238,15 @@ class ArchiveFolder:
         self.delete(archive.path for archive in between)
         return [made, *(archive for archive in archives if archive.digest != digest and archive not in between)]
 
-    def _write(self, data: bytes) -> str:
-        path = os.path.join(self.path, f"{SCRATCH}new")
-        self._files.unlink(path)
-        try:
-            with closing_handle(self._files, self._files.create(path)) as handle:
-                self._files.pwrite(handle, 0, data)
-                self._syncs.file(handle)
-        except StorageError:
-            self.delete([path])
-            raise
-        return path
+    def _write(self, path: str, data: bytes) -> None:
+        files, temporary = self._files, os.path.join(self.path, f"{SCRATCH}new")
+        files.unlink(temporary)
+        with (
+            replacing(path, temporary, files.rename, files.unlink),
+            closing_handle(files, files.create(temporary)) as handle,
+        ):
+            files.pwrite(handle, 0, data)
+            self._syncs.file(handle)
 
     def delete(self, paths: Iterable[str]) -> None:
         """Delete files, ignoring errors. A leftover file only takes up space, and the next start finds it again."""
