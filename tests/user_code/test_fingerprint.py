@@ -10,7 +10,8 @@ import pytest
 
 from txraft.parts import Jobs
 from txraft.parts.coordinator import Coordinator
-from txraft.user_code.fingerprint import code_of, parse
+from txraft.user_code.fingerprint import code_of
+from txraft.user_code.syntax import parse
 
 BANK = '''
 """A bank."""

@@ -7,7 +7,7 @@ import platform
 import pytest
 
 from tests.support.projects import Project, bank
-from txraft.user_code import fingerprint
+from txraft.user_code import modules
 from txraft.user_code.fingerprint import code_of
 
 
@@ -59,7 +59,7 @@ def test_the_users_own_distribution_is_no_library(site):
 
 def test_a_distribution_without_metadata_leaves_the_fingerprint_alone(site):
     def code():
-        fingerprint._distributions.cache_clear()
+        modules._distributions.cache_clear()
         return code_of(site.load("shop.bank:Bank"))
 
     site.write(

@@ -7,7 +7,7 @@ import importlib.util
 import pytest
 
 from tests.support.projects import bank
-from txraft.user_code import fingerprint
+from txraft.user_code import fingerprint, syntax
 from txraft.user_code.dependencies import source_of
 from txraft.user_code.fingerprint import code_of, hash_of_source, read_module
 
@@ -35,13 +35,13 @@ def test_a_module_is_parsed_once_and_its_expressions_are_visited_only_for_its_ha
 
         monkeypatch.setattr(module, name, counting)
 
-    count(fingerprint, "parse", lambda source: b"marked" in source)
-    count(fingerprint, "_texts_of", lambda tree: "marked" in ast.dump(tree))
+    count(syntax, "parse", lambda source: b"marked" in source)
+    count(fingerprint, "texts_of", lambda tree: "marked" in ast.dump(tree))
     count(ast, "iter_child_nodes", lambda node: getattr(node, "id", "") == "marked")
     machine = project.load("shop.bank:Bank", files | parts | {importer: f"{files[importer]}\n{UNUSED}"})
 
     assert {f"shop.{name}" for name in NAMES} <= source_of(machine).modules.keys()
-    assert dict(work) == {"parse": len(NAMES), "_texts_of": len(NAMES) * counts, "iter_child_nodes": 0}
+    assert dict(work) == {"parse": len(NAMES), "texts_of": len(NAMES) * counts, "iter_child_nodes": 0}
     hashed = code_of(machine).modules | code_of(machine).dependencies
     assert sum("part" in name for name in hashed) == len(NAMES) * counts
 

@@ -23,7 +23,8 @@ from txraft.typed.versions.edits import lost_fields, require_sound_edit, swapped
 from txraft.typed.versions.migration import lineage_of, title_of, version_of
 from txraft.typed.versions.schemas import Schema, changed_queries
 from txraft.typed.versions.stored_values import LINK, MAX_PROBLEMS, require_same_meaning, warnings_on_stored_values
-from txraft.user_code.fingerprint import Code, prune, tree_of
+from txraft.user_code.fingerprint import Code
+from txraft.user_code.syntax import prune, tree_of
 
 
 class Fit(NamedTuple):

@@ -13,10 +13,11 @@ from collections.abc import Iterator, Sequence
 from importlib.machinery import ModuleSpec
 from typing import Any, NamedTuple
 
-from txraft.user_code.fingerprint import is_users, parse
 from txraft.user_code.libraries import locate
 from txraft.user_code.loaded import globals_of, import_record_of
+from txraft.user_code.modules import is_users
 from txraft.user_code.ownership import is_users_path
+from txraft.user_code.syntax import parse
 
 ALLOWED = "# deterministic"
 """The comment with which a user accepts a finding in a statement or a declaration."""

@@ -1,7 +1,8 @@
 """
 Determines what the user's code consists of, so that a server can detect when that code changes.
 
-- `fingerprint` hashes the state machine's source, and `libraries` finds the distributions that the source imports.
+- `fingerprint` hashes the state machine's source. `modules` finds that source, and `syntax` serializes it.
+- `libraries` finds the distributions that the source imports.
 - `dependencies` adds the other modules and data files that the import loads. To find them, `import_trace` runs `tracer`
   in a child process, whose writes go to an `overlay`.
 - `layout` and `ownership` decide which files are the user's.

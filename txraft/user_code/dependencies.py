@@ -21,22 +21,12 @@ import attrs
 import msgspec
 
 from txraft.user_code import staleness
-from txraft.user_code.fingerprint import (
-    OVERWRITTEN,
-    Code,
-    Module,
-    code_of,
-    hash_of_source,
-    imports_outside_functions,
-    is_own,
-    read_module,
-    with_imports,
-    with_packages,
-)
+from txraft.user_code.fingerprint import OVERWRITTEN, Code, code_of, hash_of_source, read_module
 from txraft.user_code.import_trace import DataFile, FileManifest, ImportTrace, TraceRequest, trace_import
 from txraft.user_code.layout import ProjectLayout
 from txraft.user_code.libraries import locate
 from txraft.user_code.loaded import globals_of, import_record_of
+from txraft.user_code.modules import Module, imports_outside_functions, is_own, with_imports, with_packages
 from txraft.user_code.originals import HEAD, original_of
 from txraft.user_code.overlay import mode_of, read_real
 from txraft.user_code.references import SCRIPTS, modules_in, obstacle_of, reference_to

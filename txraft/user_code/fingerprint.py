@@ -18,40 +18,31 @@ contain those hashes, so each `Code` also has them, as its *alias*. A server use
 from __future__ import annotations
 
 import ast
-import contextlib
 import functools
-import gc
 import hashlib
 import importlib.util
-import itertools
-import os
-import sys
-import threading
 import typing
 from collections.abc import Iterable, Iterator, Sequence
-from importlib.machinery import ModuleSpec, PathFinder
+from importlib.machinery import ModuleSpec
 from typing import Any
 
 import attrs
 
-from txraft.user_code.libraries import builds_of, directory_of, locate, owner_of, release_of, versions_of
-from txraft.user_code.ownership import PYTHON_DIRECTORY, is_platform
-from txraft.util.patches import without_warnings
+from txraft.user_code.libraries import builds_of, release_of, versions_of
+from txraft.user_code.modules import (
+    Module,
+    find_module,
+    imports_in,
+    is_users,
+    libraries_among,
+    make_module,
+    read_source,
+    spec_of,
+    with_packages,
+)
+from txraft.user_code.ownership import is_platform
+from txraft.user_code.syntax import IMPORTS, bound_by, outline_of, prune, texts_of, tree_of
 
-SUBMODULE = "_txraft_submodule"
-"""
-The placeholder name with which `raftctl copy-code` rewrites `import a.b` in an old class that it copies into a package
-such as `v1`: `import v1.a.b as _txraft_submodule, v1.a as a`.
-
-No ordinary import statement has that effect. Both forms have the same fingerprint.
-"""
-OPTIONAL = "_txraft_optional_migrations"
-"""
-Marks the block in which a copied class imports what only its migrations need. The fingerprint ignores that block.
-
-The block begins with `if _txraft_optional_migrations := {"Bank.from_version_1": 1}:`. The numbers are the versions that
-the methods migrate from, so that data of those versions can be refused after the old class has been deleted.
-"""
 OVERWRITTEN = "?"
 """
 The prefix of a data file's hash in `Code.dependencies` if the file changed between the import and the server's start.
@@ -61,67 +52,10 @@ one with the new content. The source archive has only the new content, so a repl
 """
 
 _DIGITS = 12
-_NOT_BEHAVIOUR = {"ctx", "kind", "type_comment", "type_ignores", "str"}
-"""The syntax tree fields that the fingerprint ignores, since they only repeat the context or record the spelling."""
-_MAY_BE_FALSE = {"is_async", "level", "name", "simple", "value"}
-"""
-The syntax tree fields of Python 3.11 that are hashed even if they are 0, False or "".
-
-Any other field is hashed only if it is set. So if a later Python adds a field and leaves it unset for existing syntax,
-fingerprints don't change.
-"""
-_EAGER = "\0"
-"""
-In a serialized syntax tree, the placeholder for `is_lazy 0`, which only an alias includes. No serialized constant
-contains this character.
-"""
-_WITH_DOCSTRING = (ast.Module, ast.ClassDef, ast.FunctionDef, ast.AsyncFunctionDef)
-_IMPORTS = (ast.Import, ast.ImportFrom)
-_SIMPLE = {ast.AnnAssign, ast.Assign, ast.AugAssign, ast.Expr, ast.Pass, ast.Raise, ast.Return}
-"""Common statement types that aren't imports and contain no statements, so that a search for imports can skip them."""
-_BLOCKS = ("body", "handlers", "orelse", "finalbody", "cases")
-"""
-The fields of a statement that contain nested statements. They are in source order, and fingerprints depend on that.
-"""
-
-_parsing = threading.Lock()
 _source_hashes: dict[bytes, list[str]] = {}
 """The cache of `hash_of_source`: maps source text to two hashes, the regular one and that for `Code.alias`."""
 _archived: dict[tuple[str, str], tuple[Recipe, dict[str, Module]]] = {}
 """The archived code that `use_archive` has registered, keyed by the module name and the name of the class."""
-
-
-@attrs.frozen
-class Module:
-    """
-    One of the user's Python modules, with the content that its file had when txraft read it.
-
-    :ivar imports: all names that the module may import, even inside `@migration` methods. For `from a.b import c`,
-        these are a, a.b and a.b.c.
-    :ivar running_imports: the full names that the module imports, including inside functions, but excluding those that
-        only `@migration` methods or type checkers need.
-    """
-
-    name: str
-    path: str
-    is_package: bool
-    data: bytes = attrs.field(repr=False)
-    imports: frozenset[str] = frozenset()
-    running_imports: frozenset[str] = frozenset()
-
-    @property
-    def relative_path(self) -> str:
-        """The file's path relative to its directory on `sys.path`, such as "shop/bank.py"."""
-        _, dot, suffix = os.path.basename(self.path).partition(".")
-        return f"{self.name.replace('.', '/')}{'/__init__' if self.is_package else ''}{dot}{suffix}"
-
-    @property
-    def spec(self) -> ModuleSpec:
-        """A `ModuleSpec` with this module's name and location. It has no loader, so it can't be used to import."""
-        spec = ModuleSpec(self.name, None, origin=self.path)
-        spec.has_location = True
-        spec.submodule_search_locations = [os.path.dirname(self.path)] if self.is_package else None
-        return spec
 
 
 @attrs.frozen
@@ -197,23 +131,6 @@ class Code:
         return {name: digest for name, digest in (self.dependencies | self.changes_for_0_6).items() if digest}
 
 
-def parse(source: str | bytes) -> ast.Module:
-    """
-    A thread-safe `ast.parse`: it holds a lock, and pauses the garbage collector.
-
-    Python 3.11 shares one depth counter for syntax trees between all threads. If a finalizer runs during a parse,
-    another thread can change that counter, which causes a `SystemError`. See python/cpython#106905.
-    """
-    with _parsing:
-        was_enabled = gc.isenabled()
-        gc.disable()
-        try:
-            return ast.parse(source)
-        finally:
-            if was_enabled:
-                gc.enable()
-
-
 @functools.cache
 def code_of(machine: Any) -> Code | None:
     """
@@ -224,14 +141,14 @@ def code_of(machine: Any) -> Code | None:
     None: the class is txraft's own, or it has no file, as in an interactive session.
     """
     classes = [*_classes_in(machine)]
-    specs = [spec for each in classes if (spec := _spec_of(each)) is not None and not is_platform(spec)]
+    specs = [spec for each in classes if (spec := spec_of(each)) is not None and not is_platform(spec)]
     if not specs:
         return None
     archived = _archived.get((specs[0].name, classes[0].__qualname__))
     project = _ArchivedProject(specs[0], *archived) if archived else _Project(specs[0])
     roots = [spec for spec in specs if (spec.name in archived[0].roots if archived else project.has(spec))]
     code = project.code(classes[0].__qualname__, roots)
-    imported = [*_libraries_among(project.running_imports, specs[0])]
+    imported = [*libraries_among(project.running_imports, specs[0])]
     found: Any = {"libraries": versions_of(imported), "builds": builds_of(imported), "release": release_of(specs[0])}
     return attrs.evolve(code, **found, alias=code.alias and attrs.evolve(code.alias, **found))
 
@@ -272,25 +189,7 @@ def hash_of_source(source: bytes, for_alias: bool = False) -> str:
 
 
 def _keep_hashes(source: bytes, pruned: ast.Module | None) -> None:
-    _source_hashes[source] = [*map(_hash, _texts_of(pruned) if pruned else (source, source))]
-
-
-@functools.cache
-def imports_outside_functions(module: Module) -> frozenset[str]:
-    """Return those of a module's `running_imports` that aren't inside a function, and so run when it is imported."""
-    if (tree := tree_of(module.data)) is None:
-        return frozenset()
-    prune(tree)
-    for node in _outline_of(tree):
-        if isinstance(node, ast.FunctionDef | ast.AsyncFunctionDef):
-            node.body = []
-    stated = _imports_in(tree, module.spec, for_checkers=False)
-    return frozenset([*stated, *_named_imports(tree, module.spec, module.data)])
-
-
-def with_imports(module: Module) -> Module:
-    """Parse a module's source, and return a copy of the module whose `imports` has the names that it may import."""
-    return _module(module.spec, module.data, tree_of(module.data))
+    _source_hashes[source] = [*map(_hash, texts_of(pruned) if pruned else (source, source))]
 
 
 def read_module(spec: ModuleSpec, will_hash: bool = False) -> Module:
@@ -299,63 +198,11 @@ def read_module(spec: ModuleSpec, will_hash: bool = False) -> Module:
 
     :param will_hash: compute `hash_of_source` now, so that a later call needn't parse the source again.
     """
-    source = _read(spec)
-    module = _module(spec, source, tree := tree_of(source))
+    source = read_source(spec)
+    module = make_module(spec, source, tree := tree_of(source))
     if will_hash:
         _keep_hashes(source, tree)
     return module
-
-
-def is_users(spec: ModuleSpec, root: ModuleSpec) -> bool:
-    """
-    Return whether a module is the user's code, and not a part of Python or a library.
-
-    This decides which modules the state machine's fingerprint covers. `root` is the module that defines the machine.
-    """
-    top, own = spec.name.partition(".")[0], root.name.partition(".")[0]
-    if not spec.has_location or is_platform(spec):
-        return False
-    directory = directory_of(spec)
-    if top == own or not has_libraries(directory):
-        return True
-    if directory != directory_of(root):
-        return False
-    # The user's program is installed in the same directory as the libraries, so compare their distributions.
-    owners = _distributions()
-    return top not in owners or bool({*owners[top]} & {*owners.get(own, ())})
-
-
-def is_own(spec: ModuleSpec, root: ModuleSpec) -> bool:
-    """
-    Return whether a module is the user's code, and so may be archived with the state machine defined in `root`.
-
-    This is more lenient than `is_users`, which selects the modules for the fingerprint: a module in `site-packages`
-    also counts if no installed distribution lists it.
-    """
-    if not spec.has_location or is_platform(spec):
-        return False
-    directory = directory_of(spec)
-    # Some standard modules are missing from `sys.stdlib_module_names`, and Debian ships libraries without metadata.
-    if directory == PYTHON_DIRECTORY or directory.endswith("/lib-dynload"):
-        return False
-    return is_users(spec, root) or not (directory.endswith("/dist-packages") or owner_of(spec))
-
-
-def with_packages(name: str) -> list[str]:
-    """Return a module's name with those of its parent packages: "a", "a.b" and "a.b.c" for "a.b.c"."""
-    return [name[:at] for at, letter in enumerate(f"{name}.") if letter == "."]
-
-
-def _libraries_among(names: Iterable[str], root: ModuleSpec) -> Iterator[ModuleSpec]:
-    """Resolve these imported names, and yield the specs of the modules that belong to third-party libraries."""
-    found = {}
-    for name in names:
-        if (top := name.partition(".")[0]) != "txraft" and top not in sys.stdlib_module_names:
-            # Use the innermost module that exists, since several distributions may share a parent package.
-            spec = next(filter(None, map(locate, reversed(with_packages(name)))), None)
-            if spec is not None and spec.has_location:
-                found[spec.name] = spec
-    return (spec for spec in found.values() if not is_users(spec, root))
 
 
 def _classes_in(machine: Any) -> Iterator[type]:
@@ -364,21 +211,6 @@ def _classes_in(machine: Any) -> Iterator[type]:
         yield from kind.__mro__
     for argument in typing.get_args(machine):
         yield from _classes_in(argument)
-
-
-def _spec_of(kind: type) -> ModuleSpec | None:
-    """
-    Return the name and file of the module that defines a class, or None if that module has no file.
-
-    This also works for `__main__`, and for a module that isn't in `sys.modules`.
-    """
-    spaces = [each.__globals__ for each in vars(kind).values() if hasattr(each, "__globals__")]
-    spaces.append(getattr(sys.modules.get(kind.__module__), "__dict__", {}))
-    space: dict[str, Any] = next((each for each in spaces if each.get("__name__") == kind.__module__), {})
-    if getattr(space.get("__spec__"), "has_location", False):
-        return typing.cast(ModuleSpec, space["__spec__"])
-    path = space.get("__file__")
-    return importlib.util.spec_from_file_location(kind.__module__, path) if path and os.path.isfile(path) else None
 
 
 class _Description(typing.NamedTuple):
@@ -436,13 +268,13 @@ class _Project:
         Return a module's spec, or None. Also record that the module exists, so that the fingerprint can later be
         recomputed from archived files with the same result.
         """
-        if (spec := _find(name)) is not None:
+        if (spec := find_module(name)) is not None:
             self._links.setdefault(name, "")
         return spec
 
     def read(self, spec: ModuleSpec) -> bytes:
         """Return the content of a module's file."""
-        return _read(spec)
+        return read_source(spec)
 
     def add(self, spec: ModuleSpec) -> int:
         """
@@ -465,12 +297,12 @@ class _Project:
         """
         source = self.read(spec)
         tree = tree_of(source)
-        self._files.append(_module(spec, source, tree))
+        self._files.append(make_module(spec, source, tree))
         if tree is None:
             return _Description(spec.name, (source, source), "")
-        self.running_imports.update(_imports_in(tree, spec, for_checkers=False))
-        imports = [self._rename(node, spec) for node in _outline_of(tree) if isinstance(node, _IMPORTS)]
-        return _Description(spec.name, _texts_of(tree), str([number for numbers in imports for number in numbers]))
+        self.running_imports.update(imports_in(tree, spec, for_checkers=False))
+        imports = [self._rename(node, spec) for node in outline_of(tree) if isinstance(node, IMPORTS)]
+        return _Description(spec.name, texts_of(tree), str([number for numbers in imports for number in numbers]))
 
     def _rename(self, node: ast.Import | ast.ImportFrom, importer: ModuleSpec) -> list[int]:
         """
@@ -523,260 +355,6 @@ class _ArchivedProject(_Project):
 
     def has(self, spec: ModuleSpec) -> bool:
         return spec.has_location
-
-
-def tree_of(source: bytes) -> ast.Module | None:
-    """Parse a module. Return None if it isn't valid source, such as a C extension or a file for a newer Python."""
-    try:
-        with without_warnings():
-            return parse(source)
-    except (SyntaxError, ValueError):
-        return None
-
-
-def _module(spec: ModuleSpec, source: bytes, tree: ast.Module | None) -> Module:
-    """
-    Build a `Module`, including its imports. This prunes `tree` in place, so that the caller can reuse it for hashing.
-    """
-    module = Module(spec.name, os.path.abspath(spec.origin or ""), spec.submodule_search_locations is not None, source)
-    if tree is None:
-        return module
-    named = [*_named_imports(tree, spec, source)]
-    names = {*_imports_in(tree, spec, for_checkers=True), *named}
-    imports = frozenset(each for name in names for each in with_packages(name))
-    prune(tree)
-    running = [*_imports_in(tree, spec, for_checkers=False), *(_named_imports(tree, spec, source) if named else ())]
-    return attrs.evolve(module, imports=imports, running_imports=frozenset(running))
-
-
-def _outline_of(tree: ast.Module) -> list[Any]:
-    """Return a tree's imports and compound statements, in the order of `ast.walk`, without visiting all other nodes."""
-    nodes: list[Any] = [tree]
-    for node in nodes:
-        nodes += _nested_in(node)
-    return nodes
-
-
-def _nested_in(node: ast.AST) -> list[ast.AST]:
-    """Return the statements and clauses, such as `except`, directly inside a node, except for the `_SIMPLE` types."""
-    return [each for field in _BLOCKS for each in getattr(node, field, ()) if type(each) not in _SIMPLE]
-
-
-def _imports_in(tree: ast.Module, importer: ModuleSpec, for_checkers: bool) -> Iterator[str]:
-    """
-    Yield the dotted names that a module imports, even in functions. `from a import b` always yields "a.b".
-
-    :param for_checkers: whether to include the imports under `if TYPE_CHECKING`.
-    """
-    stack: list[Any] = [node for node in tree.body if not _is_main(node)]
-    while stack:
-        node = stack.pop()
-        if isinstance(node, ast.Import):
-            yield from (alias.name for alias in node.names)
-        elif isinstance(node, ast.ImportFrom):
-            with contextlib.suppress(ImportError):
-                package = importlib.util.resolve_name("." * node.level + (node.module or ""), importer.parent)
-                yield from (f"{package}.{alias.name}" for alias in node.names)
-        elif not for_checkers and _is_for_checkers(node):
-            stack += node.orelse
-        else:
-            stack += _nested_in(node)
-
-
-def _named_imports(tree: ast.Module, importer: ModuleSpec, source: bytes) -> Iterator[str]:
-    """Yield the module names in calls such as `import_module("shop.rules")`. The fingerprint doesn't follow these."""
-    functions = [each for each in ("import_module", "__import__", "find_spec") if each.encode() in source]
-    for node in (node for top in tree.body if functions and not _is_main(top) for node in ast.walk(top)):
-        if isinstance(node, ast.Call) and getattr(node.func, "id", getattr(node.func, "attr", "")) in functions:
-            name, package, *_ = *(each.value if isinstance(each, ast.Constant) else "" for each in node.args), "", ""
-            if name and isinstance(name, str):
-                with contextlib.suppress(ImportError):
-                    yield importlib.util.resolve_name(name, str(package or importer.parent))
-
-
-def _is_for_checkers(node: ast.AST) -> bool:
-    return isinstance(node, ast.If) and getattr(node.test, "id", getattr(node.test, "attr", "")) == "TYPE_CHECKING"
-
-
-def _find(name: str) -> ModuleSpec | None:
-    """
-    Return the spec of a module, or None if it doesn't exist. This imports neither the module nor its parent packages.
-    """
-    package, _, _ = name.rpartition(".")
-    try:
-        if not package:
-            return importlib.util.find_spec(name) if name and name != "__main__" else None
-        places = getattr(_find(package), "submodule_search_locations", None)
-        return PathFinder.find_spec(name, [*places]) if places else None
-    except (ImportError, ValueError, KeyError, AttributeError):
-        return None
-
-
-def _read(spec: ModuleSpec) -> bytes:
-    try:
-        with open(spec.origin or "", "rb") as file:
-            return file.read()
-    except NotADirectoryError:
-        # The module is in a zip file.
-        return bytes(typing.cast(Any, spec.loader).get_data(spec.origin))
-    except OSError:
-        return b""
-
-
-@functools.cache
-def has_libraries(directory: str) -> bool:
-    """Return whether a directory holds installed libraries, as `site-packages` or a `pip --target` directory does."""
-    if os.path.basename(directory) in ("site-packages", "dist-packages"):
-        return True
-    return os.path.isdir(directory) and any(name.endswith(".dist-info") for name in os.listdir(directory))
-
-
-@functools.cache
-def _distributions() -> typing.Mapping[str, list[str]]:
-    # Imported lazily, since `importlib.metadata` is slow to import and to call.
-    from importlib.metadata import distributions, packages_distributions
-
-    with contextlib.suppress(FileNotFoundError), without_warnings():
-        return packages_distributions()
-    # An interrupted pip can leave a directory without METADATA. From Python 3.15 on, that makes
-    # `packages_distributions` fail, so build the mapping here.
-    owners: dict[str, list[str]] = {}
-    for each in distributions():
-        name = ""
-        with contextlib.suppress(FileNotFoundError):
-            name = each.name
-        listed = {file.parts[0].partition(".")[0] for file in each.files or ()}
-        for top in (each.read_text("top_level.txt") or "").split() or listed:
-            owners.setdefault(top, []).append(name)
-    return owners
-
-
-def prune(tree: ast.Module) -> list[ast.stmt]:
-    """
-    Strip a syntax tree of the parts that must not affect the fingerprint, such as docstrings and `@migration` methods.
-    Return the removed `@migration` methods.
-    """
-    tree.body = [node for node in tree.body if not (_is_main(node) or is_optional_block(node))]
-    migrations = []
-    for node in _outline_of(tree):
-        if isinstance(node, ast.Import):
-            _join_submodules(node)
-        if isinstance(node, _WITH_DOCSTRING):
-            migrations += [each for each in node.body if _is_migration(each)]
-            node.body = [each for each in node.body if not _is_migration(each) and not _is_text(each)]
-    imports = [node for node in tree.body if isinstance(node, _IMPORTS)]
-    unused = {"migration", *names_in(migrations)} & {bound_by(alias) for node in imports for alias in node.names}
-    if unused:
-        # This visits every node, so it is done only if there are candidates for removal. Most modules have none.
-        unused -= names_in([tree])
-    for node in imports:
-        node.names = [alias for alias in node.names if bound_by(alias) not in unused]
-    tree.body = [node for node in tree.body if getattr(node, "names", True)]
-    return migrations
-
-
-def _join_submodules(node: ast.Import) -> None:
-    """
-    Normalize an import in old code that `raftctl copy-code` has copied, so that the copy hashes like its original.
-
-    That tool rewrites `import a.b` as `import v1.a.b as _txraft_submodule, v1.a as a`. This merges the two names.
-    """
-    for alias, top in itertools.pairwise([*node.names]):
-        if alias.asname == SUBMODULE and alias.name.startswith(f"{top.name}."):
-            vars(alias).update(asname=top.asname, prefix_steps=top.name.count("."))
-            node.names.remove(top)
-
-
-def _is_main(node: ast.stmt) -> bool:
-    if not isinstance(node, ast.If) or node.orelse or not isinstance(node.test, ast.Compare):
-        return False
-    return ast.unparse(node.test) == "__name__ == '__main__'"
-
-
-def is_optional_block(node: ast.stmt) -> bool:
-    """
-    Return whether a statement is the `if _txraft_optional_migrations := ...` block, which fingerprints ignore.
-
-    When `raftctl copy-code` copies old code, it puts the imports that only migrations need into that block.
-    """
-    return isinstance(node, ast.If) and isinstance(node.test, ast.NamedExpr) and node.test.target.id == OPTIONAL
-
-
-def _is_migration(node: ast.stmt) -> bool:
-    decorators = [getattr(each, "func", each) for each in getattr(node, "decorator_list", ())]
-    return any(ast.unparse(each) in ("migration", "txraft.migration") for each in decorators)
-
-
-def _is_text(node: ast.stmt) -> bool:
-    return isinstance(node, ast.Expr) and isinstance(node.value, ast.Constant)
-
-
-def names_in(trees: typing.Sequence[ast.AST]) -> set[str]:
-    """Return the names of the variables that these syntax trees use, also in quoted annotations."""
-    nodes = [node for tree in trees for node in ast.walk(tree)]
-    # An annotation may be in quotes.
-    quoted = [getattr(getattr(node, "annotation", None), "value", None) for node in nodes]
-    names = {text.partition(".")[0] for text in quoted if isinstance(text, str)}
-    return names | {node.id for node in nodes if isinstance(node, ast.Name)}
-
-
-def bound_by(alias: ast.alias) -> str:
-    """Return the variable that an import defines: `a` for `import a.b`, and `c` for `import a.b as c`."""
-    return alias.asname or alias.name.partition(".")[0]
-
-
-def _texts_of(tree: ast.AST) -> tuple[bytes, bytes]:
-    """
-    Serialize a syntax tree for hashing, identically on all Python versions. The second result is for `Code.alias`.
-
-    Fields and lists are written last to first: `f(1, 2)` gives "Call func Name id f ) args [ 0x2 0x1 ] )".
-    """
-    words = []
-    fields_of = functools.cache(lambda kind: sorted({*kind._fields} - _NOT_BEHAVIOUR))
-    # Avoid recursion, because a long sum or a long chain of `elif` is a deep tree.
-    stack: list[Any] = [tree]
-    while stack:
-        node = stack.pop()
-        kind: Any = type(node)
-        if kind is str:
-            words.append(node)
-        elif kind is ast.Constant:
-            # Avoid `repr`, which depends on the Unicode version, and rejects very long integers.
-            words.append(hex(node.value) if type(node.value) is int else ascii(node.value))
-        elif isinstance(node, ast.AST):
-            # This loop runs over all of the user's code at each start. For speed, adjacent words are pushed as one
-            # string.
-            text = f"{_EAGER} )" if kind in _IMPORTS and not getattr(node, "is_lazy", 0) else ")"
-            for name in ("values",) if kind is ast.JoinedStr else fields_of(kind):
-                value = _joined(node) if type(node) is ast.JoinedStr else getattr(node, name, None)
-                if not value and (name not in _MAY_BE_FALSE or value in (None, [])):
-                    continue
-                if type(value) is str:
-                    text = f"{name} {value} {text}"
-                elif type(value) is list:
-                    stack += (f"] {text}", *value)
-                    text = f"{name} ["
-                else:
-                    stack += (text, value)
-                    text = name
-            words.append(f"{kind.__name__} {text}")
-        else:
-            words.append(str(node))
-    text = " ".join(words)
-    return text.replace(f" {_EAGER}", "").encode(), text.replace(_EAGER, "is_lazy 0").encode()
-
-
-def _joined(node: ast.JoinedStr) -> list[ast.expr]:
-    """Return the parts of an f-string with adjacent literals merged, so that all Python versions give the same list."""
-    pieces: list[ast.expr] = []
-    for piece in node.values:
-        if not isinstance(piece, ast.Constant):
-            pieces.append(piece)
-        elif pieces and isinstance(pieces[-1], ast.Constant):
-            pieces[-1] = ast.Constant(f"{pieces[-1].value!s}{piece.value!s}")
-        elif piece.value:
-            pieces.append(piece)
-    return pieces
 
 
 def _hash(data: str | bytes) -> str:

@@ -22,8 +22,8 @@ import msgspec
 from msgspec import Struct
 
 from txraft.errors import ChildFailed
-from txraft.user_code.fingerprint import Module
 from txraft.user_code.launching import child_command, search_path
+from txraft.user_code.modules import Module
 from txraft.user_code.references import Reference
 
 SILENCE_S = 30.0

@@ -17,9 +17,9 @@ from importlib.machinery import ModuleSpec
 from types import FrameType, ModuleType
 from typing import Any
 
-from txraft.user_code.fingerprint import Module, has_libraries
 from txraft.user_code.import_trace import MAX_BYTES
 from txraft.user_code.libraries import directory_of, owner_of
+from txraft.user_code.modules import Module, has_libraries
 from txraft.user_code.overlay import is_below
 from txraft.user_code.ownership import TXRAFT_DIRECTORY
 

@@ -2,7 +2,7 @@
 Distinguishes the user's code from that of Python, txraft and libraries, given a path, a module or a stack frame.
 
 These tests read no files, so they are suitable for error messages and import hooks. What counts for a deployment is
-decided by `fingerprint.is_users`, which also reads the installers' metadata. That function builds on `is_platform` and
+decided by `modules.is_users`, which also reads the installers' metadata. That function builds on `is_platform` and
 `is_framework`, so these two must never change.
 
 Every program that uses txraft imports this module, so it keeps its own imports to a minimum.

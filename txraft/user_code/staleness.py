@@ -19,8 +19,9 @@ from collections.abc import Iterable, Iterator
 from importlib.machinery import SourceFileLoader
 from typing import Any
 
-from txraft.user_code.fingerprint import Module, hash_of_source
+from txraft.user_code.fingerprint import hash_of_source
 from txraft.user_code.loaded import STARTED_NS, globals_of, import_record_of
+from txraft.user_code.modules import Module
 from txraft.util.patches import without_warnings
 
 _SCALARS = (bool, int, float, complex, str, bytes, decimal.Decimal, dt.date, dt.timedelta)

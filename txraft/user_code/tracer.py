@@ -30,7 +30,6 @@ from typing import Any, NoReturn
 import msgspec
 
 from txraft.config_values import for_machine
-from txraft.user_code.fingerprint import Module, is_own, with_packages
 from txraft.user_code.import_trace import (
     DIRECTORY,
     MAX_BYTES,
@@ -44,6 +43,7 @@ from txraft.user_code.import_trace import (
     TraceRequest,
 )
 from txraft.user_code.layout import ProjectLayout, find_with_later_finders, is_imported_by, real_path
+from txraft.user_code.modules import Module, is_own, with_packages
 from txraft.user_code.overlay import Overlay, mode_of, read_real, split_database
 from txraft.user_code.redaction import redacted
 from txraft.user_code.references import resolve

@@ -31,8 +31,9 @@ from txraft.storage.peeking import peek
 from txraft.storage.stopped import Paths, ReadOnlyFiles
 from txraft.typed.replica.offline_checks import active_version
 from txraft.user_code.dependencies import Dependencies, hash_of
-from txraft.user_code.fingerprint import Code, archived_code, with_imports, with_packages
+from txraft.user_code.fingerprint import Code, archived_code
 from txraft.user_code.import_trace import DataFile
+from txraft.user_code.modules import with_imports, with_packages
 from txraft.util.development import COPIES_DIR
 
 BY_GIT = "check out the deployed commit with git, and omit --config; see docs/migrations.md#without-a-data-directory"

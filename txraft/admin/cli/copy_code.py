@@ -29,19 +29,14 @@ from txraft.typed.plugin import TypedPlugin
 from txraft.typed.versions.advice import copy_command
 from txraft.typed.versions.migration import Migration, lineage_of, title_of, version_of
 from txraft.user_code.dependencies import OTHERS, Dependencies, gather, hash_of, is_secret
-from txraft.user_code.fingerprint import (
-    Code,
-    Module,
-    parse,
-    read_module,
-    with_imports,
-    with_packages,
-)
+from txraft.user_code.fingerprint import Code, read_module
 from txraft.user_code.import_trace import MISSING, FileManifest
 from txraft.user_code.launching import child_command
 from txraft.user_code.libraries import directory_of, locate
+from txraft.user_code.modules import Module, with_imports, with_packages
 from txraft.user_code.originals import ATTRIBUTE, HEAD, Content, File
 from txraft.user_code.overlay import mode_of
+from txraft.user_code.syntax import parse
 from txraft.util.development import COPIES_DIR
 from txraft.util.working_directory import StartDirectory
 

@@ -18,18 +18,9 @@ from typing import Any
 import attrs
 
 from txraft.typed.versions.migration import Migration, version_of
-from txraft.user_code.fingerprint import (
-    OPTIONAL,
-    SUBMODULE,
-    Module,
-    bound_by,
-    is_optional_block,
-    names_in,
-    parse,
-    prune,
-    with_packages,
-)
 from txraft.user_code.libraries import locate
+from txraft.user_code.modules import Module, with_packages
+from txraft.user_code.syntax import OPTIONAL, SUBMODULE, bound_by, is_optional_block, names_in, parse, prune
 
 _Edit = Callable[[Any, str], str]
 """A function that receives a syntax node and its source text, and returns the replacement text."""

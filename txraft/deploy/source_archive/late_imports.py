@@ -24,8 +24,8 @@ from typing import Any
 from twisted.application.service import Service
 
 from txraft.user_code.dependencies import Source
-from txraft.user_code.fingerprint import Module
 from txraft.user_code.libraries import directory_of
+from txraft.user_code.modules import Module
 from txraft.util import development
 
 

@@ -20,9 +20,9 @@ from types import ModuleType
 from typing import Any, NoReturn
 
 from txraft.deploy.source_archive.old_files import OldFiles
-from txraft.user_code.fingerprint import Module, is_users
 from txraft.user_code.layout import find_with_later_finders, is_imported_by
 from txraft.user_code.libraries import directory_of, namespace
+from txraft.user_code.modules import Module, is_users
 from txraft.user_code.ownership import PYTHON_DIRECTORY
 
 _NOT_FOUND = ModuleNotFoundError.__name__

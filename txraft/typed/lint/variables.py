@@ -35,8 +35,9 @@ from txraft.source_check.source import ALLOWED
 from txraft.typed.lint.declarations import declaration_of
 from txraft.typed.model.parts import layout_of, types_in
 from txraft.typed.values.encoding import classes_in, is_exact_subclass
-from txraft.user_code.fingerprint import code_of, parse
+from txraft.user_code.fingerprint import code_of
 from txraft.user_code.loaded import globals_of
+from txraft.user_code.syntax import parse
 from txraft.util.fields import fields_of
 
 MAX_VALUES = 2000

@@ -25,7 +25,8 @@ from txraft.typed.values.encoding import classes_in
 from txraft.typed.values.generics import class_of
 from txraft.typed.values.meanings import Meaning, by_name
 from txraft.typed.values.records import ENUM, family_of
-from txraft.user_code.fingerprint import Module, tree_of
+from txraft.user_code.modules import Module
+from txraft.user_code.syntax import tree_of
 
 
 @functools.cache

@@ -28,8 +28,9 @@ from txraft.typed.model.stores import fingerprinted
 from txraft.typed.values.generics import class_of
 from txraft.typed.versions.assignments import DYNAMIC, LIMITS, SET_LIMITS, Assignments
 from txraft.typed.versions.migration import Migration
-from txraft.user_code.fingerprint import Code, prune, tree_of
+from txraft.user_code.fingerprint import Code
 from txraft.user_code.loaded import globals_of
+from txraft.user_code.syntax import prune, tree_of
 from txraft.util.real_time import dt, real_class
 
 _TIMES = dt.timedelta, dt.date, dt.time, dt.datetime

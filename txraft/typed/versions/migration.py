@@ -29,7 +29,8 @@ from txraft.typed.values.types import contrast, describe, reads
 from txraft.typed.versions.advice import Misfit, Need, UnfitClass, refusal
 from txraft.typed.versions.schemas import Obstacles, Schema, misfits, schema_of
 from txraft.typed.versions.scripts import revived
-from txraft.user_code.fingerprint import OPTIONAL, code_of, parse
+from txraft.user_code.fingerprint import code_of
+from txraft.user_code.syntax import OPTIONAL, parse
 
 F = TypeVar("F", bound=Callable[..., None])
 
