@@ -567,3 +567,34 @@ def test_a_class_that_cannot_be_served_is_refused(machine: type[Machine], why: s
     with pytest.raises(TypeError) as refusal:
         TypedStateMachine(machine)
     assert str(refusal.value).startswith(why)
+
+
+@dataclasses.dataclass(frozen=True)
+class Cell:
+    row: int
+
+
+class Sheet(Machine):
+    @command
+    def fill(self, cells: dict[Cell, Any]) -> None: ...
+
+    @query
+    def look(self, cells: dict[Cell, Any]) -> None: ...
+
+
+def deep_call(method: Callable[..., Any], depth: int) -> bytes:
+    """A call whose nesting follows a dict key that can't be decoded without its type."""
+    return encode_call(method, ({Cell(1): 0, Cell(2): 0},), {})[:-1] + b"\x91" * depth + b"\x00"
+
+
+@pytest.mark.parametrize("depth", [99, 900, 50_000])
+def test_a_deep_call_with_a_record_as_a_key_is_refused(depth: int) -> None:
+    replica = founded(Sheet)
+    for outcome in (*replica.apply(2, [deep_call(Sheet.fill, depth)], 0), replica.query(deep_call(Sheet.look, depth))):
+        with pytest.raises(ValueError, match="nested in more than 100 levels"):
+            decode_outcome(Sheet.fill, outcome)
+
+
+def test_a_deep_call_that_the_previous_release_accepted_replays_alike() -> None:
+    [outcome] = founded(Sheet, Level.V0_14).apply(2, [deep_call(Sheet.fill, 150)], 0)
+    assert decode_outcome(Sheet.fill, outcome) is None
