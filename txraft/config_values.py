@@ -44,8 +44,10 @@ _NO = ("no", "n", "false", "off", "0")
 _QUOTED = re.compile(r"""(?:"([^"]*)"|'([^']*)'|“([^”]*)”|‘([^’]*)’)\s*(?:;.*)?""")
 _VARIABLE = re.compile(r"\$(?:(\w+)|\{(\w+)(?::-([^}]*))?\})")
 _TEMPLATE = re.compile(r"\{\{|\{%|<%|\$[({]|`|%\(\w+\)s|%[A-Z_]{2,}%|@[A-Z_]{2,}@|<[\w -]+>|\{\w+\}")
-_SUSPICIOUS_IN_PATH = re.compile(r"""^["'“”‘’=>]|["'“”‘’,\\]$|[#;](?![^\s/]*/)|\s(//|/\*|--|\w+=)""")
-"""Matches text in an unquoted path that is probably a comment, another setting or a stray quote."""
+_SUSPICIOUS_IN_PATH = re.compile(
+    r"""^["'“”‘’«=>#|\[]|["'“”‘’,\\]$|[#;](?![^\s/]*/)|\s(//|/\*|--|<-|\w+:\s|\([^/]*\)$)|[\s,]\w+=|^\w+://"""
+)
+"""Matches text in an unquoted path that is probably a comment, another setting, a URL or a stray quote."""
 _NAME = re.compile(r"[A-Za-z0-9_.-]{1,64}")
 
 

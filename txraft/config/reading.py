@@ -594,9 +594,12 @@ def _has_started(core_map_file: str | None) -> bool:
 
 def _holds_data(path: str) -> bool:
     """Return True if `path` is a file, a non-empty directory, or the base name of existing log segments."""
+    # A path that the system can't encode raises ValueError.
     with suppress(OSError, ValueError):
-        return bool(os.listdir(path))
-    return os.path.isfile(path) or ("\0" not in path and bool(glob.glob(f"{glob.escape(path)}.{'[0-9]' * 16}")))
+        if os.path.isdir(path):
+            return bool(os.listdir(path))
+        return os.path.isfile(path) or bool(glob.glob(f"{glob.escape(path)}.{'[0-9]' * 16}"))
+    return False
 
 
 def _host(server_id: str) -> str:
