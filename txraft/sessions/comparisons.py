@@ -441,7 +441,7 @@ def decode(data: bytes) -> Entry | None:
     """
     try:
         entry: Entry = _entries.decode(data)
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except (ValueError, RecursionError):
         return None
     return entry
 
@@ -525,14 +525,10 @@ class ComparisonTable:
         """
         start = at + len(LETTER) + _LENGTH_BYTES
         stop = start + int.from_bytes(chunk[at + len(LETTER) : start])
-        try:
-            if chunk.startswith(CODE_LETTER, at):
-                self._set_code(_codes.decode(chunk[start:stop]))
-            else:
-                self.is_stale, self._findings = _records.decode(chunk[start:stop])
-        except msgspec.DecodeError as error:
-            # Before msgspec 0.21, `DecodeError` isn't a `ValueError`.
-            raise ValueError(str(error)) from None
+        if chunk.startswith(CODE_LETTER, at):
+            self._set_code(_codes.decode(chunk[start:stop]))
+        else:
+            self.is_stale, self._findings = _records.decode(chunk[start:stop])
         return stop
 
     def become(self, other: ComparisonTable) -> None:

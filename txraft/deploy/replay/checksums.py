@@ -63,7 +63,7 @@ def decode(data: bytes) -> Checkpoints | None:
     """Decode a stored or received record of checksums. Return None if it is corrupted or has a newer format."""
     try:
         return _decoder.decode(data)
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except (ValueError, RecursionError):
         return None
 
 

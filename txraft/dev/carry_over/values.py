@@ -263,7 +263,7 @@ class Conversion:
         return values
 
     def _is_default(self, title: str, item: object) -> bool:
-        with contextlib.suppress(TypeError, ValueError, OverflowError, KeyError, msgspec.DecodeError):
+        with contextlib.suppress(TypeError, ValueError, OverflowError, KeyError):
             plain = item.value if isinstance(item, StoredMember) else item
             return bool(self._constants[title] == msgspec.msgpack.decode(msgspec.msgpack.encode(plain)))
         return False

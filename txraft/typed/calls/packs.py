@@ -71,5 +71,5 @@ def outcomes_in(answer: bytes) -> list[bytes]:
 def _items(data: bytes) -> list[bytes]:
     try:
         return _decode(data)
-    except (ValueError, msgspec.DecodeError):
+    except ValueError:
         return []
