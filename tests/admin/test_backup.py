@@ -124,8 +124,8 @@ def test_json_output_describes_the_backup():
 def test_a_terminal_shows_a_progress_bar_that_is_erased_at_the_end():
     err = Terminal()
     saved(OneServer(), disk(), err=err)
-    assert "MiB/s" in err.getvalue()
-    assert err.getvalue().endswith("\r\x1b[K")
+    *_, bar, blanks, rest = err.getvalue().split("\r")
+    assert ("%|" in bar, "B/s" in bar, blanks, rest) == (True, True, " " * len(bar), "")
 
 
 def test_an_existing_file_is_replaced_only_with_force():

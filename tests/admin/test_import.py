@@ -8,6 +8,7 @@ import hashlib
 import lzma
 import os
 import pathlib
+import re
 import shutil
 import sqlite3
 import sys
@@ -396,7 +397,7 @@ def test_the_manual_converts_the_uuids_of_django():
 def test_a_terminal_shows_the_progress(monkeypatch):
     monkeypatch.setattr(sys, "stderr", Terminal())
     assert run() == 0
-    assert "of 8 rows" in sys.stderr.getvalue()
+    assert re.search(r"\d/8 \[.* rows/s\]", sys.stderr.getvalue())
 
 
 def save_base(log, machine, sessions=()):

@@ -111,7 +111,7 @@ def test_status_imports_nothing_that_only_servers_or_other_commands_need(tmp_pat
     done = run([sys.executable, "-c", program, "status", "--server", f"127.0.0.1:{free_ports(1)[0]}"], tmp_path)
     assert "Cannot connect" in done.stderr
     ours = "testing node storage kv typed server monitoring formats.codec formats.framing admin.http.api admin.manhole"
-    needless = (*(f"txraft.{name}" for name in ours.split()), "lupa", "prometheus_client", "shtab", "msgspec")
+    needless = (*(f"txraft.{name}" for name in ours.split()), "lupa", "prometheus_client", "shtab", "msgspec", "tqdm")
     assert [module for module in done.stdout.split() if module.startswith(needless)] == []
 
 

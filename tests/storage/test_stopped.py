@@ -19,7 +19,6 @@ from tests.support.storage_steps import SnapshotServer, big
 from txraft.admin.cli import log_reader
 from txraft.admin.cli.log_reader import Reader
 from txraft.admin.cli.raftctl import main
-from txraft.admin.cli.screen import ProgressBar
 from txraft.core.log import EntryKind
 from txraft.core.membership import Membership
 from txraft.core.messages import HardState
@@ -465,26 +464,6 @@ def test_log_reader_reads_its_commands_from_standard_input(data_dir, capsys, mon
         monkeypatch.setattr("sys.stdin", io.StringIO("show\nquit\n"))
         assert log_reader.main([*where, "--core-map-file=core_map"]) == 0
         assert len(capsys.readouterr().out.splitlines()) == 10
-
-
-class Terminal(io.StringIO):
-    def isatty(self):
-        return True
-
-
-def test_a_bar_is_drawn_on_a_terminal_and_nowhere_else():
-    now = [0.0]
-    for stream, drawn in (
-        (io.StringIO(), ""),
-        (Terminal(), "\r[###############               ]  50% of 8.0 MiB, 4 MiB/s "),
-    ):
-        now[0] = 0.0
-        bar = ProgressBar(stream, 8 << 20, lambda: now[0])
-        now[0] = 1.0
-        bar.add(4 << 20)
-        assert stream.getvalue() == drawn
-        bar.clear()
-        assert stream.getvalue() == (drawn and drawn + "\r\x1b[K")
 
 
 def mark_as_timed(server, *indexes):

@@ -107,7 +107,7 @@ def test_large_state_is_consistent_and_has_a_bar_and_never_comes_out_in_part(tmp
     [child] = psutil.Process(server.process.pid).children()[-1:]
     child.suspend()
     assert run(command(server, "call", "fill", "1"), tmp_path).returncode == 0
-    assert b"% of 600,000 items" in os.read(controller, 1000)
+    assert b"/600000 [" in os.read(controller, 1000)
     child.resume()
     assert len(json.loads(show.communicate(timeout=DEADLINE_S)[0])["guests"]) == 600_000
 

@@ -27,7 +27,7 @@ from txraft.admin.cli.mistakes import WrongUsage, checking_usage
 from txraft.admin.cli.owners import files_of_server
 from txraft.admin.cli.purge import purge
 from txraft.admin.cli.recovery_target import RecoveryTarget, target_argument
-from txraft.admin.cli.screen import ProgressBar, Screen
+from txraft.admin.cli.screen import ProgressLine, Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.problems import NotSaved
 from txraft.config.embedded import as_overrides
@@ -262,7 +262,6 @@ class BackupFile:
         self._is_forced = is_forced
         self._files = files
         self._syncs = Syncs(files, enabled=True)
-        self._bar: ProgressBar | None = None
         self._check_path()
         unlink_if_there(files, self._syncs, self._temporary_path)
         self._handle: Any = files.create(self._temporary_path)
@@ -281,13 +280,11 @@ class BackupFile:
 
     def begin(self, size: int) -> None:
         self.received, self.size = 0, size
-        self._bar = self._screen.bar(size)
 
     def write(self, data: bytes) -> None:
         self._files.pwrite(self._handle, self.received, data)
         self.received += len(data)
-        if self._bar is not None:
-            self._bar.add(len(data))
+        self._screen.progress.show_bar(self.received, self.size or 0)
 
     def commit(self) -> Snapshot:
         """
@@ -307,8 +304,7 @@ class BackupFile:
     def close(self) -> None:
         """Close the temporary file, and remove it unless `commit` has renamed it."""
         handle, self._handle = self._handle, None
-        if self._bar is not None:
-            self._bar.clear()
+        self._screen.progress.end()
         if handle is not None:
             self._closing.close()
             unlink_if_there(self._files, self._syncs, self._temporary_path)
@@ -379,7 +375,7 @@ def restore_backup(
     paths = Paths(config.data_dir, config.log_file, config.core_map_file, config.snapshot_dir)
     restoration = Restoration(files, paths, config.log_segment_bytes)
     restoration.refuse_existing()
-    with _opened(path) as reader, _progress(reader.size) as show:
+    with _opened(path) as reader, _progress() as show:
         saved = reader.verify(show).meta
     if is_other_machine(saved.machine, machine) and not is_named and _is_typed(path):
         machine, blank_machine = "", None
@@ -397,7 +393,7 @@ def restore_backup(
         _check_state(path, blank_machine)
     except ValueError as error:
         raise StorageError(f"{path}: no server could start from this backup: {error}") from error
-    with _opened(path) as reader, _progress(reader.size) as show:
+    with _opened(path) as reader, _progress() as show:
         restoration.make(reader, server, show)
     return (
         f"Done: {config.data_dir} has the state at entry {saved.last_index} of cluster {saved.cluster_id}. "
@@ -454,11 +450,13 @@ def _opened(path: str) -> contextlib.closing[SnapshotFileReader]:
 
 
 @contextlib.contextmanager
-def _progress(size: int) -> Iterator[Callable[[int, int], None]]:
-    """Show a progress bar for `size` bytes, and yield a callback that accepts the cumulative number of bytes read."""
-    bar = ProgressBar(sys.stderr, size)
-    yield lambda done, _: bar.add(done - bar.done)
-    bar.clear()
+def _progress() -> Iterator[Callable[[int, int], None]]:
+    """Yield a callback that shows a progress bar. It accepts the number of bytes read so far, and the total."""
+    progress = ProgressLine(sys.stderr, sys.stderr.isatty())
+    try:
+        yield progress.show_bar
+    finally:
+        progress.end()
 
 
 def new_server(saved: SnapshotMeta, identity: Identity) -> NewServer:

@@ -14,7 +14,7 @@ from collections.abc import Callable, Iterator
 
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.output import is_broken_pipe
-from txraft.admin.cli.screen import ProgressBar, Screen
+from txraft.admin.cli.screen import Screen
 from txraft.admin.problems import NotSaved
 from txraft.seams import Snapshot
 from txraft.storage.files import sync
@@ -112,11 +112,9 @@ class BackupStream:
         self._name = name
         self._stream = stream
         self._decoder = Decoder()
-        self._bar: ProgressBar | None = None
 
     def begin(self, size: int) -> None:
         self.size = size
-        self._bar = self._screen.bar(size)
 
     def write(self, data: bytes) -> None:
         with as_damaged_snapshot("the download"):
@@ -128,8 +126,7 @@ class BackupStream:
             while rest:
                 rest = rest[os.write(self._stream.fileno(), rest) :]
         self.received += len(data)
-        if self._bar is not None:
-            self._bar.add(len(data))
+        self._screen.progress.show_bar(self.received, self.size or 0)
 
     def commit(self) -> Snapshot:
         """
@@ -146,8 +143,7 @@ class BackupStream:
         return Snapshot(self._decoder.meta, self.received, digest)
 
     def close(self) -> None:
-        if self._bar is not None:
-            self._bar.clear()
+        self._screen.progress.end()
 
     @contextlib.contextmanager
     def _writing(self) -> Iterator[None]:

@@ -95,20 +95,18 @@ def _is_confirmed(screen: Screen, question: str) -> bool:
 
 async def _cancel(client: AdminClient, screen: Screen, ids: dict[str, list[int]]) -> Answer:
     total = sum(map(len, ids.values()))
-    bar, skipped = screen.bar(total, "jobs"), []
+    done, skipped = 0, []
     try:
         for path, of_part in ids.items():
             for start in range(0, len(of_part), PAGE_JOBS):
                 page = of_part[start : start + PAGE_JOBS]
                 skipped += (await client.cancel_jobs({"part": path, "ids": page}))["skipped"]
-                bar.add(len(page))
+                done += len(page)
+                screen.progress.show_bar(done, total, "jobs")
     except TxraftError:
-        bar.clear()
-        screen.say(f"Cancelled {bar.done - len(skipped):,} of {_jobs(total)}. Repeat the command for the rest.")
+        screen.say(f"Cancelled {done - len(skipped):,} of {_jobs(total)}. Repeat the command for the rest.")
         screen.say("The last batch ended with this error:")
         raise
-    finally:
-        bar.clear()
     return {"count": total - len(skipped), "skipped": skipped}
 
 

@@ -15,7 +15,7 @@ from typing import Any
 from txraft.admin import tables
 from txraft.admin.cli import connection
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage, writing_files
-from txraft.admin.cli.screen import ProgressBar
+from txraft.admin.cli.screen import ProgressLine
 from txraft.admin.cli.sql import without_a_server
 from txraft.config.plugins import find_state_machine, id_of
 from txraft.core.levels import Feature
@@ -140,11 +140,11 @@ def _copy_rows(path: str, replica: Any, scratch: str) -> list[str]:
     with source_file.opened(path, scratch) as source:
         try:
             copying = importing.Import(source, replica.transactions.store)
-            bar = ProgressBar(sys.stderr, copying.count(), unit="rows")
+            progress = ProgressLine(sys.stderr, sys.stderr.isatty())
             try:
-                counts = copying.run(bar.add)
+                counts = copying.run(progress.bar_counter(copying.count(), "rows"))
             finally:
-                bar.clear()
+                progress.end()
                 # Print the warnings even after an error, since rounding may be what violated a UNIQUE constraint.
                 for warning in copying.warnings:
                     print(tables.printable(f"Warning: {warning} See docs/import.md#warnings."), file=sys.stderr)

@@ -14,7 +14,7 @@ from collections.abc import Callable
 from txraft.admin.cli import connection, offline
 from txraft.admin.cli.mistakes import WrongUsage
 from txraft.admin.cli.recovery_target import EXAMPLES, show_local, target_argument
-from txraft.admin.cli.screen import ProgressBar, Screen
+from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer
 from txraft.storage.stopped import is_in_use
@@ -184,13 +184,9 @@ class Search:
 
         `on_gap` is called with a message for each range of entries that is no longer available on any server.
         """
-        bar: ProgressBar | None = None
+        bar_start = 0
         while True:
-            try:
-                page = await self._client.search_log(request, pause_s)
-            finally:
-                if bar is not None:
-                    bar.clear()
+            page = await self._client.search_log(request, pause_s)
             if self._has_leader and not page["has_leader"]:
                 self._screen.say(f"{self._client.last_asked} knows no leader, so it may lack the newest entries.")
             self._has_leader, first = page["has_leader"], page["next_index"]
@@ -202,9 +198,11 @@ class Search:
             # After a failover, the server that we now ask may not have committed the last entries yet.
             is_behind = page["commit_index"] < first <= request["last"] < _END and page["has_leader"]
             if page["is_done"] and not is_behind:
+                self._screen.progress.end()
                 return int(first)
-            bar = bar or self._screen.bar(min(request["last"], page["commit_index"]) + 1 - first, "entries")
-            bar.add(first - request["first"] if bar.done else 1)
+            bar_start = bar_start or first
+            total = min(request["last"], page["commit_index"]) + 1 - bar_start
+            self._screen.progress.show_bar(first - bar_start, total, "entries")
             request, pause_s = request | {"first": first}, FOLLOW_S * is_behind
 
     def _print(self, line: Answer) -> None:

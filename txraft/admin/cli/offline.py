@@ -11,7 +11,7 @@ from collections.abc import Callable, Iterator
 from contextlib import closing, suppress
 
 from txraft.admin.cli.mistakes import WrongUsage, checking_usage
-from txraft.admin.cli.screen import ProgressBar
+from txraft.admin.cli.screen import ProgressLine
 from txraft.admin.operations.entries import call_in, without_secrets
 from txraft.admin.tables import printable
 from txraft.config.keys import KEYS
@@ -217,10 +217,10 @@ def verify(options: argparse.Namespace) -> int:
 
 
 def _verify(server: StoppedServer) -> int:
-    bar = ProgressBar(sys.stderr, server.size())
+    progress = ProgressLine(sys.stderr, sys.stderr.isatty())
     status = 0
-    for finding in server.verify(bar.add):
-        bar.clear()
+    for finding in server.verify(progress.bar_counter(server.size())):
+        progress.end()
         if finding.problem:
             status = 1
             print(f"BAD  {finding.problem}")

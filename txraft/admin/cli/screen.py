@@ -3,79 +3,38 @@
 from __future__ import annotations
 
 import json
+import threading
 import time
 from collections.abc import Callable, Sequence
-from typing import TextIO
+from typing import TYPE_CHECKING, Any, TextIO
 
 from txraft.admin import tables
 from txraft.admin.client.asking import Answer, problem_in
 from txraft.errors import TxraftError
+
+if TYPE_CHECKING:
+    from tqdm import tqdm
 
 PROGRESS_LINE_EVERY_S = 5.0
 """Seconds between two progress lines if stderr isn't a terminal."""
 
 PIECE_CHARACTERS = 1 << 16
 
-BAR_WIDTH = 30
-BAR_EVERY_S = 0.1
-
-
-class ProgressBar:
-    """
-    A progress bar. Prints nothing if `stream` isn't a terminal.
-
-    :param total: the total amount of work, in bytes or in `unit`.
-    :param unit: what is counted, if not bytes.
-    """
-
-    def __init__(
-        self, stream: TextIO, total: int, seconds: Callable[[], float] = time.monotonic, unit: str = ""
-    ) -> None:
-        self._unit = unit
-        self._stream = stream
-        self._total = total
-        self.done = 0
-        self._seconds = seconds
-        self._started = seconds()
-        self._drawn: float | None = None
-
-    def add(self, size: int) -> None:
-        """Advance the bar by `size` bytes, or other units."""
-        self.done += size
-        now = self._seconds()
-        if self._stream.isatty() and (self._drawn is None or now - self._drawn >= BAR_EVERY_S):
-            self._drawn = now
-            self._draw(now)
-
-    def _draw(self, now: float) -> None:
-        part = min(1.0, self.done / self._total) if self._total else 1.0
-        rate = self.done / max(now - self._started, 0.001) / (1 << 20)
-        bar = f"{'#' * round(part * BAR_WIDTH):<{BAR_WIDTH}}"
-        whole = (
-            f"{self._total:,} {self._unit}" if self._unit else f"{self._total / (1 << 20):.1f} MiB, {rate:.0f} MiB/s"
-        )
-        self._stream.write(f"\r[{bar}] {part:4.0%} of {whole} ")
-        self._stream.flush()
-
-    def clear(self) -> None:
-        """Erase the bar. Call this before you print anything else."""
-        if self._drawn is not None:
-            self._stream.write("\r\x1b[K")
-            self._stream.flush()
-            self._drawn = None
-
 
 class ProgressLine:
     """
     Shows the progress of a pending change: as one redrawn line on a terminal, or else as a new line every few seconds.
+
+    The line may also show a progress bar, but only on a terminal.
     """
 
-    def __init__(self, stream: TextIO, is_terminal: bool, seconds: Callable[[], float]) -> None:
+    def __init__(self, stream: TextIO, is_terminal: bool, seconds: Callable[[], float] = time.monotonic) -> None:
         self._stream = stream
         self._is_terminal = is_terminal
         self._seconds = seconds
         self._shown = ""
         self._next = 0.0
+        self._bar: tqdm[Any] | None = None
 
     def show(self, progress: Answer) -> None:
         """Show the progress reported by a `/v1/progress` response."""
@@ -93,11 +52,53 @@ class ProgressLine:
         self._stream.flush()
         self._shown = text
 
+    def show_bar(self, done: int, total: int, unit: str = "") -> None:
+        """Draw or update the progress bar. It counts bytes, or `unit`, and keeps its first `total` until `end`."""
+        if not self._is_terminal:
+            return
+        if self._bar is None:
+            self.end()
+            self._bar = _new_bar(self._stream, done, total, unit)
+        self._bar.update(done - self._bar.n)
+
+    def bar_counter(self, total: int, unit: str = "") -> Callable[[int], None]:
+        """Return a callback that advances the progress bar by the amount that it is called with."""
+        done = 0
+
+        def add(amount: int) -> None:
+            nonlocal done
+            done += amount
+            self.show_bar(done, total, unit)
+
+        return add
+
     def end(self) -> None:
-        """Finish the line, so that other text can follow."""
+        """Finish the line, or erase the progress bar, so that other text can follow."""
+        if self._bar is not None:
+            self._bar.close()
+            self._bar = None
         if self._is_terminal and self._shown:
             self._stream.write("\n")
         self._shown = ""
+
+
+def _new_bar(stream: TextIO, done: int, total: int, unit: str) -> tqdm[Any]:
+    from tqdm import tqdm
+
+    # By default, tqdm starts a thread, which is unsafe in a process that forks, and creates a multiprocessing lock.
+    tqdm.monitor_interval = 0
+    tqdm.set_lock(threading.RLock())
+    return tqdm(
+        file=stream,
+        initial=done,
+        total=total,
+        unit=f" {unit}" if unit else "B",
+        unit_scale=not unit,
+        unit_divisor=1024,
+        nrows=2,  # otherwise, the bar is hidden on a terminal that reports a height of 0, as a serial console does
+        miniters=1,
+        leave=False,
+    )
 
 
 class Screen:
@@ -115,7 +116,6 @@ class Screen:
         self._out = out
         self._err = err
         self._is_json = is_json
-        self._seconds = seconds
 
     def answer(self, answer: Answer, lines: Sequence[str]) -> None:
         """Print `answer` as JSON if the user asked for JSON, else print `lines`."""
@@ -137,10 +137,6 @@ class Screen:
         for start in range(0, len(text), PIECE_CHARACTERS):
             self._out.write(printable(text[start : start + PIECE_CHARACTERS], "\n", is_ascii))
         print(file=self._out, flush=True)
-
-    def bar(self, total: int, unit: str = "") -> ProgressBar:
-        """Return a progress bar for `total` bytes, or for another `unit`."""
-        return ProgressBar(self._err, total, self._seconds, unit)
 
     def say(self, sentence: str) -> None:
         """Print a note or an error on stderr."""
