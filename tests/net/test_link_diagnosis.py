@@ -39,7 +39,8 @@ def test_an_unreachable_peer_has_a_cause():
 def test_a_peer_of_another_cluster_is_refused():
     network = Network()
     Server(network, "s2", "s1 s2", cluster_id="other")
-    assert first_change(network, Server(network, "s1", "s1 s2")) == LinkDiagnosis(LinkState.REFUSED)
+    found = first_change(network, Server(network, "s1", "s1 s2"))
+    assert found.state is LinkState.REFUSED and "cluster" in found.refusal
 
 
 def test_a_peer_before_the_previous_release_needs_an_upgrade():
@@ -59,8 +60,9 @@ def test_a_server_that_a_later_release_refuses_needs_an_upgrade():
     one = Server(network, "s1", "s1 s2")
     one.transport._registry.hello_to = lambda receiver_id, role=0: hello_frame("s1", receiver_id, level=OLDEST_PEER - 1)
     network.run()
-    assert diagnose_link(one.transport, "s2") == LinkDiagnosis(LinkState.REFUSED, needs_upgrade=True)
-    assert "upgrade txraft on 's1'" in one.transport.link_status("s2")
+    found = diagnose_link(one.transport, "s2")
+    assert found == LinkDiagnosis(LinkState.REFUSED, needs_upgrade=True, refusal=found.refusal)
+    assert "upgrade txraft on 's1'" in found.refusal and found.refusal in one.transport.link_status("s2")
 
 
 def test_a_peer_without_a_handshake_is_silent():

@@ -9,6 +9,7 @@ from tests.support.changes import decided, outcome
 from txraft.core.change import Change
 from txraft.errors import ChangeFailed, ChangeRefused, HandOverFailed, NotLeader, OutcomeUnknown, Stopped
 from txraft.interfaces import CONNECTING
+from txraft.node.members.membership import IF_MOVED
 from txraft.testing.world.cluster import Cluster
 from txraft.testing.world.network import SimulatedTransport
 
@@ -189,7 +190,7 @@ def test_the_error_for_an_unreachable_new_server_says_why_there_is_no_link():
     cluster.network.cut("s1", "s2")
     failed = decided(cluster, leader, Change(voters=("s2",)))
     assert str(failed).startswith("s2 could not catch up: it received nothing for 10 election timeouts, and has 0 of")
-    assert str(failed).endswith("(cut)")
+    assert str(failed).endswith(f"(cut){IF_MOVED}")
 
 
 def test_the_error_for_another_programs_port_asks_for_the_rpc_port(monkeypatch):
@@ -200,6 +201,15 @@ def test_the_error_for_another_programs_port_asks_for_the_rpc_port(monkeypatch):
     leader = cluster.elect()
     cluster.network.cut("s1", "s2")
     assert str(decided(cluster, leader, Change(voters=("s2",)))).endswith("; is this its rpc_port?)")
+
+
+def test_a_single_server_that_gets_no_responses_over_a_working_link_asks_whether_it_has_moved(monkeypatch):
+    monkeypatch.setattr(SimulatedTransport, "link_status", lambda *_: "connected")
+    cluster = Cluster(seed=6, size=1, passive=1)
+    cluster.start()
+    leader = cluster.elect()
+    cluster.network.cut("s1", "s2")
+    assert "`raftctl move s1 NEW_ADDRESS`" in str(decided(cluster, leader, Change(voters=("s2",))))
 
 
 @pytest.mark.parametrize(

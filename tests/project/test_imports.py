@@ -51,8 +51,8 @@ RULES = {
     "client": "errors net.addresses net.client_tls net.lookups net.tcp net.tls typed.calls "
     "typed.model.machine typed.model.numbering typed.model.parts typed.values.generics util.durations util.exports "
     "util.green util.real_time util.signals",
-    "typed": "core.levels errors source_check util.fields user_code interfaces machine_extras util.development "
-    "util.duplicates "
+    "typed": "core.levels errors formats.sentences source_check util.fields user_code interfaces machine_extras "
+    "util.development util.duplicates "
     "util.decorators util.durations util.real_time util.replay util.signals util.tracebacks",
     "typed.backups": "config_values core.machine_id errors interfaces storage.backup_file typed",
     "typed.plugin": "errors frontend interfaces machine_extras typed user_code.fingerprint",
@@ -61,8 +61,8 @@ RULES = {
     "typed.calls.wire": "errors formats.framing",
     "api": "errors frontend net.http_heads net.origins sessions.idempotency typed util.presence",
     "parts": "Machine before_sending command helper on_leader query client.Remote errors util.exports",
-    "parts.database": "Machine errors typed.calls.withheld typed.versions.scripts util.breakpoints util.space "
-    "util.system",
+    "parts.database": "Machine errors formats.sentences typed.calls.withheld typed.versions.scripts util.breakpoints "
+    "util.space util.system",
     "parts.database.exporting": "errors parts.database storage.backup_file storage.files typed",
     "parts.database.operators": "errors parts.database typed",
     "parts.database.sums": "errors machine_extras parts.database",
@@ -117,12 +117,13 @@ RULES = {
     "interfaces net.client_tls "
     "reason_codes server storage.stopped typed user_code util",
     "dev.ports": "config config_values dev.cluster errors interfaces",
-    "dev.carry_over": "core deploy.source_archive dev.channel errors parts server.history sessions storage typed util",
+    "dev.carry_over": "core deploy.source_archive dev.channel errors formats.sentences parts server.history "
+    "sessions storage typed util",
     "testing.memory": "source_check.check client core.levels errors node.settings parts sessions.results typed "
     "machine_extras",
     "testing": "source_check config.plugins config_values core deploy errors formats interfaces machine_extras net "
     "node "
-    "seams storage typed user_code.launching util.exports util.working_directory",
+    "seams storage typed user_code.launching util.exports util.tracebacks util.working_directory",
 }
 MAY_IMPORT = {
     f"txraft.{part}".rstrip("."): [f"txraft.{name}" for name in [part, *allowed.split()]]

@@ -11,12 +11,13 @@ import attrs
 from txraft import reason_codes
 from txraft.core.leader import Leader
 from txraft.core.membership import Membership
+from txraft.formats.sentences import LINKED
 from txraft.monitoring import reports
 from txraft.monitoring.reports import Absence, ServerReport
 from txraft.monitoring.verdict import HEALTHY, Verdict, is_explained_by, judge, leader_in, rough, voters_down
 from txraft.node import MemberStatus, NodeStatus, RaftNode
 from txraft.node.diagnosis.machine_status import MachineStatus
-from txraft.node.diagnosis.status import LINKED, VOTING
+from txraft.node.diagnosis.status import VOTING
 from txraft.node.diagnosis.why import silent_voters
 from txraft.node.lag import Lag, Target
 from txraft.node.notices import FRESH_S, NoticeKind

@@ -2,7 +2,7 @@
 
 from __future__ import annotations
 
-from txraft.seams import CONNECTING, ITransport, LinkDiagnosis, LinkState
+from txraft.seams import CONNECTING, REFUSED, ITransport, LinkDiagnosis, LinkState
 
 
 def diagnose_link(transport: ITransport, server_id: str) -> LinkDiagnosis:
@@ -19,6 +19,8 @@ def read_link_status(text: str) -> LinkDiagnosis:
         return LinkDiagnosis(LinkState.CONNECTED)
     if text == CONNECTING:
         return LinkDiagnosis(LinkState.CONNECTING)
+    if text.startswith(REFUSED):
+        return LinkDiagnosis(LinkState.REFUSED, refusal=text.removeprefix(REFUSED))
     if text.startswith(("no answer", "no handshake")):
         return LinkDiagnosis(LinkState.SILENT)
     if text.startswith(("Connection was", "Connection to the other side was")):

@@ -18,6 +18,7 @@ from txraft.admin.cli.screen import Screen
 from txraft.admin.client.admin_client import AdminClient
 from txraft.admin.client.asking import Answer
 from txraft.errors import TxraftError
+from txraft.formats.sentences import LINKED
 from txraft.net.addresses import format_address, parse_address
 
 _SERVER_HELP = "host[:rpc_port], the address for other servers (default port: the leader's)"
@@ -217,7 +218,7 @@ def _obstacle(member: Answer | None, target_id: str) -> str | None:
         return f"{target_id} is not a voter; its role is {member['role']}"
     if member["lag"] is None:
         return "the leader does not answer"
-    if member["link"] not in ("connected", "this server"):
+    if member["link"] not in LINKED:
         return f"the leader cannot reach {target_id}: {member['link']}"
     if member["is_silent"]:
         return f"{target_id} has not answered the leader for {member['silent_s']:.1f} s"

@@ -29,6 +29,7 @@ from txraft.admin.client.roll_call import RollCall
 from txraft.admin.http import RELAYED
 from txraft.admin.problems import BadAnswer, CallUnknown, Interrupted, NoAnswer, NotSent, Silence, Unreachable
 from txraft.errors import TxraftError
+from txraft.formats.sentences import OWN_LINK
 
 PAUSE_S = 0.25
 """The delay before retrying the same server. An election takes about this long."""
@@ -413,7 +414,7 @@ class AdminPorts:
 
     async def needs_relay(self, member: Answer, asked: str) -> bool:
         """Return whether `member`, as listed by the admin port `asked`, is the leader and can't be reached directly."""
-        is_other_leader = member["is_leader"] and member.get("link") != "this server"
+        is_other_leader = member["is_leader"] and member.get("link") != OWN_LINK
         return is_other_leader and not await self._reaches_member(
             member["server_id"], member["admin_address"], asked, self._probe_s(asked)
         )
@@ -460,7 +461,7 @@ class AdminPorts:
         :param timeout_s: the timeout for the member's own address. 0 means the client's timeout.
         """
         named = Recipient(asked, self._asker._cluster_ids.get(asked, ""), member["server_id"])
-        if member["link"] == "this server":
+        if member["link"] == OWN_LINK:
             return named
 
         async def at_own_address() -> Recipient | None:

@@ -19,15 +19,13 @@ from txraft.admin.client.race import Race
 from txraft.admin.client.recipients import Recipient, Recipients
 from txraft.admin.problems import NotSent, Silence, Unreachable, has_timed_out
 from txraft.errors import TxraftError
+from txraft.formats.sentences import LINKED
 from txraft.net.addresses import format_address, is_ip_address, parse_address
 from txraft.net.lookups import Lookup, begin_lookup
 from txraft.net.tcp import has_system_resolver
 
 LOOK_S = 0.25
 """The interval between checks for additional servers to probe, since a host name's addresses may be resolved late."""
-
-LINKS_UP = ("connected", "this server")
-"""The values of a member's `link` field that mean that the reporting server can reach that member."""
 
 
 class RollCall:
@@ -135,4 +133,4 @@ class RollCall:
 
 
 def _has_leader(status: Answer) -> bool:
-    return any(each.get("is_leader") and each.get("link") in LINKS_UP for each in status.get("members", ()))
+    return any(each.get("is_leader") and each.get("link") in LINKED for each in status.get("members", ()))

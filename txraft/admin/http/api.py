@@ -44,6 +44,7 @@ from txraft.admin.operations.operations import Operations, as_answer
 from txraft.admin.operations.relay import RelayedRequest
 from txraft.admin.problems import KINDS_BY_CODE, CallUnknown, Forbidden, NotFound, WrongServer
 from txraft.errors import Refusal, Stopped
+from txraft.formats.sentences import OWN_LINK
 from txraft.monitoring.health import ClusterHealth
 from txraft.node.reason import hide, private_in_failure
 from txraft.node.snapshots.keeper import HeldSnapshot
@@ -648,7 +649,7 @@ async def at_leader(operations: Operations, request: RelayedRequest) -> Any:
                     **{"learners" if values.get("learner") else route.name: values["servers"]}
                 )
         raise
-    links = {leader_id: "connected", operations.node.settings.server_id: "this server"}
+    links = {leader_id: "connected", operations.node.settings.server_id: OWN_LINK}
     for member in answer.get("members", ()):
         member["link"] = links.get(member["server_id"], member["link"])
     return answer

@@ -21,15 +21,15 @@ from txraft.core.leader import Leader
 from txraft.core.membership import Membership
 from txraft.core.raft import Raft
 from txraft.errors import ChangeFailed, ChangeRefused, NotLeader, OutcomeUnknown, Refusal, Stopped
+from txraft.formats.sentences import LINKED, OTHER_RECEIVER
 from txraft.monitoring.health import Health
 from txraft.monitoring.verdict import servers_out
-from txraft.net.handshake import OTHER_RECEIVER
 from txraft.net.probing import REACHABLE
 from txraft.node import MemberStatus, NodeStatus, RaftNode
-from txraft.node.diagnosis.status import LINKED
+from txraft.node.link_texts import read_link_status
 from txraft.node.members.dry_run import ChangePlan, Constitution, already_so, constitution
 from txraft.node.members.membership import IF_MOVED
-from txraft.seams import REFUSED, LinkState
+from txraft.seams import LinkState
 
 Probe = Callable[[str, str], Deferred[str]]
 """Takes a server id and an address, and fires with "reachable" if that server answers there, or with the reason."""
@@ -102,8 +102,8 @@ async def make(
     # operator.
     for server_id, address in plan.unproven.items():
         found = await probe(server_id, address)
-        if found.startswith(REFUSED):
-            advice = IF_MOVED if OTHER_RECEIVER in found else ""
+        if why := read_link_status(found).refusal:
+            advice = IF_MOVED if OTHER_RECEIVER in why else ""
             raise ChangeRefused(f"{server_id} can't be added: {found}{advice}")
     single = node.rollout.keys_of_one_host
     await (_move_and_change(node, moved, change) if moved and not plan.refusal else node.change_membership(change))
