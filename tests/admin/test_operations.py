@@ -9,16 +9,22 @@ from typing import Any
 from unittest.mock import Mock
 
 import pytest
-from twisted.internet.defer import Deferred, succeed
+from OpenSSL import SSL
+from twisted.internet.defer import Deferred, fail, succeed
+from twisted.python.failure import Failure
+from twisted.web.client import ResponseNeverReceived
 
 from txraft import errors
 from txraft.admin import problems
+from txraft.admin.client.asking import _translate_errors
 from txraft.admin.operations.operations import MAX_PAYLOAD_BYTES, Operations
 from txraft.admin.problems import KINDS, KINDS_BY_CODE, BadRequest, Kind, as_sentence, problem_of
 from txraft.core.change import Change
 from txraft.errors import ChangeFailed, ChangeRefused, ChangeUnderWay, NotLeader, SnapshotRefused, Stopped
+from txraft.formats.sentences import OTHER_RECEIVER
 from txraft.interfaces import REFUSED
 from txraft.node import RaftNode
+from txraft.node.members.membership import IF_MOVED
 from txraft.node.reason import Reason
 from txraft.testing.world.cluster import Cluster
 
@@ -393,14 +399,15 @@ def test_a_dry_run_of_a_move_probes_the_new_address():
     assert plan["notes"] == [f"{moved} cannot be reached, and would count as failed."]
 
 
-def test_a_server_that_refuses_the_handshake_is_not_added():
+@pytest.mark.parametrize(("why", "advice"), [("runs another state machine", ""), (OTHER_RECEIVER, IF_MOVED)])
+def test_a_server_that_refuses_the_handshake_is_not_added(why, advice):
     cluster = Cluster(seed=1, size=3, passive=1)
     cluster.start(*cluster.ids)
-    refusal = f"{REFUSED}'s4 runs another state machine'"
+    refusal = f"{REFUSED}'s4 {why}'"
     leader = Operations(cluster.elect(), lambda server_id, address: succeed(refusal), read_server_id=read_name)
     error = outcome(cluster, leader.change(add=["s4"]), seconds=0.1)
     assert isinstance(error, ChangeRefused)
-    assert refusal in str(error)
+    assert str(error).endswith(refusal + advice)
     assert "s4" not in {member["server_id"] for member in leader.members()}
 
 
@@ -481,5 +488,11 @@ def test_a_sentence_begins_with_a_capital_letter_unless_it_begins_with_a_name():
 
 
 def test_a_failed_tls_handshake_is_not_reported_as_a_wrong_port():
-    why = "the TLS handshake failed: its certificate has expired"
-    assert str(problems.BadAnswer("a:29998", why)) == f"a:29998 can't be reached with TLS: {why}"
+    def told(cause):
+        with pytest.raises(problems.BadAnswer) as raised:
+            _translate_errors("a:29998", fail(ResponseNeverReceived([Failure(cause)])), None).send(None)
+        return str(raised.value)
+
+    expired = SSL.Error([("SSL routines", "", "certificate expired")])
+    assert told(expired).startswith("a:29998 can't be reached with TLS: the TLS handshake failed: certificate expired")
+    assert told(ValueError("TLS")).startswith("a:29998 does not answer like an admin port")

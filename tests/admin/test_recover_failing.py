@@ -110,7 +110,7 @@ class Stopped(Server):
         store, recovered = self.open_offline()
         found = failing_entries(recovered, store.snapshots, machine, named, tell)
         store.close()
-        return found
+        return {index: fault.why for index, fault in found.items()}
 
     def recover(self):
         store, recovered = self.open_offline()
@@ -234,8 +234,10 @@ def test_each_call_that_is_dropped_with_a_pack_is_listed():
     entries = run(3, [Opening(7, 9, 9).encode(), pack.encode()], kind=EntryKind.SESSION)
     store, recovered = Stopped(log=(OLD, run(2, [TypedStateMachine(Typed).upgrade]), entries)).open_offline()
     assert failing.failing_entries(recovered, store.snapshots, lambda: TypedStateMachine(Typed)) == {
-        4: "MemoryError: full, in call 2 of the entry's pack; the command is a pack. All of its 3 calls are dropped:\n"
-        "    1. take(1)\n    2. take(10)\n    3. take(2)"
+        4: failing.Fault(
+            "MemoryError: full, in call 2 of the entry's pack; the command is a pack. All of its 3 calls are dropped:"
+            "\n    1. take(1)\n    2. take(10)\n    3. take(2)"
+        )
     }
 
 
@@ -331,6 +333,14 @@ def test_a_hanging_replay_ends_when_the_command_is_killed(config):
         is_gone(child) or os.kill(child, signal.SIGKILL)
 
 
+def test_the_command_warns_that_an_entry_with_a_timeout_may_be_only_slow(config, monkeypatch, capsys):
+    monkeypatch.setattr(failing, "PATIENCE_S", 0.5)
+    write_log(config, ["bad", "hang"])
+    monkeypatch.setattr("sys.stdin", io.StringIO("blue\n"))
+    assert main(["recover", "--config", str(config), "--skip-failing"]) == 0
+    assert "If entry 3 is only slow" in capsys.readouterr().out
+
+
 def test_the_command_shows_each_failing_entry_before_it_asks(config, monkeypatch, capsys):
     write_log(config, ["1", "bad", "2"])
     monkeypatch.setattr("sys.stdin", io.StringIO("blue\n"))
@@ -338,7 +348,7 @@ def test_the_command_shows_each_failing_entry_before_it_asks(config, monkeypatch
     shown = capsys.readouterr().out
     why = "The state machine fails there: ValueError: bad; the command is b'bad'"
     assert 0 < shown.index(f"entry 3 becomes a no-op. {why}") < shown.index("Type the cluster's name")
-    assert "Entries 1 to 4, except for 3, will be committed" in shown
+    assert "Entries 1 to 4, except for 3, will be committed" in shown and "only slow" not in shown
     recovered = real_store(config).open()
     assert [text for _, _, text in entries(recovered.runs)][1:4] == [b"1", b"", b"2"]
 

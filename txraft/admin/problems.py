@@ -23,6 +23,10 @@ class BadRequest(TxraftError):
     """The request is invalid, and any server would reject it. Nothing was done. The message says what is wrong."""
 
 
+class SlowStatement(BadRequest):
+    """An operator's SQL statement has taken longer than a query may, or was slow and couldn't be finished."""
+
+
 class BadArgument(BadRequest):
     """The arguments don't match the machine's method. `argument` is the name of the invalid one, or empty."""
 
@@ -146,10 +150,10 @@ def has_timed_out(error: TxraftError) -> bool:
 
 
 class BadAnswer(TxraftError):
-    """The response from `server` doesn't look like that of a txraft admin port."""
+    """The response from `server` doesn't look like that of a txraft admin port, or the TLS handshake has failed."""
 
-    def __init__(self, server: str, why: str) -> None:
-        problem = "can't be reached with TLS" if "TLS" in why else "does not answer like an admin port of txraft"
+    def __init__(self, server: str, why: str, is_of_tls: bool = False) -> None:
+        problem = "can't be reached with TLS" if is_of_tls else "does not answer like an admin port of txraft"
         super().__init__(f"{server} {problem}: {why}")
         self.server = server
 
@@ -351,6 +355,8 @@ def problem_of(error: BaseException) -> Problem:
         facts |= {"leader_id": error.leader_id, "leader_admin_address": error.admin_address or None}
     elif isinstance(error, Raised) and not error.may_have_changed:
         kind = attrs.evolve(kind, advice="Nothing was changed.")
+    elif isinstance(error, SlowStatement):
+        facts["is_slow"] = True
     elif isinstance(error, CallUnknown):
         kind = attrs.evolve(kind, advice=_MAY_HAVE_RUN)
     elif isinstance(error, NotSent):

@@ -16,7 +16,7 @@ import sys
 import time
 from collections.abc import Callable, Collection, Container, Iterator, Sequence
 from contextlib import suppress
-from typing import Any
+from typing import Any, NamedTuple
 
 from twisted.internet.defer import Deferred
 from twisted.python.failure import Failure
@@ -47,9 +47,6 @@ The timeout for an entry that the operator has named as hanging, and for later e
 If any entry is named, all other entries have no timeout.
 """
 
-TIMED_OUT_PREFIX = "it needs more than"
-"""The prefix of the failure reason for an entry that timed out. Such an entry may be slow rather than hanging."""
-
 _POLL_S = 0.1
 
 _MACHINE_FAILED, _CANNOT_TRY = 1, 2
@@ -60,6 +57,13 @@ class CannotRecover(TxraftError):
     """Recovery isn't possible here, or not with these members. The message says why. Nothing was changed."""
 
 
+class Fault(NamedTuple):
+    """Why the state machine fails at an entry. If `has_timed_out`, the entry may be slow rather than hanging."""
+
+    why: str
+    has_timed_out: bool = False
+
+
 def failing_entries(
     recovered: Recovered,
     snapshots: ISnapshotStore,
@@ -67,7 +71,7 @@ def failing_entries(
     named: Sequence[range] = (),
     tell: Callable[[str], object] = lambda sentence: None,
     checkpoints: Sequence[Checkpoints] = (),
-) -> dict[int, str]:
+) -> dict[int, Fault]:
     """
     Replay the log, and return the failure reason for each entry at which the state machine fails, keyed by index.
 
@@ -85,10 +89,10 @@ def failing_entries(
     """
     applied_index, proof = max(_proofs(recovered, checkpoints), default=(0, ""))
     _require_unapplied(recovered, named, applied_index, proof)
-    found: dict[int, str] = {}
+    found: dict[int, Fault] = {}
     timeout = _EntryTimeout(recovered.runs, named, applied_index, tell)
     while (failure := _first_failure(timeout, recovered, snapshots, build, found)) is not None:
-        index, why = failure
+        index, (why, has_timed_out) = failure
         if index in found or _entry_at(recovered.runs, index)[0] not in (EntryKind.COMMAND, EntryKind.SESSION):
             raise CannotRecover(
                 f"the state machine fails at entry {index} even without a command, so a timer must be failing: {why}. "
@@ -103,9 +107,9 @@ def failing_entries(
         if len(found) >= MAX_FAILING:
             raise CannotRecover(
                 f"the state machine fails at more than {MAX_FAILING} entries, first at {min(found)}: "
-                f"{found[min(found)]}. Correct the state machine, or go back to its previous version"
+                f"{found[min(found)].why}. Correct the state machine, or go back to its previous version"
             )
-        found[index] = f"{why}; the command is {_command_at(recovered.runs, index)}"
+        found[index] = Fault(f"{why}; the command is {_command_at(recovered.runs, index)}", has_timed_out)
     return found
 
 
@@ -175,7 +179,7 @@ class _EntryTimeout:
     def is_over(self, index: int, seconds: float) -> str:
         """Return a failure reason if the entry has timed out after running for `seconds`, or "" to keep waiting."""
         if not self._named and seconds >= PATIENCE_S and index > self._applied_index:
-            return f"{TIMED_OUT_PREFIX} {PATIENCE_S:g} s"
+            return f"it needs more than {PATIENCE_S:g} s"
         if seconds < NAMED_PATIENCE_S or index in self._told:
             return ""
         if index <= self._applied_index:
@@ -191,7 +195,7 @@ class _EntryTimeout:
         # A repeat of a hanging command counts as hanging too, since a client that gets no response resends it.
         if any(index in entries for entries in self._named) or self._hanging.get(command, index) < index:
             self._hanging.setdefault(command, index)
-            return f"{TIMED_OUT_PREFIX} {NAMED_PATIENCE_S:g} s"
+            return f"it needs more than {NAMED_PATIENCE_S:g} s"
         self._told.add(index)
         limit = "until it ends" if self._named else f"for {PATIENCE_S:g} s"
         self._tell(
@@ -201,7 +205,7 @@ class _EntryTimeout:
         return ""
 
 
-def _first_failure(timeout: _EntryTimeout, *replay: Any) -> tuple[int, str] | None:
+def _first_failure(timeout: _EntryTimeout, *replay: Any) -> tuple[int, Fault] | None:
     """Replay the log in a forked child. Return the index of the first entry that fails and the reason, or None."""
     context = multiprocessing.get_context("fork")
     current = context.Value("Q", 0, lock=False)
@@ -220,7 +224,7 @@ def _first_failure(timeout: _EntryTimeout, *replay: Any) -> tuple[int, str] | No
                 index, seconds = current.value, 0.0
             # Index 0 means that the snapshot is being restored, which has no timeout.
             elif index and child.is_alive() and (why := timeout.is_over(index, seconds)):
-                return index, why
+                return index, Fault(why, has_timed_out=True)
     finally:
         child.kill()
         child.join()
@@ -232,7 +236,7 @@ def _first_failure(timeout: _EntryTimeout, *replay: Any) -> tuple[int, str] | No
         why = f"the process ended with {_ending(child.exitcode or 0)}"
     if child.exitcode == _CANNOT_TRY or current.value == 0:
         raise CannotRecover(f"the log can't be applied to the state machine: {why}")
-    return current.value, why
+    return current.value, Fault(why)
 
 
 def _ending(exit_code: int) -> str:

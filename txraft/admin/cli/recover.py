@@ -26,7 +26,7 @@ from collections.abc import Iterator, Mapping, Sequence
 
 import attrs
 
-from txraft.admin.cli.failing import NAMED_PATIENCE_S, TIMED_OUT_PREFIX, CannotRecover, failing_entries, wait, without
+from txraft.admin.cli.failing import NAMED_PATIENCE_S, CannotRecover, Fault, failing_entries, wait, without
 from txraft.admin.cli.mistakes import checking_usage
 from txraft.admin.cli.owners import files_of_server
 from txraft.config.disk import make_store
@@ -175,8 +175,8 @@ def _plan_report(plan: RecoveryPlan, config: Config) -> Iterator[str]:
     yield f"Recovery turns it into a new cluster: {sentence(plan.membership)}."
     yield f"  new cluster id: {plan.membership.cluster_id}"
     yield f"  new entry {entry.first_index} of term {entry.term} with these members"
-    for index, why in plan.failures.items():
-        yield f"  entry {index} becomes a no-op. The state machine fails there: {why}"
+    for index, fault in plan.failures.items():
+        yield f"  entry {index} becomes a no-op. The state machine fails there: {fault.why}"
     yield ""
     yield "Risks:"
     for risk in _risks(remains, plan.failures):
@@ -184,9 +184,9 @@ def _plan_report(plan: RecoveryPlan, config: Config) -> Iterator[str]:
     yield ""
 
 
-def _risks(remains: DiskState, failures: Mapping[int, str]) -> Iterator[str]:
+def _risks(remains: DiskState, failures: Mapping[int, Fault]) -> Iterator[str]:
     server_id, last_index = remains.identity.server_id, remains.last_index
-    if slow := [str(index) for index, why in failures.items() if why.startswith(TIMED_OUT_PREFIX)]:
+    if slow := [str(index) for index, fault in failures.items() if fault.has_timed_out]:
         yield (
             f"If entry {' or '.join(slow)} is only slow, its client may have got an answer, and that write is lost. "
             'Don\'t continue if the log of any server says that this entry "took" some seconds.'
@@ -306,7 +306,7 @@ class RecoveryPlan:
     membership: Membership
     entry: EntryRun
     hard_state: HardState
-    failures: Mapping[int, str] = attrs.field(factory=dict)
+    failures: Mapping[int, Fault] = attrs.field(factory=dict)
     replaced: Sequence[EntryRun] = ()
 
     @property

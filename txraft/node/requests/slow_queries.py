@@ -257,7 +257,6 @@ class SlowQueries:
 
 
 def _error(why: str, statement: str) -> DatabaseError:
-    """Build a slow query's error. The dashboard's `tables.js` matches the prefix "the query was interrupted"."""
     return DatabaseError(f"the query {why} for `{statement}`")
 
 

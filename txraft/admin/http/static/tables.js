@@ -47,7 +47,7 @@ async function load({ path, offset, options }, signal, isRefresh) {
 
 /** Rethrow `error`, replacing the advice for a slow query, which is about a statement that the user never saw. */
 function explain(error) {
-  if (error.problem?.message.startsWith("the query was interrupted")) {
+  if (error.problem?.is_slow) {
     error.problem.message = "This page takes longer than a query may. Go back, and try again. In a large table, sort only "
       + "by a column with an index. To see the last rows, sort downwards by the primary key.";
   }
