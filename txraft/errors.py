@@ -379,11 +379,12 @@ class ChildFailed(TxraftError):
     A forked child process didn't finish its work. The message says why.
 
     :ivar raised: the type name of the exception raised in the child; empty if the child died for another reason.
+    :ivar detail: that exception's own message, if it is known.
     """
 
-    def __init__(self, why: str, raised: str = "") -> None:
+    def __init__(self, why: str, raised: str = "", detail: str = "") -> None:
         super().__init__(why)
-        self.raised = raised
+        self.raised, self.detail = raised, detail
 
 
 class FatalError(TxraftError):
@@ -403,7 +404,15 @@ class NoSpace(StorageError):
 
 
 class DatabaseFailed(StorageError):
-    """This server's working copy of a `Database` has failed, as on a full disk. No further command can be applied."""
+    """
+    This server's working copy of a `Database` has failed, as on a full disk. No further command can be applied.
+
+    :ivar problem: the message without `advice`, which is meant for the operator of a server that stops.
+    """
+
+    def __init__(self, problem: str = "", advice: str = "") -> None:
+        super().__init__(f"{problem}. {advice}" if advice else problem)
+        self.problem, self.advice = problem, advice
 
 
 class OutdatedData(StorageError):

@@ -423,5 +423,5 @@ class _Child:
             return
         said = bytes(result).decode(errors="replace") if self._heard.startswith(_FAILED) else ""
         ending = f"signal {os.WTERMSIG(status)}" if os.WIFSIGNALED(status) else "it exited without a report"
-        raised = said.partition(":")[0] if said and not self._problem else ""
-        self.done.errback(ChildFailed(self._problem or said or ending, raised))
+        raised, _, detail = ("" if self._problem else said).partition(": ")
+        self.done.errback(ChildFailed(self._problem or said or ending, raised, detail))

@@ -152,5 +152,5 @@ class HoldingForker:
         release()
         error = result.value if isinstance(result, Failure) else None
         if isinstance(error, ChildFailed) and error.raised == DatabaseFailed.__name__ and self._files.store:
-            self._files.store.fail(DatabaseFailed(str(error).partition(": ")[2]))
+            self._files.store.fail(DatabaseFailed(error.detail))
         return result

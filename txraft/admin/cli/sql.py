@@ -154,4 +154,4 @@ def without_a_server() -> Iterator[None]:
     try:
         yield
     except DatabaseFailed as error:
-        raise TxraftError(f"{str(error).partition('. ')[0]}. Check the disk, and its free space") from None
+        raise TxraftError(f"{error.problem}. Check the disk, and its free space") from None

@@ -8,6 +8,7 @@ from collections import Counter
 from collections.abc import Iterator
 
 from txraft.errors import DatabaseError
+from txraft.formats.sentences import without_statement
 from txraft.parts.database import schema
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.engine import apsw
@@ -100,7 +101,7 @@ class _Copy:
                 self._target.check(sql, (*values.values(),))
             [stored] = self._target.run(sql, (*values.values(),))
         except DatabaseError as error:
-            self._refused[f"rows of {table} ({str(error).partition(', in `')[0]})"] += 1
+            self._refused[f"rows of {table} ({without_statement(error)})"] += 1
             return
         for column, now in zip(checked, stored, strict=True):
             if column in lacking:

@@ -19,6 +19,7 @@ from collections.abc import Callable, Generator, Iterable
 from typing import Any, NamedTuple
 
 from txraft.errors import ConstraintError, DatabaseError, DatabaseFailed, InvalidStatement
+from txraft.formats.sentences import with_statement
 from txraft.parts.database import dates, hooks, values
 from txraft.parts.database.engine import apsw, connect, own_parameter, wait_for_fork
 from txraft.parts.database.pages import PAGE_BYTES, File, MemoryFile, Pages, failure, new_file
@@ -380,7 +381,7 @@ class Connection:
             # AUTOINCREMENT has run out of ids; a full disk would arrive as `DatabaseFailed`. Even a row that OR IGNORE
             # skips uses an id.
             why = "AUTOINCREMENT has no id left; pass an id, or replace the table in a migration"
-            return violation("other", f"{why}, in `{shown(self.sql)}`")
+            return violation("other", self._located(why))
         if isinstance(error, apsw.InterruptError):
             return Interrupted()
         if isinstance(error, KeyError):
@@ -388,15 +389,18 @@ class Connection:
         if isinstance(error, apsw.BindingsError | apsw.RangeError | TypeError | InvalidStatement):
             return self._invalid(str(error))
         if isinstance(error, OverflowError):
-            return DatabaseError(f"an integer has more than 64 bits; store it as a text, in `{shown(self.sql)}`")
+            return DatabaseError(self._located("an integer has more than 64 bits; store it as a text"))
         if isinstance(error, apsw.SQLError) and str(error).startswith("non-deterministic use of"):
-            return DatabaseError(f"{error}: {dates.FIXED}, in `{shown(self.sql)}`")
+            return DatabaseError(self._located(f"{error}: {dates.FIXED}"))
         if isinstance(error, apsw.SQLError | apsw.MismatchError | apsw.TooBigError | ValueError | DatabaseError):
-            return DatabaseError(f"{error}, in `{shown(self.sql)}`")
+            return DatabaseError(self._located(str(error)))
         return self._failure(error)
 
     def _invalid(self, why: str) -> InvalidStatement:
-        return InvalidStatement(f"{why}, in `{shown(self.sql)}`")
+        return InvalidStatement(self._located(why))
+
+    def _located(self, why: str) -> str:
+        return with_statement(why, shown(self.sql))
 
     def _failure(self, error: Exception) -> DatabaseFailed:
         if isinstance(error, DatabaseFailed):

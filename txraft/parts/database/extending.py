@@ -17,6 +17,7 @@ from collections.abc import Iterator, Mapping, Set
 from typing import NamedTuple
 
 from txraft.errors import DatabaseError, DatabaseFailed
+from txraft.formats.sentences import without_statement
 from txraft.parts.database import schema
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.engine import apsw
@@ -244,7 +245,7 @@ def _new_column(table: str, column: str, is_strict: bool) -> str:
             connection.run(f"ALTER TABLE t ADD COLUMN {column}", ())
             [(why,)] = connection.run("PRAGMA quick_check(1)", ())
         except DatabaseError as error:
-            why = str(error).partition(", in `")[0]
+            why = without_statement(error)
     if why != "ok":
         raise _NeedsMigration(f"{title} can't be added to existing rows ({why})")
     return f"ALTER TABLE {quoted(table)} ADD COLUMN {column}"

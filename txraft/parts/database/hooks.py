@@ -42,9 +42,9 @@ def needed(functions: Collection[str], error: str) -> str:
 def refusal(sql: str, name: str) -> DatabaseFailed:
     """Return the fatal error for a statement that needs the function or collation `name` from an apsw hook."""
     return DatabaseFailed(
-        f"`{shown(sql)}` gets {name} from apsw.connection_hooks, which only txraft 0.4 runs. Without the hook, "
-        "acknowledged writes would change, so this server stops. No data is lost. Start it with txraft 0.4 again, "
-        "deploy code that needs no hook, and stop each server cleanly before you upgrade it"
+        f"`{shown(sql)}` gets {name} from apsw.connection_hooks, which only txraft 0.4 runs",
+        "Without the hook, acknowledged writes would change, so this server stops. No data is lost. Start it with "
+        "txraft 0.4 again, deploy code that needs no hook, and stop each server cleanly before you upgrade it",
     )
 
 

@@ -12,6 +12,7 @@ from collections.abc import Callable, Collection, Iterator
 from typing import NamedTuple
 
 from txraft.errors import DatabaseError
+from txraft.formats.sentences import without_statement
 from txraft.parts.database import column_types, schema
 from txraft.parts.database.connection import Connection
 from txraft.parts.database.engine import apsw
@@ -163,7 +164,7 @@ class Import:
                             self._target.check(copy.insert, row[copy.skipped :])
                         run(copy.insert, row[copy.skipped :])
                     except DatabaseError as error:
-                        why = str(error).partition(", in `")[0]
+                        why = without_statement(error)
                         raise DatabaseError(f"{copy.name}, {copy.key} {row[0]!r:.80}: {why}") from None
                     if not count % STEP_ROWS:
                         progress(STEP_ROWS)

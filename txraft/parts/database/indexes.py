@@ -64,8 +64,9 @@ def mend(connection: Connection) -> None:
             if problem := _reindex(connection, name):
                 raise DatabaseFailed(
                     f"SQLite {VERSION} can't build the index {name} of the table {table}, which SQLite {writer} has "
-                    f"written: {problem}. No data is lost. Install SQLite {writer} again, and change these rows or "
-                    "drop the index before the update; see docs/database.md#update-sqlite"
+                    f"written: {problem}",
+                    f"No data is lost. Install SQLite {writer} again, and change these rows or drop the index before "
+                    "the update; see docs/database.md#update-sqlite",
                 )
 
 

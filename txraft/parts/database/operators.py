@@ -15,7 +15,7 @@ import msgspec
 
 from txraft.errors import DatabaseError, InvalidStatement, Stopped
 from txraft.parts.database.tokens import quoted, shown
-from txraft.typed.calls.methods import error_in
+from txraft.typed.calls.methods import error_parts
 from txraft.typed.versions.scripts import Row, Script, digest_of_tables
 
 if TYPE_CHECKING:
@@ -152,6 +152,6 @@ def scripted(outcome: bytes) -> tuple[int, int]:
     :raises DatabaseError: the script failed, and changed nothing.
     """
     if outcome[:1] != b"=":
-        raise DatabaseError(error_in(outcome).partition(": ")[2])
+        raise DatabaseError(*error_parts(outcome)[1])
     count, _, index = outcome[1:].partition(b" ")
     return int(count), int(index)

@@ -136,9 +136,9 @@ def new_file(directory: str | None) -> File:
 def failure(directory: str | None, problem: str, advice: str = "") -> DatabaseFailed:
     """Return the fatal error that reports a problem with a database's working file."""
     return DatabaseFailed(
-        f"the database's working copy in {directory or 'memory'} has failed: {problem}. "
+        f"the database's working copy in {directory or 'memory'} has failed: {problem}",
         f"{advice or 'Check the disk and the memory of this host'}, and start the server again. "
-        "No data is lost: a start makes a new copy from the snapshot and the log"
+        "No data is lost: a start makes a new copy from the snapshot and the log",
     )
 
 

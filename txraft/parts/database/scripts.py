@@ -8,6 +8,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from txraft.errors import ConstraintError, DatabaseError, InvalidStatement
+from txraft.formats.sentences import KEYS_ARE_OFF, with_statement
 from txraft.parts.database import schema
 from txraft.parts.database.connection import ROW_VERBS, SCHEMA_VERBS, Connection, Statement
 from txraft.parts.database.counters import Counters
@@ -16,8 +17,6 @@ from txraft.typed.versions.scripts import Keys, Script, Step
 
 Execute = Callable[[str, Any], Statement]
 
-KEYS_ARE_OFF = "ON DELETE does nothing while foreign keys are off, so change that row, too"
-"""The last sentence of a foreign key error. Never change it, since a replay must reproduce an entry's error text."""
 
 _CLOCK_ROWS = 16
 _BEGIN = re.compile(r"begin( deferred| immediate| exclusive)?( transaction)?|start transaction")
@@ -63,7 +62,7 @@ def statements_in(text: str) -> list[Step]:
             keys = Keys(bool(switch["on"])) if begun is None else keys
         elif not _CHECK.fullmatch(plain):
             if why := _why_refused(tokens, is_alone=len(found) == 1):
-                raise InvalidStatement(f"{_at(line)}{why}, in `{shown(sql)}`")
+                raise InvalidStatement(with_statement(f"{_at(line)}{why}", shown(sql)))
             wanted = Keys.DEFERRED if defers and keys is Keys.ON else keys
             if wanted is not active:
                 kept.append((line, active := wanted))

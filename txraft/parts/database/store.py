@@ -12,6 +12,7 @@ from collections.abc import Callable, Iterable, Iterator
 from typing import Any
 
 from txraft.errors import DatabaseError, DatabaseFailed, InvalidStatement, Stopped
+from txraft.formats.sentences import with_statement
 from txraft.parts.database import doubts, extending, hooks, indexes, schema, scripts
 from txraft.parts.database.connection import VERSION, Connection, Interrupted, Statement
 from txraft.parts.database.counters import Counters
@@ -162,7 +163,7 @@ class Store:
 
     def fail(self, error: DatabaseFailed) -> DatabaseFailed:
         if self.trouble is None:
-            self.trouble = DatabaseFailed(str(error))
+            self.trouble = DatabaseFailed(error.problem, error.advice)
             if self.on_trouble is not None:
                 self.on_trouble(self.trouble)
         return error
@@ -196,7 +197,7 @@ class Store:
             statement = connection.checked.get(sql) or self._check(connection, sql, parameters)
             if statement.writes and not self._is_migrating:
                 if statement.changes_schema or not self._depth:
-                    raise InvalidStatement(f"{self._why_read_only(statement)}, in `{shown(sql)}`")
+                    raise InvalidStatement(with_statement(self._why_read_only(statement), shown(sql)))
                 self._transaction.prepare_write(connection, self._depth)
                 self._sums.before(statement, parameters)
             elif statement.changes_schema and connection.rules.keeps_counters:

@@ -16,6 +16,7 @@ from collections.abc import Iterator
 import msgspec
 
 from txraft.errors import DatabaseError, DatabaseFailed
+from txraft.formats.sentences import KEYS_ARE_OFF
 from txraft.parts.database import doubts, schema, scripts
 from txraft.parts.database.connection import Connection, Interrupted
 from txraft.parts.database.engine import apsw
@@ -84,11 +85,10 @@ class Trial(Store):
             ran = msgspec.structs.replace(script, statements=self._ran, after=after)
             return Tried(ran, changed, seconds, problem, removed=removed, is_count_complete=self._is_plain(script))
         except DatabaseError as error:
-            advice = _TURN_KEYS_ON * (str(error).endswith(scripts.KEYS_ARE_OFF) and not script.sets_keys)
+            advice = _TURN_KEYS_ON * (str(error).endswith(KEYS_ARE_OFF) and not script.sets_keys)
             return Tried(script, problem=f"{error}{advice}", is_late=self._was_late)
         except DatabaseFailed as error:
-            # Keep only the first sentence. The rest is advice for a server that stops.
-            return Tried(script, problem=f"in the trial, {str(error).partition('. ')[0]}", is_late=self._was_late)
+            return Tried(script, problem=f"in the trial, {error.problem}", is_late=self._was_late)
         finally:
             self.close()
             del self._view
