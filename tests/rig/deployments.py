@@ -43,7 +43,7 @@ from tests.support.tills import (
     unguarded,
 )
 from txraft.errors import WrongVersion
-from txraft.node.machine.state import RESTORE_FAILED
+from txraft.node.machine.state import RestoreFailed
 from txraft.testing.world import server as simulated
 from txraft.user_code.fingerprint import code_of
 
@@ -108,7 +108,7 @@ class Trial:
         for name in self.world.up():
             if (failure := self.world.node(name).failure) is not None:
                 # Once a new version or a new format is active, there is no way back.
-                is_old_format = self.has_switched and str(failure).startswith(RESTORE_FAILED)
+                is_old_format = self.has_switched and isinstance(failure, RestoreFailed)
                 is_old_version = isinstance(failure, WrongVersion) and "Install version 2" in str(failure)
                 assert is_old_format or is_old_version, failure
                 self.when_down[name] = "refused", self._outline_of(name), len(self.world.told)

@@ -11,7 +11,7 @@ import errno
 import os
 import sys
 import traceback
-from collections.abc import Iterator, Sequence
+from collections.abc import Sequence
 from inspect import getattr_static
 from pathlib import Path
 from types import FrameType
@@ -24,17 +24,18 @@ from txraft.config_values import build_with
 from txraft.deploy.replay.control_run import Setup, lacked_setup
 from txraft.deploy.source_archive import channel, child
 from txraft.deploy.source_archive.channel import Kind
-from txraft.errors import ChildFailed, FatalError, MachineError
+from txraft.errors import ChildFailed, FatalError
 from txraft.interfaces import IStateMachine
-from txraft.node.machine.state import RESTORE_FAILED, Restoring, State, snapshot_of
+from txraft.node.machine.state import RestoreFailed, Restoring, State, snapshot_of
 from txraft.seams import Snapshot
 from txraft.server.service import describe_failure
 from txraft.user_code.overlay import Overlay
 from txraft.user_code.ownership import is_platform_frame
-from txraft.user_code.redaction import redacted
+from txraft.user_code.redaction import origin_of
 from txraft.user_code.references import Reference, resolve
 from txraft.util.confinement import confine
 from txraft.util.system import resource
+from txraft.util.tracebacks import chain_of
 
 NO_MEMORY = "it needs more than half of the available memory"
 
@@ -138,7 +139,7 @@ class _RestoreChild(child.ReplayChild):
                 restoring.add(chunk)
             restoring.finish()
         except SystemExit as error:
-            raise MachineError(f"{RESTORE_FAILED} at entry {trial.snapshot.meta.last_index}") from error
+            raise RestoreFailed(trial.snapshot.meta.last_index) from error
 
     def _judge(self, error: FatalError, machine: IStateMachine, lacked: tuple[str, ...]) -> Outcome:
         """
@@ -147,10 +148,10 @@ class _RestoreChild(child.ReplayChild):
         :param lacked: the variables that the plugin's service would have set up in a server.
         :raises ChildFailed: the failure says nothing about a server, which has fewer restrictions.
         """
-        causes, raised = [*_chain_of(error)], error.__cause__ or error
+        causes, raised = [*chain_of(error)], error.__cause__ or error
         if any(isinstance(each, MemoryError) for each in causes):
             self.give_up(NO_MEMORY, Skipped.__name__)
-        place = redacted(raised).partition(" at ")[2]
+        _, place = origin_of(raised)
         cause = f"{type(raised).__name__}: {raised}{place and f' (at {place})'}"
         if self._has_left_python or any(map(_is_denial, causes)):
             raise ChildFailed(f"it raised {cause}, but the check denies some access to files and the network")
@@ -192,12 +193,3 @@ def _is_unset(error: BaseException, machine: IStateMachine, frames: Sequence[Fra
         for frame in frames
         for name in frame.f_code.co_names
     )
-
-
-def _chain_of(error: BaseException | None) -> Iterator[BaseException]:
-    """Yield an exception, and those that have led to it."""
-    seen = set()
-    while error is not None and id(error) not in seen:
-        seen.add(id(error))
-        yield error
-        error = error.__cause__ or error.__context__

@@ -30,7 +30,7 @@ from txraft.net.open_files import LimitedFactory, Peers
 from txraft.node import RaftNode
 from txraft.node.diagnosis.memory import recent_memory_reasons
 from txraft.node.diagnosis.replay_watch import SKIP_ADVICE, ReplayWatch
-from txraft.node.machine.state import RESTORE_FAILED
+from txraft.node.machine.state import RestoreFailed
 from txraft.server.process import children
 from txraft.server.process.daemon import DaemonStart
 from txraft.server.process.debugger import Breakpoints
@@ -129,7 +129,7 @@ class ServerService(MultiService):
 
 def describe_failure(error: FatalError) -> str:
     """Return a fatal error's message, followed by advice unless the message already includes some."""
-    if str(error).startswith(RESTORE_FAILED):
+    if isinstance(error, RestoreFailed):
         return (
             f"{error}. No data is lost. Start the code that wrote the snapshot, or make `restore` read that format, too"
         )

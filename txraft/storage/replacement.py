@@ -177,6 +177,7 @@ class DirectoryGuard:
         self.final_state: Callable[[], tuple[SnapshotMeta, _Chunks, _Chunks] | None] = lambda: None
         self.adopted_snapshot = ""
         self._replaced: list[str] = []
+        self._account = ""
         self._is_original_gone = False
         self._has_outdated_segment = False
         self._folders: dict[str, str] = {}  # The rescue folders, by their parent directories.
@@ -352,7 +353,8 @@ class DirectoryGuard:
         for directory in self._directories:
             if not any(_is_inside(directory, each) for each in replaced) and self._is_replaced(directory):
                 replaced.append(directory)
-        return "".join(self._abandon(each, state) for each in replaced) + f"See {_MANUAL}" if replaced else ""
+        self._account = "".join(self._abandon(each, state) for each in replaced)
+        return self._account and f"{self._account}See {_MANUAL}"
 
     def _abandon(self, directory: str, state: Callable[[], bytes]) -> str:
         is_own = self._has_own_data(directory)
@@ -409,16 +411,16 @@ class DirectoryGuard:
 
     # -- the rescue folder
 
-    def save_backup(self, message: str) -> str:
+    def save_backup(self) -> str:
         """
         After `abandon_replaced`, write `final_state` into a rescue folder. This blocks until the backup is durable.
 
-        Return `message`, the result of that call, with a note on the backup if one is needed. The note is also added to
+        Return the message of that call, with a note on the backup if one is needed. The note is also added to
         DO_NOT_START.txt.
         """
         try:
             if (state := self.final_state()) is None:
-                return message
+                return f"{self._account}See {_MANUAL}"
             _log.warn("saving a backup of the state, because its files were replaced; don't kill this process")
             path = os.path.join(self._rescue(self._replaced[0], partial(self._write_backup, *state)), _BACKUP)
             note = f"This server was the only voter, so it has saved a backup of its state in {path}."
@@ -433,7 +435,7 @@ class DirectoryGuard:
             with suppress(OSError, StorageError):
                 if self._has_own_data(directory) is not False:
                     bar.extend_bar(self._files, self._syncs, directory, f". {note}")
-        return f"{message.removesuffix(f'See {_MANUAL}')}{note} See {_MANUAL}"
+        return f"{self._account}{note} See {_MANUAL}"
 
     def _rescue(self, directory: str, write: Callable[[str], None]) -> str:
         """

@@ -633,7 +633,7 @@ class LogStore:
         is_known = isinstance(self._failure, OutdatedData)
         if self._guard is not None and (replaced := self._find_replacement()) is not None:
             # The node reports this same error once the store is closed.
-            replaced.args = (self._guard.save_backup(str(replaced)),)
+            replaced.args = (self._guard.save_backup(),)
             if not is_known:
                 _log.critical("{error}", error=str(replaced))
 

@@ -18,6 +18,12 @@ def redacted(error: BaseException | None) -> str:
 
     Return "" if the exception and its causes were raised only by Python and txraft. Its message is then safe to show.
     """
+    name, place = origin_of(error)
+    return name and f"{name} at {place}"
+
+
+def origin_of(error: BaseException | None) -> tuple[str, str]:
+    """Return the class and the location for `redacted`; both are empty if the user's code had no part in `error`."""
     seen = set()
     while error is not None and id(error) not in seen:
         seen.add(id(error))
@@ -33,7 +39,7 @@ def redacted(error: BaseException | None) -> str:
                 if package_of(frame) == home or is_users_path(frame.f_code.co_filename)
             ]
             missing = f" for {error.name}" if isinstance(error, ModuleNotFoundError) and error.name else ""
-            return f"{type(error).__name__}{missing} at {places[-1]}"
+            return f"{type(error).__name__}{missing}", places[-1]
         # Check the cause too, since txraft's own message may quote the exception that it caught.
         error = error.__cause__ or error.__context__
-    return ""
+    return "", ""

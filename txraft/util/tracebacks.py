@@ -4,7 +4,7 @@ from __future__ import annotations
 
 import textwrap
 import traceback
-from collections.abc import Callable
+from collections.abc import Callable, Iterator
 
 MAX_TEXT = 200
 MAX_FRAMES = 50
@@ -54,3 +54,12 @@ def _ending(error: BaseException, text_of: Callable[[BaseException], str], limit
         return "\n".join(one_line(each, limit) for each in (f"{name}: {text_of(error)}", *notes))
     except Exception:
         return f"{name}: its text can't be shown"
+
+
+def chain_of(error: BaseException | None) -> Iterator[BaseException]:
+    """Yield an exception, and those that have led to it."""
+    seen = set()
+    while error is not None and id(error) not in seen:
+        seen.add(id(error))
+        yield error
+        error = error.__cause__ or error.__context__

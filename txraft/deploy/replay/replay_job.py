@@ -90,6 +90,10 @@ class FailedAtEntry(ChildFailed):
         self.index = index
 
 
+class FailedAtImport(ChildFailed):
+    """The archived code raised an exception or crashed while a child process was importing it."""
+
+
 class ISourceArchive(Interface):
     """
     Keeps the versions of the user's source that this server has run, and runs them in child processes.

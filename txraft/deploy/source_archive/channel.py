@@ -34,6 +34,8 @@ The file in the child's directory that holds the index of the entry being applie
 The server reads it after a failure. Sending a message for each entry instead would make the child wait for the server's
 GIL.
 """
+IMPORTING = "it was imported"
+"""The content of `ALIVE` while the child imports the user's code and builds the machine."""
 
 _HEAD = struct.Struct("!BQ")
 _ENTRY_BYTES = 64

@@ -20,7 +20,7 @@ from typing import Any
 import msgspec
 from twisted.internet.defer import Deferred
 
-from txraft.deploy.replay.replay_job import FailedAtEntry
+from txraft.deploy.replay.replay_job import FailedAtEntry, FailedAtImport
 from txraft.deploy.source_archive import channel
 from txraft.deploy.source_archive.channel import Kind
 from txraft.errors import ChildFailed, MachineError
@@ -162,7 +162,10 @@ class Child:
                 connection.settimeout(self._silence_s)
         if frame[0] is Kind.FAILED:
             raised, _, why = frame[1].decode().partition(" ")
-            raise self._failure(why, raised) if raised == MachineError.__name__ else ChildFailed(why, raised)
+            # The child itself refuses an archive without an exception, or with `ChildFailed`.
+            is_at_import = self._doing == channel.IMPORTING and raised not in ("", ChildFailed.__name__)
+            is_of_code = is_at_import or raised == MachineError.__name__
+            raise self._failure(why, raised) if is_of_code else ChildFailed(why, raised)
         return frame
 
     @contextlib.contextmanager
@@ -183,7 +186,7 @@ class Child:
         with contextlib.suppress(OSError), open(os.path.join(self._scratch, channel.POSITION), "rb") as file:
             if index := int.from_bytes(file.read(8)):
                 return FailedAtEntry(why, raised, index)
-        return ChildFailed(why, raised)
+        return (FailedAtImport if self._doing == channel.IMPORTING else ChildFailed)(why, raised)
 
     def _exit_reason(self) -> str:
         assert self._child is not None and self._child.stderr is not None

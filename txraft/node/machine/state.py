@@ -336,7 +336,13 @@ def _checked(chunks: Any, method: str) -> Iterator[bytes]:
 
 # -- restoring from a snapshot
 
-RESTORE_FAILED = "the state machine cannot be restored from the snapshot"
+
+class RestoreFailed(MachineError):
+    """The state machine has raised an exception, the `__cause__`, while it was restored from a snapshot."""
+
+    def __init__(self, index: int) -> None:
+        super().__init__(f"the state machine cannot be restored from the snapshot at entry {index}")
+
 
 Restore = Callable[[], None]
 """A function that replaces the state with a snapshot that has already been read."""
@@ -442,7 +448,7 @@ class Restoring:
         if isinstance(self._error, WrongVersion | DatabaseFailed):
             raise self._error
         if self._error is not None:
-            raise MachineError(f"{RESTORE_FAILED} at entry {index}") from self._error
+            raise RestoreFailed(index) from self._error
         self._state.sessions.become(self.sessions)
         self._state.restored(self._snapshot)
 
