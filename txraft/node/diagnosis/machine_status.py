@@ -34,6 +34,7 @@ class ComparisonStatus:
     :ivar unchecked: the members that are known neither to be equal nor to differ.
     :ivar parts: the parts of the state that differ, such as attributes of a typed class.
     :ivar why_unchecked: why not all members were compared; empty if all were.
+    :ivar is_undecidable: whether the members' snapshots could show neither a difference nor equality.
     """
 
     result: str = NOT_CHECKED
@@ -49,6 +50,7 @@ class ComparisonStatus:
     parts: tuple[str, ...] = ()
     why_unchecked: str = ""
     with_changed_code: tuple[str, ...] = ()
+    is_undecidable: bool = False
 
 
 class MemberCode(NamedTuple):
