@@ -51,10 +51,9 @@ def _findings_in(machine: Any) -> Sequence[Finding]:
 def _line(finding: Finding) -> str:
     if not finding.rescue:
         return f"{finding.site} {finding.text}"
-    fault, _, remedy = finding.text.rpartition("; ")
     return (
-        f"{finding.site} {fault}. If a cluster runs this code, stop no server before you have saved the data: see "
-        f"{finding.rescue}. Then {remedy}"
+        f"{finding.site} {finding.text}. If a cluster runs this code, stop no server before you have saved the data: "
+        f"see {finding.rescue}. Then {finding.remedy}"
     )
 
 

@@ -19,6 +19,7 @@ class Finding(NamedTuple):
 
     :ivar text: the fault and its remedy. It continues a sentence that starts with the site's title.
     :ivar rescue: the manual's page on saving the data, if a clean stop would destroy it.
+    :ivar remedy: with `rescue`, the remedy is here instead of in `text`, because saving the data comes first.
     :ivar comment: the comment that accepts the finding.
     :ivar is_stub: whether the finding is about `snapshot` or `restore`.
     :ivar is_caught: for a `raise` after a change, whether the user's code catches the exception.
@@ -27,6 +28,7 @@ class Finding(NamedTuple):
     site: Site
     text: str
     rescue: str = ""
+    remedy: str = ""
     comment: str = ALLOWED
     is_caught: bool = False
     is_stub: bool = False
@@ -102,7 +104,7 @@ class Ledger:
             )
             if any(map(variable.overlaps, self.used)) and not any(map(variable.overlaps, saved)):
                 text = f"changes {variable.site.title}, which isn't part of the state, so a restart forgets the change"
-                yield from (Finding(site, f"{text}; {self.advice['variable']}", _RESCUE) for site in sites)
+                yield from (Finding(site, text, _RESCUE, self.advice["variable"]) for site in sites)
 
     def _stale_caches(self) -> Iterator[Finding]:
         changed = {*self.changed, *(State(each.owner, "__dict__") for each in self.changed), TIME}

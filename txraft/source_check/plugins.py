@@ -36,8 +36,8 @@ _TIMES = {
 _QUERY = "is a query, but changes {} only on the server that answers it; make the change in apply"
 _OWN_CALL = re.compile(r"self\.(\w+)\(\)").fullmatch
 _STUB_TEXTS = {
-    "snapshot": "is a stub, so a clean stop loses the state; return the whole state from it",
-    "restore": "is a stub, so a restart loses the state; load the state from its argument",
+    "snapshot": ("is a stub, so a clean stop loses the state", "return the whole state from it"),
+    "restore": ("is a stub, so a restart loses the state", "load the state from its argument"),
 }
 _EMPTY_VALUES = {"bytes", "dict", "json", "list", "pickle", "set", "tuple", "NotImplemented"}
 
@@ -65,9 +65,9 @@ def findings_in_plugin(machine: Any) -> list[Finding]:
     run.follows_any_method, has_state = False, run.has_state
     # A counter is only a statistic unless a result depends on the state.
     has_state |= bool(effects.change_count and labels_of([result, enter(Mode.SETUP, "query")[0]]) - {TIME})
-    for name, text in _STUB_TEXTS.items():
+    for name, (text, remedy) in _STUB_TEXTS.items():
         if has_state and (method := _as_stub(project, kind, name)):
-            ledger.add(Finding(method.site, text, _STUBS, is_stub=True))
+            ledger.add(Finding(method.site, text, _STUBS, remedy, is_stub=True))
     run.reads = set()
     enter(Mode.SETUP, "snapshot")
     ledger.saved, run.reads = _saved(project, kind, run.reads), None

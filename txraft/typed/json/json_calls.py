@@ -188,10 +188,10 @@ def result_as_json(method: MethodInfo, outcome: bytes) -> bytes:
     if outcome[:1] == b"?":
         decode_outcome(method.function, outcome)
     try:
-        result = decode_outcome(method.function, unmarked(outcome))
+        result = decode_outcome(method.function, unmarked(outcome), advice="")
     except BaseException as error:
         # Not only a `TypeError`: `__post_init__` of the result's class may raise anything.
-        raise WrongResult(printable(str(error).partition(". If the servers")[0])) from None
+        raise WrongResult(printable(str(error))) from None
     return dumps(result)
 
 

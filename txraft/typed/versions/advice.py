@@ -48,12 +48,14 @@ class UnfitClass(WrongVersion):
 
     The message consists of `text`, a command for copying the class `to_copy` (if given), and a `link` to the manual.
 
+    :ivar facts: the start of `text`, which lists the incompatibilities without the remedy.
     :ivar need: the remedy, worded to follow "this edit needs".
     :ivar config_file: the path of raft.conf to show in the copy command. The code that catches the error may set it.
     """
 
-    def __init__(self, text: str, need: str = "", link: str = "", to_copy: str = "") -> None:
+    def __init__(self, text: str, need: str = "", link: str = "", to_copy: str = "", facts: str = "") -> None:
         super().__init__(text)
+        self.facts = facts or text
         self.need, self.link, self.to_copy, self.config_file = need, link, to_copy, ""
 
     def __str__(self) -> str:
@@ -80,7 +82,7 @@ def refusal(misfits: Sequence[Misfit], reference: str, version: int) -> WrongVer
     facts = "; ".join(f"{heading}: {'; '.join(each.text for each in group)}" for heading, group in groups)
     if Need.MIGRATION in needs:
         advice = "Undo this, or write a migration: get the old class and the lines to add with"
-        return UnfitClass(f"{facts}. {advice}", "a migration", _MIGRATING, reference)
+        return UnfitClass(f"{facts}. {advice}", "a migration", _MIGRATING, reference, facts)
     advice, link = _advice_and_link(needs, reference, version)
     short = {
         Need.SCRIPT: "an SQL script",
@@ -88,7 +90,7 @@ def refusal(misfits: Sequence[Misfit], reference: str, version: int) -> WrongVer
         Need.REMOVAL: "a schema without what a script has dropped",
     }
     steps = dict.fromkeys(short.get(each, f"`version = {version + 1}`") for each in Need if each in needs)
-    return UnfitClass(f"{facts}. {advice[0].upper()}{advice[1:]}", " and ".join(steps), link)
+    return UnfitClass(f"{facts}. {advice[0].upper()}{advice[1:]}", " and ".join(steps), link, facts=facts)
 
 
 def _advice_and_link(needs: set[Need], reference: str, version: int) -> tuple[str, str]:

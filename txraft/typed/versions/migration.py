@@ -191,10 +191,10 @@ class Lineage:
         except WrongVersion as error:
             following = self.following(machine)
             if following is not None:
+                facts = error.facts if isinstance(error, UnfitClass) else error
                 raise UnfitClass(
                     f"{following.name} reads {title_of(machine)}, which isn't the class that the data has: "
-                    f"{str(error).rpartition('. ')[0]}. Replace it with an unchanged copy of the active code: move it "
-                    "away, and run",
+                    f"{facts}. Replace it with an unchanged copy of the active code: move it away, and run",
                     f"an unchanged copy of the active code as {title_of(machine)}",
                     "docs/migrations.md#the-copy",
                     reference_to(self.newest),

@@ -24,7 +24,7 @@ from twisted.logger import Logger
 
 from txraft.core.levels import CURRENT, Feature
 from txraft.errors import WrongVersion
-from txraft.typed.calls.methods import STOPPING, lines_of, tags_of
+from txraft.typed.calls.methods import STOPPING, place_of, tags_of
 from txraft.typed.calls.prefixes import SCRIPT, SWITCH, UPGRADE, is_upgrade
 from txraft.typed.model.machine import Machine, has_store, make, seed_of
 from txraft.typed.model.numbering import renumbered
@@ -493,7 +493,7 @@ def _problem_of(error: BaseException) -> str:
         text = str(error)
     except Exception:
         text = ""
-    place = "".join(f" ({line.replace('raised by the servers at ', '')})" for line in lines_of(error))
+    place = f" ({lines})" if (lines := place_of(error)) else ""
     return _storable(f"{type(error).__name__}: {text[:MAX_PROBLEM]}".removesuffix(": ") + place)
 
 

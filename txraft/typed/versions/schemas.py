@@ -325,12 +325,10 @@ def _misfits_of_part(
 ) -> Iterator[Misfit]:
     old, new = active.version, own.version
     if new < old:
-        raise UnfitClass(
-            f"this server has version {new} of {name}, but the cluster uses version {old}. Install version {old} here; "
-            f"to undo that release, deploy the old behaviour with the declarations of version {old}",
-            f"the declarations of version {old}",
-            "docs/deploy.md#roll-back",
-        )
+        facts = f"this server has version {new} of {name}, but the cluster uses version {old}"
+        remedy = f"the declarations of version {old}"
+        advice = f"Install version {old} here; to undo that release, deploy the old behaviour with {remedy}"
+        raise UnfitClass(f"{facts}. {advice}", remedy, "docs/deploy.md#roll-back", facts=facts)
     if own.revision < active.revision:
         raise WrongVersion(
             f"the cluster uses {name} as a later release of txraft has it. Upgrade txraft here, or write a migration "
