@@ -39,7 +39,7 @@ def was_deep(data, depth):
     try:
         data = data.removeprefix(LONG)
         level = [msgspec.json.decode(data[1:]) if data[:1] == JSON else msgspec.msgpack.decode(data)]
-    except (ValueError, msgspec.DecodeError):
+    except ValueError:
         return False
     for _ in range(depth + 1):
         inner = [each for each in level if isinstance(each, list | tuple | dict)]

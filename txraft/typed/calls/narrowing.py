@@ -130,7 +130,7 @@ def _readability_test(kind: Any, reader: bytes) -> Callable[[object], bool] | No
     try:
         other, after = (active, before) if is_deep(reader) else _described.decode_exactly(reader)
         shape = shape_of(other, _OF_READER)
-    except (ValueError, TypeError, OverflowError, RecursionError, msgspec.DecodeError):
+    except (ValueError, TypeError, OverflowError, RecursionError):
         raise ValueError(f"the payload type's description {reader[:20]!r}... is malformed; call `work`") from None
     _require_similar_size("enums and named tuples", len(after), len(before) + MAX_EXTRA_CLASSES)
     has_moved = any(moves(before, after)) or any(moves(after, before))
