@@ -26,9 +26,10 @@ from txraft.core.levels import Feature
 from txraft.errors import StorageError
 from txraft.sessions.active_code import Activate, CodeId
 from txraft.storage.files import Syncs, closing_handle, make_directory
-from txraft.user_code.fingerprint import Module, Recipe
+from txraft.user_code.fingerprint import Recipe
 from txraft.user_code.import_trace import DataFile, FileManifest
 from txraft.user_code.libraries import directory_of
+from txraft.user_code.modules import Module
 from txraft.user_code.references import Reference
 from txraft.util.atomic import replacing
 
