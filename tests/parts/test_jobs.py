@@ -785,7 +785,7 @@ def test_put_starts_no_job_out_of_order_or_for_a_worker_that_may_not_watch(befor
 
 
 def test_watchers_end_with_their_queue_and_with_their_place_in_it(monkeypatch) -> None:
-    monkeypatch.setattr("txraft.parts.jobs.state.MAX_IDLE", 2)
+    monkeypatch.setattr("txraft.parts.jobs.idle_list.MAX_IDLE", 2)
     jobs = of_revision(2)
     for worker in "abc":
         jobs.claim_next(worker, is_watching=True)

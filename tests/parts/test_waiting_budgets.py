@@ -19,7 +19,7 @@ from txraft.client.remote import LoopCaller, part_for
 from txraft.errors import NotLeader
 from txraft.node.requests.wait_queues import REACTION_S
 from txraft.parts import Jobs, Locks
-from txraft.parts.jobs.state import QUIET, ROLL_CALL
+from txraft.parts.jobs.idle_list import QUIET, ROLL_CALL
 from txraft.parts.jobs.working import MAX_TURNS, TURN_S, _Loop
 from txraft.parts.locks import holding
 from txraft.testing.world.cluster import Cluster

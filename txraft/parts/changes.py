@@ -15,6 +15,9 @@ from txraft.parts import timers
 K = TypeVar("K")
 V = TypeVar("V")
 
+SMALL_INDEX = 1000
+"""Up to this size, undoing `delete` restores a dict's order even if nothing depends on it, since that is cheap."""
+
 
 def assign(part: Machine, record: object, name: str, value: object) -> None:
     """Set an attribute of a record, and record how to undo the change."""
@@ -43,6 +46,23 @@ def discard(part: Machine, mapping: dict[K, V], key: K) -> None:
     """Like `pop`, but do nothing if the key is missing."""
     if key in mapping:
         pop(part, mapping, key)
+
+
+def delete(part: Machine, mapping: dict[K, V], key: K, keeps_order: bool | None = None) -> None:
+    """
+    Remove an existing item of a dict that may be large, and record how to undo the change.
+
+    :param keeps_order: whether a rollback must restore the item's position, which takes time proportional to the dict's
+        size. None means that nothing depends on the order, so it is restored only in a small dict. All servers make the
+        same choice.
+    """
+    if not part._txraft_undo.depth:
+        del mapping[key]
+    elif len(mapping) <= SMALL_INDEX if keeps_order is None else keeps_order:
+        pop(part, mapping, key)
+    else:
+        part._txraft_undo.item(mapping, key)
+        del mapping[key]
 
 
 def add_timer(part: Machine, listed: list[timers.Timer], timer: timers.Timer) -> None:

@@ -32,7 +32,7 @@ from txraft import Machine, serve
 from txraft.client import AsyncClient, DeferredClient, connect
 from txraft.errors import Unavailable
 from txraft.parts import JobLost, Jobs
-from txraft.parts.jobs import state, working
+from txraft.parts.jobs import idle_list, working
 from txraft.typed import port
 
 
@@ -601,7 +601,7 @@ def test_an_idle_worker_answers_the_roll_call_and_a_dead_one_loses_its_queue(ser
     def queues() -> set[str]:
         return {each.name for each in shop.mails.overview(1000)}
 
-    monkeypatch.setattr(state, "QUIET", seconds(0.05))
+    monkeypatch.setattr(idle_list, "QUIET", seconds(0.05))
     worker, claims = shop.mails.work(name), []
     spoil_calls(monkeypatch, claims.append)
     with ThreadPoolExecutor(1) as pool:
@@ -612,7 +612,7 @@ def test_an_idle_worker_answers_the_roll_call_and_a_dead_one_loses_its_queue(ser
         finally:
             worker.stop()
         assert loop.result(DEADLINE_S) == []
-    monkeypatch.setattr(state, "ROLL_CALL", seconds(0.05))
+    monkeypatch.setattr(idle_list, "ROLL_CALL", seconds(0.05))
     shop.mails.claim("dead", queue=name)
     wait_until(lambda: name not in queues(), "the queue ends")
 

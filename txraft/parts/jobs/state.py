@@ -3,18 +3,7 @@
 
 A job is waiting, running or failed. A finished job is deleted.
 
-Each queue has one heap of its waiting jobs, ordered by due time. So nothing has to move when jobs become due, however
-many there are. Only the first job has a timer. It makes the leader append an entry, so that the workers' watches see
-the new time.
-
-A cancelled job stays in that heap until it reaches the top, or until the heap is rebuilt, because searching the heap
-for it would take too long.
-
-All idle workers watch the query `turn`, but after a put only one of them should claim, since each claim is a write. So
-a queue lists its idle workers, most recent first, and `turn` tells each worker how many are ahead of it. The list needs
-no leases: a dead worker only delays the next one a little, and moves down as the others become idle again. A queue
-without jobs periodically holds a *roll call*: `turn` answers as if one job were due. If no worker claims then, the
-queue is deleted.
+Each queue has a heap of its waiting jobs (`waiting_heap`), and a list of its idle workers (`idle_list`).
 
 A job is *prefetched* if the worker's loop receives it before asking for it: in the response to a finish, or in a batch.
 The servers can't know whether such a job has started. So a last attempt is never prefetched, and an expired lease uses
@@ -45,9 +34,8 @@ from __future__ import annotations
 import copy
 import functools
 import hashlib
-import heapq
 import inspect
-from collections.abc import Callable, Collection, Iterable, Iterator, KeysView
+from collections.abc import Callable, Collection, Iterable, KeysView
 from contextvars import ContextVar
 from dataclasses import replace
 from datetime import datetime, timedelta
@@ -72,8 +60,10 @@ from txraft.parts.arguments import (
     require_number,
     require_text,
 )
+from txraft.parts.jobs import idle_list
 from txraft.parts.jobs.records import Claimed, Failed, JobInfo, QueueInfo, Totals, _Job, _Queue, _Run
 from txraft.parts.jobs.texts import shown, size_of, valid
+from txraft.parts.jobs.waiting_heap import CANCELLED_SHARE, count_due, due_ids, first_due, rebuild, skip_cancelled
 from txraft.typed.calls.narrowing import readability_test
 from txraft.typed.calls.round_trip import arrives_equal
 from txraft.typed.calls.untyped import Check, Lost, payload_check
@@ -102,8 +92,6 @@ MAX_BACKOFF = timedelta(hours=1)
 MAX_ATTEMPTS = 1_000_000
 MAX_JOBS = 1_000_000_000
 MAX_FAILED = 100_000
-MAX_IDLE = 1000
-"""The maximum length of a queue's list of idle workers. Any further workers share the last position."""
 MAX_READY = 1000
 """The cap on the number of due jobs that `overview` counts in a queue."""
 NEAR_SHARE = 32
@@ -124,33 +112,9 @@ Each job counts as its payload's size plus `JOB_BYTES`.
 MAX_VERDICTS = 100_000
 """The size at which a server empties its cache of which worker type can read which job."""
 
-QUIET = timedelta(seconds=50)
-"""
-How long an empty queue may go without a claim before a roll call checks that it still has a live worker.
-
-Because of these roll calls, an empty queue with idle workers causes about two log entries per minute.
-"""
-ROLL_CALL = timedelta(seconds=10)
-"""
-How long the workers have to claim during a roll call, before their empty queue is deleted.
-
-A roll call starts when a queue has had neither a job nor a claim for `QUIET`.
-"""
-
 MAX_BATCH = 1000
 MAX_DELIVERY_BYTES = 1 << 20
 """The maximum total size of the payloads that `_txraft_jobs_of` returns."""
-FIRST_LEASE = timedelta(seconds=10)
-"""In revision 2, the maximum lease of a job that `put` assigns directly to an idle worker."""
-
-CANCELLED_SHARE = 8
-"""A queue's heap is rebuilt when more than 1 / `CANCELLED_SHARE` of its jobs are cancelled."""
-SMALL_INDEX = 1000
-"""
-Up to this size, a rollback restores a dict's order even if nothing depends on it, since that is cheap.
-
-See `Jobs.__remove`.
-"""
 
 _is_passing_on_old_job = ContextVar("is_passing_on_old_job", default=False)
 """
@@ -394,7 +358,7 @@ class Jobs(Machine, Generic[T]):
         _require_valid_claim(worker, lease, queue)
         if (job_id := self.__job_id_of(worker)) is not None:
             self._extend(job_id, lease)
-        elif self.__first_due(queue) is None:
+        elif first_due(self, self._queues.get(queue)) is None:
             self.__list_as_idle(worker, queue)
         else:
             self._start(queue, worker, lease)
@@ -467,7 +431,7 @@ class Jobs(Machine, Generic[T]):
         is_finished = self.finish(id, token)
         if self._txraft_revision < 2 or (worker in self._workers and self.__job_id_of(worker) is not None):
             return is_finished, self.claim(worker, lease, queue)
-        if (first := self.__first_due(queue)) is not None and not self.__may_prefetch(first):
+        if (first := first_due(self, self._queues.get(queue))) is not None and not self.__may_prefetch(first):
             self.__list_as_idle(worker, queue)
             return is_finished, None
         if (claimed := self.claim(worker, lease, queue)) is not None and self._txraft_revision == 2:
@@ -512,8 +476,9 @@ class Jobs(Machine, Generic[T]):
         else:
             claimed = self.claim(worker, lease, queue)
         if claimed is None:
-            if is_watching and self._txraft_revision == 2:
-                self.__list_as_watcher(worker, lease, queue)
+            may_watch = is_watching and self._txraft_revision == 2
+            if may_watch and queue in self._queues and worker in self._queues[queue].idle:
+                idle_list.add_watcher(self, self.__watchers, worker, queue, lease)
             return refused, 0, 0, None, self.elapsed
         held = self.__fill_batch(worker, lease, queue, count) if count > 1 or worker in self.__batches else 1
         is_included = with_payload and 1 in (held, count)
@@ -538,7 +503,7 @@ class Jobs(Machine, Generic[T]):
             verdicts.clear()
         digest = hashlib.sha256(reader).digest()
         held, ids, skipped, budget = self.__job_ids_of(worker), list[int](), 0, EXAMINED_BYTES
-        for job_id in chain(held, islice(self.__due_ids(queue), MAX_SKIPPED)):
+        for job_id in chain(held, islice(due_ids(self, self._queues.get(queue), self._jobs), MAX_SKIPPED)):
             if (key := (digest, job_id)) not in verdicts:
                 if budget <= 0:
                     return ((versions, tuple(ids)), skipped) if {*ids} - {*held} else None
@@ -567,16 +532,17 @@ class Jobs(Machine, Generic[T]):
         if (ids := offer[1]) is None:
             return self.claim_next(worker, lease, queue, done, count, False, with_payload)
         refused, wanted = self._txraft_report(worker, done), {*ids}.__contains__
-        first = next(filter(wanted, islice(self.__due_ids(queue), MAX_SKIPPED if ids else 0)), None)
-        if self.__first_due(queue) is not None and (first is None or (done and not self.__may_prefetch(first))):
+        stored = self._queues.get(queue)
+        first = next(filter(wanted, islice(due_ids(self, stored, self._jobs), MAX_SKIPPED if ids else 0)), None)
+        if first_due(self, stored) is not None and (first is None or (done and not self.__may_prefetch(first))):
             self.leave(worker, queue)
             return refused, 0, 0, None, self.elapsed
         hidden = []
-        while self.__first_due(queue) != first:
-            hidden.append(self._txraft_undo.heappop(self._queues[queue].waiting)[1])
-            self.__skip_cancelled(queue, self.__cancelled.get(queue, 0))
+        while stored and first_due(self, stored) != first:
+            hidden.append(self._txraft_undo.heappop(stored.waiting)[1])
+            skip_cancelled(self, stored, self._jobs, self.__cancelled, queue, self.__cancelled.get(queue, 0))
         try:
-            count = len([*takewhile(wanted, islice(self.__due_ids(queue), count))]) or 1
+            count = len([*takewhile(wanted, islice(due_ids(self, stored, self._jobs), count))]) or 1
             return refused, *self.claim_next(worker, lease, queue, (), count, False, with_payload)[1:]
         finally:
             for job_id in hidden:
@@ -659,7 +625,7 @@ class Jobs(Machine, Generic[T]):
         elif job_id is not None:
             self.__give_back(job_id)
         if queue in self._queues and worker in self._queues[queue].idle:
-            self.__unlist(worker, self._queues[queue])
+            idle_list.remove(self, self._queues[queue], self.__watchers, worker)
             self._tidy(queue)
 
     @query
@@ -689,7 +655,7 @@ class Jobs(Machine, Generic[T]):
             QueueInfo(
                 name,
                 self.__count_waiting(name),
-                self.__count_due(name, MAX_READY),
+                count_due(self, queue, self._jobs, name in self.__cancelled, MAX_READY),
                 queue.running,
                 len(queue.failed),
                 queue.waiting[0][0] - self.elapsed if queue.waiting else None,
@@ -904,21 +870,6 @@ class Jobs(Machine, Generic[T]):
         """
         return [self._workers[worker], *self.__batches.get(worker, ())] if worker in self._workers else []
 
-    def __first_due(self, name: str) -> int | None:
-        queue = self._queues.get(name)
-        return queue.waiting[0][1] if queue and queue.waiting and queue.waiting[0][0] <= self.elapsed else None
-
-    def __due_ids(self, name: str) -> Iterator[int]:
-        """Yield the ids of a queue's due jobs in order, without sorting its whole heap."""
-        heap = self._queues[name].waiting if name in self._queues else []
-        candidates = [(*each, 0) for each in heap[:1]]
-        while candidates and candidates[0][0] <= self.elapsed:
-            _, job_id, place = heapq.heappop(candidates)
-            for child in range(2 * place + 1, min(2 * place + 3, len(heap))):
-                heapq.heappush(candidates, (*heap[child], child))
-            if job_id in self._jobs:
-                yield job_id
-
     def __may_prefetch(self, job_id: int) -> bool:
         """
         Return whether a waiting or running job may be prefetched: given to a worker before its loop asks for a job.
@@ -943,24 +894,11 @@ class Jobs(Machine, Generic[T]):
 
         During a roll call, in which an empty queue checks whether any worker is still alive, the result is 1.
         """
-        if name in self.__quiet and self.elapsed >= self.__quiet[name] + QUIET:
+        if name in self.__quiet and self.elapsed >= self.__quiet[name] + idle_list.QUIET:
             return 1
-        return self.__count_due(name, most) if name in self._queues else 0
-
-    def __count_due(self, name: str, most: int) -> int:
-        """
-        Count the due jobs, up to `most`. The cost is proportional to the result plus the cancelled jobs in the heap.
-        """
-        heap, time, count, places = self._queues[name].waiting, self.elapsed, 0, [0]
-        # In a backlog, all of the heap's first jobs are due. That is much quicker to see than to walk the heap.
-        if len(heap) >= most > 1 and name not in self.__cancelled and max(map(itemgetter(0), heap[:most])) <= time:
-            return most
-        while places and count < most:
-            place = places.pop()
-            if place < len(heap) and heap[place][0] <= time:
-                count += heap[place][1] in self._jobs
-                places += 2 * place + 1, 2 * place + 2
-        return count
+        if name not in self._queues:
+            return 0
+        return count_due(self, self._queues[name], self._jobs, name in self.__cancelled, most)
 
     def _txraft_failing(self, only: str | None) -> list[str]:
         """Return the names of the queues that have failed jobs, oldest first. `only` restricts this to one queue."""
@@ -1041,30 +979,16 @@ class Jobs(Machine, Generic[T]):
 
     def __withdraw(self, job_id: int) -> None:
         """Delete a waiting job. Its heap item may stay behind, and then counts as cancelled."""
-        job, undo = self.__forget(job_id), self._txraft_undo
+        job = self.__forget(job_id)
         queue = self._queues[job.queue]
         if job.key is not None:
-            self.__remove(queue.keys, job.key)
+            changes.delete(self, queue.keys, job.key)
         cancelled = self.__cancelled.get(job.queue, 0) + 1
         if self._txraft_revision < 2 or cancelled * CANCELLED_SHARE > len(queue.waiting):
-            undo.fields(queue, "waiting")
-            queue.waiting = [each for each in queue.waiting if each[1] in self._jobs]
-            heapq.heapify(queue.waiting)
-            cancelled = 0
-        self.__skip_cancelled(job.queue, cancelled)
+            rebuild(self, queue, self._jobs, self.__cancelled, job.queue)
+        else:
+            skip_cancelled(self, queue, self._jobs, self.__cancelled, job.queue, cancelled)
         self._tidy(job.queue)
-
-    def __skip_cancelled(self, name: str, count: int) -> None:
-        """Pop cancelled jobs from the top of a queue's heap. `count` is how many cancelled jobs the whole heap has."""
-        heap, undo = self._queues[name].waiting, self._txraft_undo
-        while count and heap[0][1] not in self._jobs:
-            undo.heappop(heap)
-            count -= 1
-        if count:
-            undo.item(self.__cancelled, name)
-            self.__cancelled[name] = count
-        elif name in self.__cancelled:
-            self.__remove(self.__cancelled, name)
 
     def _start(self, name: str, worker: str, lease: timedelta) -> None:
         """Start the first job of a queue, as this worker's only job."""
@@ -1072,7 +996,7 @@ class Jobs(Machine, Generic[T]):
         while worker in self._workers:
             self.__end_lease(self._workers[worker])
         if worker in queue.idle:
-            self.__unlist(worker, queue)
+            idle_list.remove(self, queue, self.__watchers, worker)
         self._txraft_undo.item(self._workers, worker)
         elapsed = self.elapsed
         self._workers[worker] = self.__begin_attempt(name, worker, elapsed + lease)
@@ -1085,7 +1009,7 @@ class Jobs(Machine, Generic[T]):
         queue, undo = self._queues[name], self._txraft_undo
         _, job_id = undo.heappop(queue.waiting)
         if name in self.__cancelled:
-            self.__skip_cancelled(name, self.__cancelled[name])
+            skip_cancelled(self, queue, self._jobs, self.__cancelled, name, self.__cancelled[name])
         if undo.depth:
             undo.fields(queue, "running")
             undo.fields(self._jobs[job_id], "attempt")
@@ -1127,7 +1051,7 @@ class Jobs(Machine, Generic[T]):
         added: list[int] = []
         end = self.elapsed + lease
         for _ in range(count - len(held)):
-            if (first := self.__first_due(name)) is None or not self.__may_join_batch(first):
+            if (first := first_due(self, self._queues.get(name))) is None or not self.__may_join_batch(first):
                 break
             added.append(self.__begin_attempt(name, worker, end))
         if added:
@@ -1149,11 +1073,11 @@ class Jobs(Machine, Generic[T]):
 
     def __end_lease(self, job_id: int) -> None:
         run = self._runs[job_id]
-        self.__remove(self._runs, job_id)
+        changes.delete(self, self._runs, job_id)
         if run.worker in self.__batches:
             self.__leave_batch(run.worker, job_id)
         else:
-            self.__remove(self._workers, run.worker)
+            changes.delete(self, self._workers, run.worker)
         if self._txraft_undo.depth:
             self._txraft_undo.call(timers.add, self._ends, (run.end, job_id))
         timers.remove(self._ends, (run.end, job_id))
@@ -1167,7 +1091,7 @@ class Jobs(Machine, Generic[T]):
         undo.call(later.insert, place, job_id)
         del later[place]
         if not later:
-            self.__remove(self.__batches, worker)
+            changes.delete(self, self.__batches, worker)
 
     def __take_out(self, job_id: int) -> None:
         """Remove a running job from its queue's running count and keys. The caller handles the job and its lease."""
@@ -1177,7 +1101,7 @@ class Jobs(Machine, Generic[T]):
             self._txraft_undo.fields(queue, "running")
         queue.running -= 1
         if job.key is not None:
-            self.__remove(queue.keys, job.key)
+            changes.delete(self, queue.keys, job.key)
         self.__discard(self.__prefetched, job_id)
 
     def __finish(self, job_id: int) -> T:
@@ -1258,7 +1182,7 @@ class Jobs(Machine, Generic[T]):
         queue = self._queues[job.queue]
         if job.key in queue.keys:
             return False
-        self.__remove(queue.failed, job_id, keeps_order)
+        changes.delete(self, queue.failed, job_id, keeps_order)
         self._txraft_undo.fields(job, "attempt", "due")
         job.attempt, job.due = 0, self.elapsed
         self._enqueue(job_id)
@@ -1267,7 +1191,7 @@ class Jobs(Machine, Generic[T]):
     def __drop(self, job_id: int, keeps_order: bool) -> None:
         """Delete a failed job. See `__retry` for `keeps_order`."""
         name = self.__forget(job_id).queue
-        self.__remove(self._queues[name].failed, job_id, keeps_order)
+        changes.delete(self, self._queues[name].failed, job_id, keeps_order)
         self._tidy(name)
 
     def __drop_oldest(self, name: str, count: int) -> int:
@@ -1283,7 +1207,7 @@ class Jobs(Machine, Generic[T]):
 
     def __forget(self, job_id: int) -> _Job[T]:
         job = self._jobs[job_id]
-        self.__remove(self._jobs, job_id)
+        changes.delete(self, self._jobs, job_id)
         if self.__singles:
             self.__discard(self.__singles, job_id)
         return job
@@ -1301,31 +1225,10 @@ class Jobs(Machine, Generic[T]):
     def __list_as_idle(self, worker: str, name: str) -> None:
         while worker in self._workers:
             self.__end_lease(self._workers[worker])
-        queue = self._queue(name)
-        if worker in queue.idle:
-            self.__unlist(worker, queue)
-        self.__forget_watchers(queue.idle[MAX_IDLE - 1 :])
-        self._txraft_undo.fields(queue, "idle")
-        queue.idle = [worker, *queue.idle[: MAX_IDLE - 1]]
+        idle_list.put_first(self, self._queue(name), self.__watchers, worker)
         if name in self.__quiet:
-            self.__remove(self.__quiet, name)
+            changes.delete(self, self.__quiet, name)
         self._tidy(name)
-
-    def __list_as_watcher(self, worker: str, lease: timedelta, name: str) -> None:
-        if name in self._queues and worker in self._queues[name].idle:
-            # Valid until the next roll call ends. A worker that has been silent for longer is more likely to be dead.
-            watcher = name, self.elapsed + QUIET + ROLL_CALL, min(lease, FIRST_LEASE)
-            changes.put(self, self.__watchers, worker, watcher)
-
-    def __unlist(self, worker: str, queue: _Queue) -> None:
-        self._txraft_undo.content(queue.idle)
-        queue.idle.remove(worker)
-        self.__forget_watchers([worker])
-
-    def __forget_watchers(self, workers: list[str]) -> None:
-        for worker in workers:
-            if worker in self.__watchers:
-                self.__remove(self.__watchers, worker)
 
     def _tidy(self, name: str) -> None:
         """Update a queue's timer after a change, and delete the queue if it has neither jobs nor workers."""
@@ -1333,32 +1236,19 @@ class Jobs(Machine, Generic[T]):
         alarm = queue.waiting[0][0] if queue.waiting and queue.waiting[0][0] > self.elapsed else None
         is_kept = bool(queue.waiting or queue.running or queue.failed)
         if not is_kept and queue.idle and self._txraft_revision >= 2:
-            alarm = self.__roll_call(name)
+            alarm = idle_list.roll_call(self, self.__quiet, name)
             is_kept = alarm is not None
         else:
             is_kept = is_kept or bool(queue.idle)
             if name in self.__quiet:
-                self.__remove(self.__quiet, name)
+                changes.delete(self, self.__quiet, name)
         if alarm != queue.alarm:
             self.__set_timer(self._alarms, name, queue.alarm, alarm)
             self._txraft_undo.fields(queue, "alarm")
             queue.alarm = alarm
         if not is_kept:
-            self.__forget_watchers(queue.idle)
-            self.__remove(self._queues, name, keeps_order=True)
-
-    def __roll_call(self, name: str) -> timedelta | None:
-        """
-        Advance the roll call of a queue without jobs, and return the time at which it next starts or ends.
-
-        Return None if the roll call is over and no worker has claimed, so that the queue should be deleted.
-        """
-        self._txraft_undo.item(self.__quiet, name)
-        begin = self.__quiet.setdefault(name, self.elapsed) + QUIET
-        if self.elapsed < begin + ROLL_CALL:
-            return begin if self.elapsed < begin else begin + ROLL_CALL
-        self.__remove(self.__quiet, name)
-        return None
+            idle_list.forget_watchers(self, self.__watchers, queue.idle)
+            changes.delete(self, self._queues, name, keeps_order=True)
 
     # -- changes that a rollback can undo
 
@@ -1382,22 +1272,6 @@ class Jobs(Machine, Generic[T]):
             if self._txraft_undo.depth:
                 self._txraft_undo.call(marked.add, job_id)
             marked.remove(job_id)
-
-    def __remove(self, mapping: dict[Any, Any], key: object, keeps_order: bool | None = None) -> None:
-        """
-        Remove a dict item, and record how to undo that.
-
-        :param keeps_order: whether a rollback must restore the item's position, which takes time proportional to the
-            dict's size. None means that nothing depends on the order, so it is restored only in a small dict. All
-            servers make the same choice.
-        """
-        if not self._txraft_undo.depth:
-            del mapping[key]
-        elif len(mapping) <= SMALL_INDEX if keeps_order is None else keeps_order:
-            changes.pop(self, mapping, key)
-        else:
-            self._txraft_undo.item(mapping, key)
-            del mapping[key]
 
 
 def on_failed(part: str, *, queue: str | None = None) -> Callable[[F], F]:
