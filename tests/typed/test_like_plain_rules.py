@@ -105,6 +105,13 @@ def test_the_structure_shows_depth_that_decoding_hides(name):
     assert has_deep_structure(HIDDEN_DEPTHS[name]) and not is_deep(HIDDEN_DEPTHS[name])
 
 
+@pytest.mark.parametrize("leaf", [[1.5] * 20, [b"\x91"] * 20, [1] * 20 + [[1]], [1] * 20 + [[]], ["a"] * 20])
+def test_a_long_array_at_the_limit_counts_as_in_earlier_releases(leaf):
+    for depth in range(MAX_DEPTH - 3, MAX_DEPTH + 2):
+        data = b"\x91" * depth + pack(leaf)
+        assert has_deep_structure(data) == was_deep(data, MAX_DEPTH), depth
+
+
 def test_wide_values_and_brackets_in_strings_are_not_deep():
     assert not has_deep_structure(b"\xde\x01\x00" + (pack(Point(1)) + pack([b"\x91" * 200])) * 256)
     assert not has_deep_structure(JSON + msgspec.json.encode(['"[' * 200, [[1]] * 200]))

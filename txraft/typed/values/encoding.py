@@ -49,6 +49,7 @@ _CONTAINERS = frozenset({list, tuple, dict})
 
 _JSON_STRING = re.compile(rb'"(?:[^"\\]++|\\.)*+"?', re.DOTALL)
 _split_array = msgspec.msgpack.Decoder(list[msgspec.Raw]).decode
+_decode_scalars = msgspec.msgpack.Decoder(list[int | float | bool | bytes | None]).decode
 
 
 def plain_date(value: object) -> object:
@@ -368,13 +369,26 @@ def has_deep_structure(data: bytes) -> bool:
         return max(accumulate(1 if each in b"[{" else -1 for each in brackets), default=0) > MAX_DEPTH
     level = [data.removeprefix(LONG)]
     try:
-        for left in range(MAX_DEPTH, -1, -1):
-            inner = [item for each in level if _may_be_deep(each, left) for item in _items_of(each)]
-            level = [bytes(item) for item in inner if len(item) >= left]
+        for left in range(MAX_DEPTH - 1, -1, -1):
+            inner = (bytes(item) for each in level for item in _items_of(each) if len(item) > left + 1)
+            if not (level := [each for each in inner if _may_nest(each, left)]):
+                return False
+        return any(map(_items_of, level))
     except (RecursionError, ValueError, OverflowError):
         # Malformed data must count as deep, because another server may reach the recursion limit before the fault.
         return True
-    return bool(level)
+
+
+def _may_nest(data: bytes, depth: int) -> bool:
+    """Return whether a msgpack value may have more than `depth` levels, so that it has to be split."""
+    if data[0] not in _NESTING:
+        return False
+    if depth and data[0] in (0xDC, 0xDD):
+        # Decoding a long array of numbers or bytes is several times faster than splitting it.
+        with contextlib.suppress(ValueError):
+            _decode_scalars(data)
+            return False
+    return _may_be_deep(data, depth)
 
 
 def _items_of(data: bytes) -> list[msgspec.Raw]:
