@@ -134,7 +134,9 @@ def unwrap(text: str, kind: Kind) -> str:
     # No-break spaces are tolerated, except in a path, where one would silently name a different directory.
     if not (value if kind is PATH else re.sub("[\t\xa0]", " ", value)).isprintable():
         raise ValueError("has an invisible character, or isn't UTF-8; type it again")
-    if not quoted and kind is PATH and _SUSPICIOUS_IN_PATH.search(value):
+    is_suspicious = not quoted and kind is PATH and _SUSPICIOUS_IN_PATH.search(value)
+    # An existing path, such as "/home/ann/Dropbox (Personal)", is what the user means.
+    if is_suspicious and not (os.path.isabs(value) and os.path.exists(value)):
         raise ValueError("is ambiguous; write a space and # before a comment, or put the whole path in quotes")
     return value
 

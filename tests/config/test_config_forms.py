@@ -178,6 +178,14 @@ def test_data_in_a_directory_that_an_earlier_release_took_literally_is_not_aband
     assert f"raft.conf:1: there is data in '{tmp_path / name}'" in refusal
 
 
+@pytest.mark.parametrize("name", ["Dropbox (Personal)", "C#", "pool,size=1"])
+def test_an_existing_absolute_path_needs_no_quotes(tmp_path, name):
+    assert "ambiguous" in problem(TXRAFT_DATA_DIR=str(tmp_path / name))
+    (tmp_path / name).mkdir()
+    (tmp_path / name / "raft.state").touch()
+    assert parse(TXRAFT_DATA_DIR=str(tmp_path / name)).data_dir == str(tmp_path / name)
+
+
 def test_a_log_that_an_earlier_release_took_literally_is_not_abandoned(tmp_path):
     (tmp_path / "log;.0000000000000001").touch()
     assert f"data in '{tmp_path}/log;'" in problem("data_dir=.\nlog_file=log;", path=str(tmp_path / "raft.conf"))
