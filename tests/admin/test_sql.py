@@ -137,8 +137,11 @@ def test_a_slow_statement_runs_again_until_its_time_is_up(site, monkeypatch):
     counting = "WITH RECURSIVE n(i) AS (SELECT 1 UNION ALL SELECT i + 1 FROM n WHERE i < 5000) SELECT {} FROM n"
     assert site.admin.post("/v1/sql", {"sql": counting.format("max(i)")}).json["rows_json"] == "[[5000]]"
     assert "Integer overflow" in site.raftctl("sql", counting.format("sum(i << 42)"))[2]
+    assert "is_slow" not in site.admin.post("/v1/sql", {"sql": counting.format("sum(i << 42)")}).json["error"]
     slow._limit_s = 0
     assert "query_timeout" in site.raftctl("sql", counting.format("max(i)"))[2]
+    error = site.admin.post("/v1/sql", {"sql": counting.format("max(i)")}).json["error"]
+    assert (error["code"], error["is_slow"]) == ("bad_request", True)
 
 
 def test_mistakes_are_named_and_reach_no_log(site):
