@@ -114,6 +114,16 @@ def test_children_cross_a_migration_whose_code_is_only_in_the_history(tmp_path, 
     assert txraft.load_backup(bank.Bank, server.directory / "good").cents == {"ann": 100, "bob": 200, "cid": 200}
 
 
+def test_a_replay_that_fails_at_the_import_asks_about_changed_settings(tmp_path, stack):
+    gate = tmp_path / "changed"
+    check = f"import os, sys\nassert not (sys.argv == ['-c'] and os.path.exists({str(gate)!r}))\n"
+    [server] = deploy(tmp_path, stack, 1, check + OLD, BANK)
+    for name in ("ann", "bob"):
+        said(server.raftctl("call", "deposit", name, "1"))
+    gate.touch()
+    assert "finish or undo that first" in backup(server, index_of(server, "bob"), status=1)
+
+
 WAITING = "import os, sys, time\n" + OLD.replace(
     "        if amount < 0:",
     """        while sys.argv == ["-c"] and os.path.exists(os.environ["GATE"] + os.path.basename(os.getcwd())):
