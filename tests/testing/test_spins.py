@@ -191,9 +191,9 @@ def test_an_endless_loop_fails_the_run_with_its_line_and_is_saved_unshortened(mo
         raise SystemError("nothing has ended the loop")
 
     [failure] = run_with(monkeypatch, loop)
-    assert failure.why.startswith("InvariantBroken: one call never ends") and ", in loop\n" in failure.why
+    assert failure.why.startswith("EndlessCall: one call never ends") and ", in loop\n" in failure.why
     assert (signal.getitimer(signal.ITIMER_VIRTUAL), signal.getsignal(signal.SIGVTALRM)) == ((0, 0), signal.SIG_DFL)
-    script, _ = write_regression(failure.options, failure.why, tmp_path)
+    script, _ = write_regression(failure, tmp_path)
     assert parse_schedule(script.read_text()) == list(Simulation(failure.options).schedule)
 
 
@@ -208,3 +208,11 @@ def test_neither_a_wait_as_in_a_debugger_nor_many_short_calls_fail_the_run(monke
             pass
 
     assert run_with(monkeypatch, work) == [] and time.process_time() >= began + 1.5
+
+
+def test_ctrl_c_in_a_command_ends_the_campaign_instead_of_failing_the_seed(monkeypatch):
+    def interrupt():
+        raise KeyboardInterrupt
+
+    with pytest.raises(KeyboardInterrupt):
+        run_with(monkeypatch, interrupt)

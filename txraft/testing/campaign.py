@@ -14,17 +14,20 @@ from collections.abc import Callable, Iterable, Iterator
 import attrs
 from twisted.logger import globalLogBeginner
 
+from txraft.testing.checks.spins import EndlessCall
 from txraft.testing.shrinking import commit, kind_of
 from txraft.testing.simulation import Observer, Options, Report, Simulation, run_options
 from txraft.testing.world.cluster import Cluster
+from txraft.util.tracebacks import chain_of
 
 
 @attrs.frozen
 class Failure:
-    """A failed simulation run: its options, and the error as text."""
+    """A failed simulation run: its options, the error as text, and whether that is an `EndlessCall`."""
 
     options: Options
     why: str
+    is_endless: bool = False
 
 
 @attrs.define
@@ -72,9 +75,9 @@ def _run(options: Options) -> _Outcome:
         return run_options(options), time.process_time() - began
     except Exception as error:
         # A simulated server treats Ctrl-C as an error in its state machine.
-        if "raised KeyboardInterrupt" in str(error):
+        if any(isinstance(each, KeyboardInterrupt) for each in chain_of(error)):
             raise KeyboardInterrupt from error
-        return Failure(options, f"{type(error).__name__}: {error}")
+        return Failure(options, f"{type(error).__name__}: {error}", isinstance(error, EndlessCall))
 
 
 def run_seeds(

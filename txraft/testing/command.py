@@ -146,7 +146,7 @@ def _print_failures(
                 f"  also by {len(others)} more seeds: {', '.join(str(other.options.seed) for other in others[:20])}"
             )
         if scripts is not None:
-            script, test = write_regression(first.options, first.why, scripts)
+            script, test = write_regression(first, scripts)
             print_line(f"  script: {script}")
             print_line(f"  test: pytest {test}")
 

@@ -13,12 +13,12 @@ from collections.abc import Mapping
 import attrs
 
 from txraft.config_values import build_options
-from txraft.testing.campaign import Totals
-from txraft.testing.checks.spins import ENDLESS_CALL
+from txraft.formats.sentences import CHANGED_AND_RAISED
+from txraft.testing.campaign import Failure, Totals
 from txraft.testing.faults.profiles import ALL, profile_of
 from txraft.testing.shrinking import parse_script, script, shrink
 from txraft.testing.simulation import Options, Report, Simulation, run_options
-from txraft.testing.workloads.machines import CHANGED_AND_RAISED, find_simulated
+from txraft.testing.workloads.machines import find_simulated
 
 TEST = '''\
 """A failure that `{line}` has found."""
@@ -101,12 +101,13 @@ def replay(path: str | os.PathLike[str]) -> None:
     _warn(Simulation(attrs.evolve(options, is_strict=CHANGED_AND_RAISED in text), schedule).run(), set())
 
 
-def write_regression(options: Options, why: str, directory: pathlib.Path) -> tuple[pathlib.Path, pathlib.Path]:
+def write_regression(failure: Failure, directory: pathlib.Path) -> tuple[pathlib.Path, pathlib.Path]:
     """Shorten a failing run, and write it as a script and a test that replays it. Return the paths of both."""
     directory.mkdir(parents=True, exist_ok=True)
+    options = failure.options
     schedule = Simulation(options).schedule
     # Each attempt to shorten the run would wait for the endless call again.
-    text = script(options, schedule if ENDLESS_CALL in why else shrink(options, schedule), why)
+    text = script(options, schedule if failure.is_endless else shrink(options, schedule), failure.why)
     # The name is also used in the test function's name, so it must be an identifier.
     name = re.sub(r"\W", "_", "_".join(filter(None, (options.machine, options.profile, str(options.seed)))))
     script_path, test_path = directory / f"{name}.txt", directory / f"test_{name}.py"

@@ -50,7 +50,11 @@ def broken(what: str, *facts: object) -> NoReturn:
 
     :raises InvariantBroken: always.
     """
-    raise InvariantBroken(f"{what}: {facts}")
+    error = InvariantBroken(f"{what}: {facts}")
+    for cause in facts:
+        if isinstance(cause, BaseException):
+            raise error from cause
+    raise error
 
 
 # -- one server

@@ -34,9 +34,12 @@ SAMPLE = 1000
 LONG_CALL_S = 30.0
 """The CPU time limit for one event, in seconds. A process that is waiting in a debugger uses none."""
 
-ENDLESS_CALL = "one call never ends"
 
 SHOWN_FRAMES = 8
+
+
+class EndlessCall(InvariantBroken):
+    """One event has exceeded `LONG_CALL_S`."""
 
 
 class CallCounter:
@@ -132,7 +135,7 @@ def ending_long_calls(cluster: Cluster) -> Iterator[None]:
         elif time.thread_time() >= seen_at + LONG_CALL_S:
             stack = "".join(traceback.format_stack(frame, SHOWN_FRAMES)).rstrip()
             with cluster.record.judging():
-                raise InvariantBroken(f"{ENDLESS_CALL}: it has taken {LONG_CALL_S:g} s so far, and is here:\n{stack}")
+                raise EndlessCall(f"one call never ends: it has taken {LONG_CALL_S:g} s so far, and is here:\n{stack}")
 
     handler = signal.signal(signal.SIGVTALRM, look)
     timer = signal.setitimer(signal.ITIMER_VIRTUAL, LONG_CALL_S / 10, LONG_CALL_S / 10)

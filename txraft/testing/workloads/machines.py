@@ -19,6 +19,7 @@ from txraft.config_values import build_with
 from txraft.deploy.rules.own_code import wants_protection
 from txraft.deploy.switch.result_codec import CannotTravel, decode_result, encode_result
 from txraft.errors import ConfigError
+from txraft.formats.sentences import CHANGED_AND_RAISED
 from txraft.interfaces import ISimulatedPlugin
 from txraft.machine_extras import MachineExtras
 from txraft.node import RaftNode
@@ -37,8 +38,6 @@ MAX_FAILURES = 100
 """
 At most this many commands per run that raise an exception are checked for state changes. Each costs two snapshots.
 """
-
-CHANGED_AND_RAISED = "changed the state and then raised an exception"
 
 
 def find_simulated(machine: str, options: Mapping[str, str]) -> Any:
