@@ -162,7 +162,7 @@ def test_a_later_server_never_lists_only_itself():
     assert checked("10.0.0.4/raft.conf").founders == ()
 
 
-@pytest.mark.parametrize("line", ["servers=a:b", "rpc_port=x", "auto_join=perhaps"])
+@pytest.mark.parametrize("line", ["servers=a:b", "rpc_port=x", "auto_join=perhaps", "export fsync=no"])
 def test_a_wrong_line_of_another_server_is_named_before_anything_is_written(line, capsys):
     main(["init", "10.0.0.1", "--auto-join"])
     edit("10.0.0.1", line)
