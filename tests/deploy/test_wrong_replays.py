@@ -155,6 +155,16 @@ def test_a_library_that_changes_the_replay_is_refused(environment):
     assert world.sell(0) == (40 if environment is DEARER else 0)
 
 
+@pytest.mark.parametrize("size", [1, 3])
+def test_an_update_after_a_crash_causes_no_warning_if_a_digest_covers_all_commands(size):
+    world = shop(size)
+    world.sell(20)
+    digest(world)
+    world.libraries = {name: {"rates": "2.0"} for name in world.ids}
+    restart(world, {})
+    assert (world.sell(0), world.alarms()) == (20, [])
+
+
 # -- peers without evidence
 
 
