@@ -521,6 +521,39 @@ def test_a_migration_finds_the_successor_of_a_class_beside_a_namesake_in_a_diffe
     assert type(log.replica.machine.kept["it"]).__module__ == "shop"
 
 
+TWO_ENUMS = """\
+import enum
+from txraft import Machine, command, migration
+class Order:
+    class Status(enum.Enum):
+        OPEN = {}
+class Payment:
+    class Status(enum.Enum):
+        DUE = "due"
+class Shop(Machine):
+    kept: list[tuple[Order.Status, Payment.Status]]
+    @command
+    def store(self) -> None:
+        self.kept.append((Order.Status.OPEN, Payment.Status.DUE))
+"""
+
+
+@pytest.mark.parametrize(
+    ("level", "value", "is_copied"), [(CURRENT, "open", True), (CURRENT, "due", False), (Level.V0_14, "open", False)]
+)
+def test_a_migration_copies_an_attribute_with_two_unchanged_enums_of_one_name(project, level, value, is_copied):
+    method = "    version = 2\n    @migration\n    def from_1(self, old: shop_v1.Shop) -> None: pass\n"
+    new = f"import shop_v1\n{TWO_ENUMS.format(repr(value))}{method}"
+    machine = project.load("shop:Shop", {"shop_v1.py": TWO_ENUMS.format("'open'"), "shop.py": new})
+    log = Log.of_level(level, machine, lineage_of(machine).migrations[0].old)
+    log.call(machine.store)
+    if is_copied:
+        assert log.migrate(level) == ""
+        assert repr(log.replica.machine.kept) == "[(<Status.OPEN: 'open'>, <Status.DUE: 'due'>)]"
+    else:
+        assert "would lose old.kept" in log.migrate(level)
+
+
 def test_a_migration_fails_for_an_object_whose_successor_is_unclear(project):
     log = before_migration(project, BOTH, ["Refund.Note"], "Sale.Note(1)")
     assert "several classes are named Note" in log.migrate(CURRENT)

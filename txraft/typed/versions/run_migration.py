@@ -90,7 +90,7 @@ def carried_by(migration: Migration) -> list[str]:
     new_parts, found = layout_of(migration.new).parts, []
     for path, part in layout_of(migration.old).parts.items():
         if path in new_parts:
-            fitting = {name for name in _fitting(part, new_parts[path]) if not migration.drops(part.full(name))}
+            fitting = {it for it in _fitting(migration, part, new_parts[path]) if not migration.drops(part.full(it))}
             # The attributes of a built-in part refer to each other, so either all of them are carried over, or none.
             if not fitting >= (own := _own_attributes(part)):
                 fitting -= own
@@ -98,17 +98,21 @@ def carried_by(migration: Migration) -> list[str]:
     return found
 
 
-def _fitting(old: Part, new: Part) -> set[str]:
-    return {
-        name for name, kind in old.attributes.items() if name in new.attributes and _fits(new.attributes[name], kind)
-    }
+def _fitting(migration: Migration, old: Part, new: Part) -> set[str]:
+    shared = old.attributes.keys() & new.attributes.keys()
+    return {name for name in shared if _fits(migration, new.attributes[name], old.attributes[name])}
 
 
-def _fits(new: Any, old: Any) -> bool:
+def _fits(migration: Migration, new: Any, old: Any) -> bool:
     """Return whether every value of the type `old` is valid, and has the same meaning, in the type `new`."""
-    enums = {kind.__name__: kind for kind in classes_in([new]) if family_of(kind) == ENUM}
-    pairs = [(enums.get(kind.__name__, kind), kind) for kind in classes_in([old]) if family_of(kind) == ENUM]
-    return reads(describe(new), describe(old)) and all(_class_fits(*pair) for pair in pairs)
+    enums = [[kind for kind in classes_in([each]) if family_of(kind) == ENUM] for each in (old, new)]
+
+    def successor_of(kind: type) -> type:
+        olds, news = ([it for it in each if it.__name__ == kind.__name__] for each in enums)
+        pairs = _successors(migration, olds, news) if RUNNING.scope.level >= Feature.PAIRED_NAMESAKES else {}
+        return pairs.get(kind, news[-1] if news else kind)
+
+    return reads(describe(new), describe(old)) and all(_class_fits(successor_of(kind), kind) for kind in enums[0])
 
 
 def _class_fits(new: Any, old: Any) -> bool:
@@ -280,7 +284,7 @@ def _watched(name: str, full: str, read: set[str]) -> property:
 def _take_part(migration: Migration, source: str, old: dict[str, Machine], path: str, new: dict[str, Machine]) -> None:
     """Copy the old part `source` to the new part at `path`, as the assignment `self.outbox = old.mails` requests."""
     before, after = layout_of(migration.old).parts[source], layout_of(migration.new).parts[path]
-    fitting = _fitting(before, after)
+    fitting = _fitting(migration, before, after)
     for name in sorted(_own_attributes(before) - fitting):
         what = contrast(before.attributes[name], after.attributes[name]) if name in after.attributes else "missing"
         raise TypeError(
