@@ -218,6 +218,22 @@ REPLIES_0_14 = {
 }
 WITHHELD_REPORT = c.DigestReport(153, "s1", 1, problem=WRONG_REPLAY)
 
+
+@dataclasses.dataclass
+class Bill:
+    total: int
+    tip: int
+
+
+class Bar(Machine):
+    """The frame "result fields" describes this result."""
+
+    @query
+    def bill(self) -> Bill: ...
+
+
+REPLIES_0_15 = {"Result 0.15": wire.Result(2, b"?", b"methods", 3, {"pay": 2}, b"meant", parts={"mails": 2})}
+
 # -- between the servers of the previous release
 
 _RUNS = [

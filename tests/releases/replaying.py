@@ -1,7 +1,7 @@
 """
 Replays a frozen data directory without a server, and describes each step in a way that later releases can repeat.
 
-Releases 0.4 to 0.7 ran this to make the `steps` in data/*/*.json. So the texts that it makes must never change.
+Releases 0.4 to 0.7 and 0.15 ran this to make the `steps` in data/*/*.json. So its texts must never change.
 """
 
 from __future__ import annotations
@@ -15,6 +15,7 @@ import tarfile
 from twisted.python.failure import Failure
 
 from txraft.deploy.tracked_state import TrackedState
+from txraft.interfaces import IStateMachine
 from txraft.storage.files import FileSystem
 from txraft.storage.snapshot_file import SnapshotFileReader
 from txraft.storage.stopped import Paths, StoppedLog, StoppedServer
@@ -45,19 +46,24 @@ def stored_log(data: pathlib.Path) -> StoppedLog:
         return server.log()
 
 
-def replay(data: pathlib.Path, machine: type) -> tuple[dict[str, str], TrackedState]:
-    """Start from the newest snapshot. Return the result of each later entry and the state after it, by index."""
-    found = stored_log(data)
-    state, steps, start = TrackedState(TypedStateMachine(machine)), {}, 0
-    if found.snapshot is not None:
-        start = found.snapshot.meta.last_index
-        [path] = data.glob(f"snapshots/{start:020}-*.snapshot")
+def restored(data: pathlib.Path, machine: IStateMachine) -> TrackedState:
+    """Return the state of the newest snapshot in a data directory; the initial state if there is none."""
+    state, snapshot = TrackedState(machine), stored_log(data).snapshot
+    if snapshot is not None:
+        [path] = data.glob(f"snapshots/{snapshot.meta.last_index:020}-*.snapshot")
         with contextlib.closing(SnapshotFileReader(FileSystem(), str(path))) as reader:
             state.machine.restore([*iter(reader.next_chunk, None)])
             for chunk in iter(reader.next_sessions, None):
                 state.sessions.add(chunk)
-        state.restored(found.snapshot)
-    for run in found.log.runs:
+        state.restored(snapshot)
+    return state
+
+
+def replay(data: pathlib.Path, machine: type) -> tuple[dict[str, str], TrackedState]:
+    """Start from the newest snapshot. Return the result of each later entry and the state after it, by index."""
+    state, steps = restored(data, TypedStateMachine(machine)), {}
+    start = state.origin
+    for run in stored_log(data).log.runs:
         if run.last_index > start:
             rest = run.starting_at(max(run.first_index, start + 1))
             results = " ".join(map(_result, state.apply(rest)))

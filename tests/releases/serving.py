@@ -6,8 +6,10 @@ import json
 import sys
 
 import txraft
-from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, free_ports, run, started
+from tests.support.processes import DEADLINE_S, RAFTCTL, TWISTD, free_ports, run, started, wait_until
+from tests.support.rollouts import LOGGED_ALARM
 from txraft.client import connect
+from txraft.deploy.texts import OTHER_LIBRARIES
 
 NO_AGEING = "import txraft.server.history.service as s; s.History = lambda *a, new=s.History: new(*a[:-1], lambda: 0)"
 """Stops the history's clock, since the frozen files will outlive the highest `history_age`."""
@@ -28,6 +30,23 @@ def serve(directory, stack, server_id, machine, port_key="client_port", paths=()
     (directory / "raft.conf").write_text("".join(f"{key}={value}\n" for key, value in settings.items()))
     stack.enter_context(started([*twistd, "-n", "--pidfile=", "raftcore", "-c", "raft.conf"], directory, *paths))
     return ports[port_key]
+
+
+def assert_verified(directory, snapshot_index, ends_with_digest=False):
+    """
+    Assert that the server has started from this snapshot, and that its replay has matched the evidence.
+
+    Python 3.11 wrote the archives, and their servers were killed. Another Python may compute differently, as `sum` does
+    from 3.12 on. So its server must warn about the commands that no digest covers, but find no difference in them.
+    """
+    must_warn = sys.version_info[:2] != (3, 11) and not ends_with_digest
+    verdict = "Degraded: The past may have changed" if must_warn else "Healthy"
+    wait_until(lambda: run([*RAFTCTL, "health"], directory).stdout.startswith(verdict), verdict)
+    output = (directory / "output").read_text()
+    assert f"snapshot at {snapshot_index}," in output
+    expected = f"The code has changed (in Python 3.{sys.version_info[1]} instead of 3.11). {OTHER_LIBRARIES}"
+    alarms = [*LOGGED_ALARM.findall(output), *(line for line in output.splitlines() if "#error" in line)]
+    assert [line for line in alarms if not (must_warn and expected in line)] == []
 
 
 def serve_kiosk(directory, stack, server_id):

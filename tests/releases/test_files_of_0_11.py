@@ -15,9 +15,8 @@ import runpy
 import pytest
 
 from tests.releases.replaying import replay, unpack
-from tests.releases.serving import serve
-from tests.support.processes import DEADLINE_S, RAFTCTL, run, wait_until
-from tests.support.rollouts import LOGGED_ALARM
+from tests.releases.serving import assert_verified, serve
+from tests.support.processes import DEADLINE_S
 from tests.support.summed import check, documented_digests
 from txraft.client import connect
 
@@ -54,13 +53,11 @@ def test_a_replay_gives_the_rows_and_the_running_sums_without_a_scan(tmp_path, s
 
 @pytest.mark.long
 @pytest.mark.process
-def test_a_server_has_each_row_and_stays_healthy(tmp_path, stack):
+def test_a_server_has_each_row_and_verifies_its_replay(tmp_path, stack):
     unpack(ARCHIVE, tmp_path)
     port = serve(tmp_path, stack, SERVER_ID, "ledger:Ledger")
     ledger = stack.enter_context(connect(ledger_in(tmp_path), f"127.0.0.1:{port}", timeout=DEADLINE_S))
     assert (ledger.balances(), ledger.entries()) == (BALANCES, ENTRIES)
     ledger.book("eve", 4)
     assert ledger.entries()[-1] == (33, "eve", 4, 1, b"eve")
-    wait_until(lambda: run([*RAFTCTL, "health"], tmp_path).stdout.startswith("Healthy"), "the server is healthy")
-    output = (tmp_path / "output").read_text()
-    assert f"snapshot at {SNAPSHOT_INDEX}," in output and "#error" not in output and LOGGED_ALARM.findall(output) == []
+    assert_verified(tmp_path, SNAPSHOT_INDEX)

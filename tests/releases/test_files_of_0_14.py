@@ -13,8 +13,12 @@ class, but neither `kept-source` nor `history`, because source archives name the
 | 38 to 45 | `_txraft_claim` of a worker that can read only strings, and then of a worker that reads every job |
 | 46 to 55 | numbers that are drawn in packs; a check                                                          |
 
-This file is never made again. If a test fails, servers in production replay their log with different results after an
-upgrade, or accept a class that misreads their data.
+A server of 0.14 also wrote rota.tar.xz, with a `Schedule`. It was down during the slot of "yearly", whose `attempts`
+a timer then changed before the leader's plan. Later, "often" got `overlap=False` while one of its jobs was waiting.
+rota.json has the `steps` of its replay by 0.14.
+
+These files are never made again. If a test fails, servers in production replay their log with different results after
+an upgrade, or accept a class that misreads their data.
 """
 
 from __future__ import annotations
@@ -22,6 +26,7 @@ from __future__ import annotations
 import dataclasses
 import datetime
 import importlib.util
+import json
 import pathlib
 import sys
 
@@ -29,9 +34,8 @@ import msgspec
 import pytest
 
 from tests.releases.replaying import replay, stored_log, unpack
-from tests.releases.serving import serve
-from tests.support.processes import DEADLINE_S, RAFTCTL, run, wait_until
-from tests.support.rollouts import LOGGED_ALARM
+from tests.releases.serving import assert_verified, serve
+from tests.support.processes import DEADLINE_S
 from txraft.admin.operations.entries import without_secrets
 from txraft.client import connect
 from txraft.core.log import EntryKind
@@ -199,9 +203,21 @@ def test_a_migration_that_the_stored_data_has_bypassed_is_refused(tmp_path, load
         require_no_late_migration(lineage_of(late), replica.active.schemas)
 
 
+def test_a_changed_schedule_keeps_its_missed_slot_and_waits_for_its_last_job(tmp_path, load):
+    unpack(ARCHIVE.with_name("rota.tar.xz"), tmp_path)
+    steps, state = replay(tmp_path / "data", load("rota").Rota)
+    assert steps == json.loads(ARCHIVE.with_name("rota.json").read_text())["steps"]
+    reports = state.machine.machine.reports
+    slot = "Slot(name={!r}, time=datetime.datetime(2027, 1, 8, 19, 46, {}, tzinfo=datetime.timezone.utc))".format
+    jobs = [(job.payload, job.key, job.attempts) for job in reports.jobs.listing()]
+    assert jobs == [(slot("yearly", 12), None, 7), (slot("often", 36), "often", 10)]
+    schedules = [(each.name, f"{each.next:%F %T}", each.overlap, each.skipped) for each in reports.overview()]
+    assert schedules == [("yearly", "2028-01-08 19:46:12", True, 0), ("often", "2027-01-08 19:46:40", False, 1)]
+
+
 @pytest.mark.long
 @pytest.mark.process
-def test_a_server_has_each_value_and_stays_healthy(tmp_path, stack, load):
+def test_a_server_has_each_value_and_verifies_its_replay(tmp_path, stack, load):
     unpack(ARCHIVE, tmp_path)
     load("raffle_v1")
     port = serve(tmp_path, stack, SERVER_ID, "raffle:Raffle")
@@ -213,8 +229,4 @@ def test_a_server_has_each_value_and_stays_healthy(tmp_path, stack, load):
         with job:
             worker.stop()
     assert (job.id, job.payload) == (3, "second")
-    if sys.version_info[:2] != (3, 11):
-        return  # Python's version counts as code, so this server warns that the past may have changed.
-    wait_until(lambda: run([*RAFTCTL, "health"], tmp_path).stdout.startswith("Healthy"), "the server is healthy")
-    output = (tmp_path / "output").read_text()
-    assert f"snapshot at {SNAPSHOT_INDEX}," in output and "#error" not in output and LOGGED_ALARM.findall(output) == []
+    assert_verified(tmp_path, SNAPSHOT_INDEX, ends_with_digest=True)

@@ -6,6 +6,7 @@ The files `frames.json` and `peer_frames.json` are never made again.
 
 from __future__ import annotations
 
+import dataclasses
 import json
 import pathlib
 from types import SimpleNamespace
@@ -17,7 +18,7 @@ import pytest
 from tests.releases import frames
 from tests.releases.frames import HELLOS, MESSAGES, REPLIES, REQUESTS, SNAPSHOT_FRAMES
 from tests.support.releases import PREVIOUS
-from txraft import Machine, command
+from txraft import Machine, command, query
 from txraft.admin.operations import relay
 from txraft.api import passing
 from txraft.core.levels import OLDEST_PEER, Feature
@@ -99,6 +100,7 @@ def test_joined_requests_and_replies_are_read(release):
         ("0.9", wire.Request, frames.REQUESTS_0_9),
         ("0.10", wire.Reply, frames.REPLIES_0_10),
         ("0.14", wire.Reply, frames.REPLIES_0_14),
+        ("0.15", wire.Reply, frames.REPLIES_0_15),
     ],
     ids=[
         "0.3-from",
@@ -112,6 +114,7 @@ def test_joined_requests_and_replies_are_read(release):
         "0.9-to",
         "0.10-from",
         "0.14-from",
+        "0.15-from",
     ],
 )
 def test_the_frames_that_later_releases_have_added_to_that_port_are_read(release, kind, values):
@@ -268,6 +271,11 @@ def test_the_formats_of_0_14_keep_the_level_that_its_logs_record():
     assert {Feature.RANDOM_SECRET, Feature.PARTS_REVISION_12} == {10}
 
 
+def test_the_formats_of_0_15_keep_the_level_that_its_logs_record():
+    replayed = ["PARTS_REVISION_13", "SHARED_RANDOM", "DELAYED_SUCCESSORS", "CHANGED_QUERIES", "PAIRED_NAMESAKES"]
+    assert {getattr(Feature, name) for name in [*replayed, "CHOSEN_RETRIES", "STRUCTURAL_DEPTH"]} == {11}
+
+
 def test_the_report_that_withholds_a_wrong_replay_is_read():
     assert comparisons.decode(FRAMES["0.14"]["withheld Report"]) == frames.WITHHELD_REPORT
 
@@ -290,6 +298,23 @@ def test_a_client_with_a_reordered_tuple_finds_the_move_in_the_meanings():
     move = "in the servers' class, the position of `Seat.column` now belongs to `Seat.row`"
     assert numbering.moved_methods(frames.Cafe, FRAMES["0.14"]["meanings"]) == {}
     assert numbering.moved_methods(ReorderedCafe, FRAMES["0.14"]["meanings"]) == {"order": move}
+
+
+@dataclasses.dataclass
+class Bill:
+    amount: int
+    tip: int
+
+
+class RenamedBar(Machine):
+    @query
+    def bill(self) -> Bill: ...
+
+
+def test_a_client_with_a_renamed_field_finds_it_in_the_meanings():
+    frozen = FRAMES["0.15"]["result fields"]
+    assert (numbering.encode_meanings(frames.Bar), numbering.moved_methods(frames.Bar, frozen)) == (frozen, {})
+    assert "`Bill.total`" in numbering.moved_methods(RenamedBar, frozen)["bill"]
 
 
 def test_the_mark_of_a_suspect_call_is_written_as_before():
