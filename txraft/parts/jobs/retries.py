@@ -32,7 +32,7 @@ class RetryIn(Exception):
         return timedelta(seconds=self._delay_s)
 
     def __str__(self) -> str:
-        return f"the job asked for a retry in {self._delay_s:g} seconds"
+        return f"the job asked for a retry in {self._delay_s:.15g} seconds"
 
 
 class GiveUp(Exception):
