@@ -78,7 +78,7 @@ def _of_class(name: str, value: type) -> Iterator[str]:
         # Attributes of instances count if they are documented.
         documented = re.findall(r'[:@]ivar (\w+):|self\.(\w+).* = .*\n +"""', _source(base))
         for member in {*vars(base), *map("".join, documented)}:
-            if not member.startswith("_"):
+            if not member.startswith(("_", "txraft_")):
                 found = inspect.getattr_static(value, member, None)
                 yield f"python {name}.{member}" + (_signature(found, skip=1) if inspect.isfunction(found) else "")
 
