@@ -4,13 +4,12 @@ from __future__ import annotations
 
 import contextlib
 from collections.abc import Callable
-from typing import Any, Protocol
+from typing import TYPE_CHECKING, Any
 
 from msgspec.structs import replace
 
 from txraft.errors import DatabaseError, DatabaseFailed, Stopped
-from txraft.machine_extras import Finisher, Unfinished
-from txraft.typed.bugs import BugLog
+from txraft.machine_extras import Unfinished
 from txraft.typed.calls.methods import encode_error, has_failed, name_of_call
 from txraft.typed.calls.wire import MAX_RESULT_BYTES
 from txraft.typed.counts import Count
@@ -19,23 +18,16 @@ from txraft.typed.model.stores import Transactions
 from txraft.typed.versions.schemas import ActiveVersion
 from txraft.typed.versions.scripts import Script, after_script, digest_of_tables
 
+if TYPE_CHECKING:
+    from txraft.typed.state_machine import TypedStateMachine
+
 CarryOut = Callable[[bytes, bool], bytes]
 """Executes an encoded call, as a command if the flag is set, and returns its encoded result or exception."""
 Fail = Callable[[BaseException, Count | None], bytes]
 """Counts and encodes a call's exception."""
 
 
-class Replica(Finisher, Protocol):
-    """The members of `TypedStateMachine` that this module uses."""
-
-    transactions: Transactions | None
-    counts: dict[str, Count]
-    bug_log: BugLog
-
-    def query(self, request: bytes) -> bytes: ...
-
-
-def transact(replica: Replica, carry_out: CarryOut, fail: Fail, data: bytes, as_command: bool) -> bytes:
+def transact(replica: TypedStateMachine, carry_out: CarryOut, fail: Fail, data: bytes, as_command: bool) -> bytes:
     """Execute a call on a machine with a `Database`: a command in a transaction, or a query with a timeout."""
     transactions: Any = replica.transactions
     if not as_command:
@@ -56,7 +48,7 @@ def transact(replica: Replica, carry_out: CarryOut, fail: Fail, data: bytes, as_
     return outcome
 
 
-def _read(replica: Replica, transactions: Transactions, carry_out: CarryOut, request: bytes) -> bytes:
+def _read(replica: TypedStateMachine, transactions: Transactions, carry_out: CarryOut, request: bytes) -> bytes:
     store = transactions.store
     store.begin_query()
     try:
@@ -79,7 +71,7 @@ def _read(replica: Replica, transactions: Transactions, carry_out: CarryOut, req
     return unfinished
 
 
-def finish_query(replica: Replica, request: bytes, limit_s: float) -> bytes:
+def finish_query(replica: TypedStateMachine, request: bytes, limit_s: float) -> bytes:
     """Run an interrupted query again with a longer timeout, in a forked child. See `Finisher`."""
     with replica.transactions.store.patient(limit_s) if replica.transactions else contextlib.nullcontext():
         outcome = replica.query(request)
@@ -92,7 +84,7 @@ def finish_query(replica: Replica, request: bytes, limit_s: float) -> bytes:
     return outcome
 
 
-def query_ended(replica: Replica, request: bytes, answer: bytes | Exception, seconds: float) -> bytes:
+def query_ended(replica: TypedStateMachine, request: bytes, answer: bytes | Exception, seconds: float) -> bytes:
     """Record the run time and any error of a query that a forked child has run, and return its encoded answer."""
     outcome = encode_error(answer) if isinstance(answer, Exception) else answer
     if (count := replica.counts.get(name_of_call(request))) is not None:
