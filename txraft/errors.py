@@ -330,7 +330,7 @@ class ConstraintError(DatabaseError):
     A statement would break a constraint, such as UNIQUE or CHECK. The message names it.
 
     :ivar kind: `"unique"` (also for a primary key), `"check"`, `"not_null"`, `"foreign_key"`, `"type"` (in a STRICT
-        table), `"trigger"` (for its RAISE) or `"other"`. A client gets None from a server with txraft 0.14.
+        table), `"trigger"` (for its RAISE) or `"other"`.
     """
 
     # There is no default, because a command that runs beside release 0.14 must not find the attribute.

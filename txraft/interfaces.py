@@ -239,9 +239,9 @@ class IStateMachinePlugin(IPlugin):
     written under a different name.
 
     The optional attribute `protected` controls whether, during a deployment, the old code keeps applying all commands
-    until every server has the new code. That is the default in a cluster created with txraft 0.7 or later, and True
-    enables it in any cluster. With False, a rollout can leave the replicas permanently different. See
-    docs/deploy.md#plugins.
+    until every server has the new code. That is the default for an `IComparedMachine`, and otherwise in most new
+    clusters. True enables it in any cluster. With False, a rollout can leave the replicas permanently different. See
+    docs/plugin-deployments.md#protected-plugins.
 
     The optional attribute `service_keys` is the set of keys that only `service` needs, such as `{"seats_token"}`.
     `build` doesn't get them, so changing them doesn't count as a deployment, and the server doesn't store their values.

@@ -24,8 +24,8 @@ class Plugin:
         `build`, and rejects any other key with that prefix. If None, the plugin gets all keys with the prefix, and
         validates them itself.
     :ivar service_keys: optional. The set of keys that are passed to `front_end` but not to `build`.
-    :ivar protected: optional. Set it to True to protect the deployments of a cluster created before txraft 0.7. With
-        False, a rollout can leave the replicas permanently different. See docs/deploy.md#plugins.
+    :ivar protected: optional. True protects deployments in any cluster. With False, a rollout can leave the replicas
+        permanently different. See docs/plugin-deployments.md#protected-plugins for the default.
     """
 
     name: str

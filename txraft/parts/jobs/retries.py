@@ -12,8 +12,7 @@ class RetryIn(Exception):
     """
     Raise this inside `with job` to end the attempt, and to start the next one after `delay` instead of the back-off.
 
-    The attempt counts as failed, so after its last attempt the job fails permanently. Until all servers have txraft
-    0.15, the back-off still applies.
+    The attempt counts as failed, so after its last attempt the job fails permanently.
 
     :param delay: up to 366 days, in the cluster's elapsed time.
     :raises TypeError: `delay` isn't a timedelta.
@@ -39,8 +38,7 @@ class GiveUp(Exception):
     """
     Raise `GiveUp(reason)` inside `with job` to fail the job permanently, however many attempts it has left.
 
-    The job moves to the dead letter queue with `reason` as its error, and the `on_failed` methods run. Until all
-    servers have txraft 0.15, the job is retried as after any other exception.
+    The job moves to the dead letter queue with `reason` as its error, and the `on_failed` methods run.
     """
 
 

@@ -91,8 +91,7 @@ class Job(Generic[T]):
 
     :ivar id: the same in each attempt. Use it to make the work idempotent.
     :ivar attempt: 1 for the first attempt.
-    :ivar is_last_attempt: whether the job fails permanently if this attempt fails. False while a server runs txraft
-        0.3.
+    :ivar is_last_attempt: whether the job fails permanently if this attempt fails.
     :ivar token: a fencing token. Each later attempt gets a higher one. Pass it and `id` to a command that calls
         `Jobs.complete`.
     """

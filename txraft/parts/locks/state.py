@@ -42,8 +42,7 @@ class Holder:
 
     :ivar owner: the name that the holder gave itself.
     :ivar token: its fencing token.
-    :ivar since: when it acquired the lock, in UTC. None if that was before all servers had txraft 0.4. `==` ignores
-        this field.
+    :ivar since: when it acquired the lock, in UTC. None if old data doesn't record that. `==` ignores this field.
     """
 
     owner: str
