@@ -120,7 +120,7 @@ def script_of(machine: Any, text: str, rows: str = "", first_row: int = 1) -> Sc
         raise InvalidStatement("--from takes one INSERT, UPDATE or DELETE; run the other statements by themselves")
     try:
         values = msgspec.msgpack.decode(base64.b64decode(rows), type=list[Row])
-    except (ValueError, RecursionError, msgspec.DecodeError):
+    except (ValueError, RecursionError):
         values = []
     if sum(map(len, values)) + len(values) > MAX_VALUES:
         raise InvalidStatement(f"rows: expected at most {MAX_VALUES:,} arrays and values; send them in batches")
